@@ -97,7 +97,7 @@ class AntiEntropy:
         `owns_node` blocks until this agent may write its node's catalog entries. On a clone of another agent, it blocks
         forever.
         """
-        self._owns_node = owns_node
+        self._check_node_ownership = owns_node
         self._state = state
         self._caller = caller
         self._log = log
@@ -106,10 +106,10 @@ class AntiEntropy:
         self._agent_token = agent_token
         self._is_full_due = self._is_partial_due = False
         self._sync_requested = asyncio.Event()
-        self._paused = 0
-        self._next_ended = asyncio.Event()
+        self._pause_count = 0
+        self._next_sync_done = asyncio.Event()
         """An event that is set when the next sync to start has finished."""
-        self._latest_ended: asyncio.Event | None = None
+        self._latest_sync_done: asyncio.Event | None = None
         """An event that is set when the sync that includes the latest change has finished."""
         self._is_stalled = self._is_leaving = False
         self.has_compared = False
@@ -158,7 +158,7 @@ class AntiEntropy:
 
     def changed(self) -> None:
         """Schedule a partial sync after a local change."""
-        self._latest_ended = self._next_ended
+        self._latest_sync_done = self._next_sync_done
         self._request_partial_sync()
 
     async def wait_synced(self) -> None:
@@ -166,7 +166,7 @@ class AntiEntropy:
 
         After a timeout, later calls return immediately until a sync succeeds.
         """
-        ended = self._latest_ended
+        ended = self._latest_sync_done
         if ended is None or ended.is_set() or self._is_stalled:
             return
         try:
@@ -192,13 +192,13 @@ class AntiEntropy:
 
     def pause(self) -> None:
         """Suspend writes until `resume` is called. Calls can be nested."""
-        self._paused += 1
+        self._pause_count += 1
 
     def resume(self) -> None:
         """Undo one `pause`. Undoing the last one starts a partial sync."""
-        assert self._paused > 0
-        self._paused -= 1
-        if not self._paused:
+        assert self._pause_count > 0
+        self._pause_count -= 1
+        if not self._pause_count:
             self._request_partial_sync()
 
     def _request_partial_sync(self) -> None:
@@ -215,7 +215,7 @@ class AntiEntropy:
         while True:
             if delay:
                 await self._run_partial_syncs(delay)
-            if self._paused:
+            if self._pause_count:
                 delay = RETRY_S + self._stagger(RETRY_S)
                 continue
             try:
@@ -232,7 +232,7 @@ class AntiEntropy:
     @contextmanager
     def _syncing(self) -> Iterator[None]:
         """Wrap one sync. On exit, wake the callers that wait for changes made before it began."""
-        ended, self._next_ended = self._next_ended, asyncio.Event()
+        ended, self._next_sync_done = self._next_sync_done, asyncio.Event()
         try:
             yield
             self._is_stalled = False
@@ -258,7 +258,7 @@ class AntiEntropy:
                 deadline = min(deadline, loop.time() + self._stagger(SERVER_UP_STAGGER_S))
             if self._is_partial_due:
                 self._is_partial_due = False
-                if not self._paused and not await self._sync_changes():
+                if not self._pause_count and not await self._sync_changes():
                     deadline = min(deadline, loop.time() + self._stagger(RETRY_S))
 
     async def _sync_changes(self) -> bool:
@@ -338,7 +338,7 @@ class AntiEntropy:
                     break
         if over_quota or failed:
             write, error = (over_quota or failed)[0]
-            self._log.warn("Registration failed", write=_name(write), error=str(error))
+            self._log.warn("Registration failed", write=_describe_write(write), error=str(error))
             raise error
 
     async def _write_one(self, write: SyncRequest, is_full: bool) -> None:
@@ -349,7 +349,7 @@ class AntiEntropy:
         except Refused as error:
             self._state.accept_denial(write)
             if self._is_leaving:
-                self._log.debug("Registration refused while leaving", write=_name(write), error=str(error))
+                self._log.debug("Registration refused while leaving", write=_describe_write(write), error=str(error))
                 return
             if not is_full and self._may_lack_node(write, error):
                 self._request_full_sync()
@@ -357,7 +357,7 @@ class AntiEntropy:
             # A scheduler logs out a token just before it removes the service. If the service remains, the next full
             # sync logs a warning.
             say = self._log.info if isinstance(error, UnknownToken) and not is_full else self._log.warn
-            say("Registration blocked by ACLs", write=_name(write), error=str(error))
+            say("Registration blocked by ACLs", write=_describe_write(write), error=str(error))
             return
         except NotRegistered:
             if not write.is_deregistration:
@@ -379,8 +379,8 @@ class AntiEntropy:
         return not any(entry in self._refusals for entry in entries)
 
     async def _send_write(self, write: SyncRequest) -> None:
-        if self._owns_node is not None:
-            await self._owns_node()
+        if self._check_node_ownership is not None:
+            await self._check_node_ownership()
         if isinstance(write.request, DeregisterRequest):
             await self._deregister(write.request)
         else:
@@ -408,5 +408,5 @@ class AntiEntropy:
             self._log.event(f"{kind}_check", id=identity)
 
 
-def _name(write: SyncRequest) -> str:
+def _describe_write(write: SyncRequest) -> str:
     return ",".join((*write.services, *write.checks)) or "node"

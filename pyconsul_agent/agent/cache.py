@@ -114,11 +114,11 @@ class CacheResult(Record, Generic[ReplyT]):
         return {"X-Cache": "HIT", "Age": f"{self.age_s:.0f}"} if self.hit else {"X-Cache": "MISS"}
 
 
-def _to_cached(entry: CacheEntry, *, hit: bool, age_s: float = 0.0) -> CacheResult[Any]:
+def _to_cache_result(entry: CacheEntry, *, hit: bool, age_s: float = 0.0) -> CacheResult[Any]:
     return CacheResult(entry.value, hit, age_s, entry.rendering)
 
 
-class _Slot:
+class _FetchSlot:
     """An entry and its fetch task. `fetches` is notified after each fetch, and when the entry is evicted."""
 
     def __init__(self, entry: CacheEntry, rights: Authorizer | None) -> None:
@@ -148,12 +148,12 @@ class Cache:
         self._tokens = tokens
         self._caller = caller
         self._subscriber = subscriber
-        self._stream_at = 0.0
+        self._stream_retry_at = 0.0
         self._clock = clock
-        self._draw = draw
+        self._random = draw
         self._log = log
         self._table = CacheTable(limits)
-        self._slots: dict[bytes, _Slot] = {}
+        self._slots: dict[bytes, _FetchSlot] = {}
         self._closed = False
 
     def __len__(self) -> int:
@@ -208,14 +208,14 @@ class Cache:
         """
         key = cache_key(kind, request)
         tokens = None if kind.public else self._tokens
-        rights = None if tokens is None else await self._rights(tokens, key, request.token)
+        rights = None if tokens is None else await self._current_permissions(tokens, key, request.token)
         if self._closed or (tokens is not None and rights is None):
             return CacheResult(await self._caller.call(kind.method, request), hit=False)
         now = self._clock.monotonic()
         self._remove_slots(self._table.expire(now))
         entry = self._table.find(key, now)
         if entry is not None and entry.satisfies(request, now, first=True):
-            found = _to_cached(entry, hit=True, age_s=entry.age_s(now))
+            found = _to_cache_result(entry, hit=True, age_s=entry.age_s(now))
             if not entry.refreshed or entry.lost_contact_at is not None:  # the entry's age keeps changing
                 return found
             return replace(found, is_current=partial(self._is_current, entry, entry.rendering))
@@ -224,7 +224,9 @@ class Cache:
         if tokens is None or not request.min_query_index:
             return await fetched
         try:
-            return await tokens.run_while_authorized(request.token, lambda caller: _may_keep(caller, rights), fetched)
+            return await tokens.run_while_authorized(
+                request.token, lambda caller: _may_use_entry(caller, rights), fetched
+            )
         except PermissionRevoked:
             return await self.get(kind, replace(request, min_query_index=0))
 
@@ -235,7 +237,7 @@ class Cache:
         return self._table.find(entry.key, self._clock.monotonic()) is entry
 
     async def _wait_for_fetch(
-        self, slot: _Slot, seen: int, index: int, kind: CacheType[RequestT, ReplyT], request: RequestT
+        self, slot: _FetchSlot, seen: int, index: int, kind: CacheType[RequestT, ReplyT], request: RequestT
     ) -> CacheResult[ReplyT]:
         """Wait for a fetch that satisfies `request`.
 
@@ -251,20 +253,20 @@ class Cache:
                 async with timeout_at(deadline if slot.entry.valid else None):
                     await slot.fetches.after(seen)
             except TimeoutError:
-                return _to_cached(slot.entry, hit=False)
+                return _to_cache_result(slot.entry, hit=False)
             entry, seen, now = slot.entry, slot.fetches.version, self._clock.monotonic()
             # A restore can lower the index. That ends blocking queries on the servers, so it must end them here too.
             if entry.satisfies(request, now, first=False) or entry.index < index:
-                return _to_cached(entry, hit=False)
+                return _to_cache_result(entry, hit=False)
             index = entry.index
             if entry.error is not None:
                 if entry.allows_stale_on_error(request, now):
-                    return _to_cached(entry, hit=True, age_s=entry.age_s(now))
+                    return _to_cache_result(entry, hit=True, age_s=entry.age_s(now))
                 raise entry.error.with_traceback(None)
             if entry.gone:
                 return CacheResult(await self._caller.call(kind.method, request), hit=False)
 
-    async def _rights(self, tokens: TokenResolver, key: bytes, secret: str) -> Authorizer | None:
+    async def _current_permissions(self, tokens: TokenResolver, key: bytes, secret: str) -> Authorizer | None:
         """Return the token's current permissions, and evict an entry that was created under different ones.
 
         Returns None for a secret that is unknown here. The queried servers then decide, since they may belong to
@@ -278,7 +280,7 @@ class Cache:
             caller = None
         slot = self._slots.get(key)
         if slot is not None:
-            if caller is not None and _may_keep(caller, slot.rights):
+            if caller is not None and _may_use_entry(caller, slot.rights):
                 return slot.rights
             self._table.drop(slot.entry)
             self._remove_slots([slot.entry])
@@ -286,12 +288,12 @@ class Cache:
 
     def _ensure_fetch(
         self, kind: CacheType[RequestT, ReplyT], request: RequestT, key: bytes, now: float, rights: Authorizer | None
-    ) -> _Slot:
+    ) -> _FetchSlot:
         """Return the slot for `key`, creating it and starting a fetch if necessary."""
         slot = self._slots.get(key)
         if slot is None:
             entry, out = self._table.add(key, now, refreshed=kind.refreshed)
-            slot = self._slots[key] = _Slot(entry, rights)
+            slot = self._slots[key] = _FetchSlot(entry, rights)
             self._remove_slots(out)
         if slot.task is None:
             slot.task = asyncio.get_running_loop().create_task(self._fetch_loop(slot, kind, request))
@@ -299,7 +301,7 @@ class Cache:
         slot.hurry.set()
         return slot
 
-    def _on_fetch_done(self, slot: _Slot, task: asyncio.Task[None]) -> None:
+    def _on_fetch_done(self, slot: _FetchSlot, task: asyncio.Task[None]) -> None:
         slot.task = None
         if not task.cancelled() and (error := task.exception()) is not None:
             self._log.error("Cache fetch failed", error=f"{type(error).__name__}: {error}")
@@ -319,7 +321,7 @@ class Cache:
 
     # --- fetching ---------------------------------------------------------------------------------------------
 
-    async def _fetch_loop(self, slot: _Slot, kind: CacheType[RequestT, ReplyT], request: RequestT) -> None:
+    async def _fetch_loop(self, slot: _FetchSlot, kind: CacheType[RequestT, ReplyT], request: RequestT) -> None:
         """Fetch the entry once or, if its kind is refreshed, repeatedly until it is evicted."""
         entry = slot.entry
         while not entry.gone and not self._closed:
@@ -338,12 +340,12 @@ class Cache:
             if not kind.refreshed or entry.gone:
                 return
             slot.fetches.notify()
-            pause = entry.backoff_s(self._draw)
+            pause = entry.backoff_s(self._random)
             if entry.index == index and entry.error is None and self._clock.monotonic() - started_at < REFRESH_PAUSE_S:
                 pause = max(pause, REFRESH_PAUSE_S)
-            await _pause(pause, slot.hurry)
+            await _interruptible_sleep(pause, slot.hurry)
 
-    async def _stream_updates(self, slot: _Slot, request: ServiceSpecificRequest) -> None:
+    async def _stream_updates(self, slot: _FetchSlot, request: ServiceSpecificRequest) -> None:
         """Keep an entry fresh through a subscription. Return when the caller must fall back to RPCs."""
         entry, failures = slot.entry, 0
         try:
@@ -363,7 +365,7 @@ class Cache:
             except NoServers:
                 return
             except NotOffered:
-                self._stream_at = self._clock.monotonic() + STREAM_RETRY_S
+                self._stream_retry_at = self._clock.monotonic() + STREAM_RETRY_S
             except (RPCError, DecodeError) as error:
                 failures += 1
                 status = error.status if isinstance(error, GRPCError) else None
@@ -376,11 +378,11 @@ class Cache:
                 elif entry.lost_contact_at is None:
                     self._log.debug("Subscription lost", service=request.service_name, error=str(error))
                     entry.lost_contact_at = self._clock.monotonic()
-                await sleep(self._draw.random() * backoff_s(failures, STREAM_PAUSE_S))
+                await sleep(self._random.random() * backoff_s(failures, STREAM_PAUSE_S))
             finally:
                 connected.cancel()
 
-    async def _consume_subscription(self, subscriber: Subscriber, slot: _Slot, view: HealthView) -> bool:
+    async def _consume_subscription(self, subscriber: Subscriber, slot: _FetchSlot, view: HealthView) -> bool:
         """Consume one subscription, and return whether it updated the entry.
 
         Raises TimeoutError if no snapshot arrives or the stream is idle for too long.
@@ -402,7 +404,7 @@ class Cache:
         return news
 
     def _may_stream(self, entry: CacheEntry, request: ServiceSpecificRequest) -> bool:
-        if entry.gone or self._closed or self._clock.monotonic() < self._stream_at:
+        if entry.gone or self._closed or self._clock.monotonic() < self._stream_retry_at:
             return False
         return can_be_followed(request)
 
@@ -415,10 +417,10 @@ class Cache:
             return REFRESH_WAIT_S
         if not isinstance(request, ServiceSpecificRequest) or not can_be_followed(request):
             return REFRESH_WAIT_S
-        left = self._stream_at - self._clock.monotonic()
+        left = self._stream_retry_at - self._clock.monotonic()
         return max(left, STREAM_CALL_S) if left > 0 else STREAM_RETRY_S
 
-    async def _fetch(self, slot: _Slot, kind: CacheType[RequestT, ReplyT], request: RequestT) -> None:
+    async def _fetch(self, slot: _FetchSlot, kind: CacheType[RequestT, ReplyT], request: RequestT) -> None:
         """Make one RPC and store its reply or error in the entry."""
         entry, loop = slot.entry, asyncio.get_running_loop()
         # After an error we may reach different servers with lower indexes, so read without blocking first.
@@ -441,7 +443,7 @@ class Cache:
                 connected.cancel()
 
 
-def _may_keep(caller: ResolvedToken, rights: Authorizer | None) -> bool:
+def _may_use_entry(caller: ResolvedToken, rights: Authorizer | None) -> bool:
     """Return whether this caller may still use an entry that was created with the permissions in `rights`."""
     return caller.authorizer is rights or caller.down_policy == "allow"
 
@@ -450,7 +452,7 @@ def _mark_connected(entry: CacheEntry) -> None:
     entry.lost_contact_at = None
 
 
-async def _pause(span_s: float, hurry: asyncio.Event) -> None:
+async def _interruptible_sleep(span_s: float, hurry: asyncio.Event) -> None:
     """Sleep for `span_s`, or until `hurry` signals that a caller is waiting for the result."""
     if span_s <= 0:
         return

@@ -50,16 +50,16 @@ DEFAULT_LIMITS = CacheLimits()
 class LastRendering:
     """The most recent serialization of a value, shared by all requests for the same format."""
 
-    __slots__ = ("_body", "_form")
+    __slots__ = ("_body", "_format")
 
     def __init__(self) -> None:
-        self._form: Hashable = None
+        self._format: Hashable = None
         self._body: bytes | None = None
 
     def get(self, form: Hashable, render: Callable[[], bytes]) -> bytes:
         """Return the memoized result of `render`, which must depend only on the value and `form`."""
-        if self._body is None or form != self._form:
-            self._form, self._body = form, render()
+        if self._body is None or form != self._format:
+            self._format, self._body = form, render()
         return self._body
 
 
@@ -150,7 +150,7 @@ class CacheTable:
         entry.highest_index = self._highest_indexes.pop(key, 0)
         self._entries[key] = entry
         self.size_bytes += entry.weight
-        return entry, self._shrink(now)
+        return entry, self._evict_entries(now)
 
     def store_value(self, entry: CacheEntry, value: object, index: int, now: float) -> list[CacheEntry]:
         """Store a fetched value. Return the evicted entries, which may include this one."""
@@ -164,7 +164,7 @@ class CacheTable:
         if not entry.gone:
             self.size_bytes += weight - entry.weight
             entry.weight = weight
-        return self._shrink(now)
+        return self._evict_entries(now)
 
     def record_failure(self, entry: CacheEntry, error: ConsulError, now: float) -> None:
         """Record a failed fetch. The value is kept and starts to age."""
@@ -193,7 +193,7 @@ class CacheTable:
             self.drop(entry)
         return out
 
-    def _shrink(self, now: float) -> list[CacheEntry]:
+    def _evict_entries(self, now: float) -> list[CacheEntry]:
         out = self.expire(now)
         while len(self._entries) > self._limits.entries_max or self.size_bytes > self._limits.bytes_max:
             oldest = next(iter(self._entries.values()))

@@ -48,7 +48,7 @@ class CentralConfig:
     """Keeps one blocking query open for each proxy while `run` is active."""
 
     def __init__(self, state: LocalState, caller: Caller, log: Log, presented: Presented = REFERENCE) -> None:
-        self._merged = partial(merged_proxy, inherit_gateway=presented.upstreams_inherit_gateway)
+        self._merge_proxy = partial(merged_proxy, inherit_gateway=presented.upstreams_inherit_gateway)
         self._needs_id = not presented.defaults_without_id
         self._state = state
         self._caller = caller
@@ -60,7 +60,7 @@ class CentralConfig:
 
     def register(self, service: NodeService) -> NodeService:
         """Start watching a new service's central defaults, and return the service with the known defaults merged in."""
-        before = self._forget(service.id)
+        before = self._forget_registration(service.id)
         if service.kind not in GATEWAYS and not (
             service.kind == CONNECT_PROXY and (service.proxy.destination_service_id or not self._needs_id)
         ):
@@ -70,7 +70,7 @@ class CentralConfig:
         self._registrations[service.id] = _Registration(service, defaults)
         self._pending_defaults[service.id] = asyncio.get_running_loop().create_future()
         self._changed.set()
-        return service if defaults is None else replace(service, proxy=self._merged(service.proxy, defaults))
+        return service if defaults is None else replace(service, proxy=self._merge_proxy(service.proxy, defaults))
 
     def as_registered(self, service: NodeService) -> NodeService:
         """Return a local service as it was registered, without the merged defaults."""
@@ -88,7 +88,7 @@ class CentralConfig:
             await asyncio.wait(waiting.values(), timeout=FIRST_ANSWER_WAIT_S)
             for identity, future in waiting.items():
                 if self._pending_defaults.get(identity) is future:
-                    self._release(identity)
+                    self._release_waiters(identity)
 
     async def run(self) -> None:
         """Start and stop the per-proxy queries until cancelled."""
@@ -99,7 +99,7 @@ class CentralConfig:
                 self._changed.clear()
                 for identity, registration in list(self._registrations.items()):
                     if self._state.service(identity) is None:
-                        self._forget(identity)
+                        self._forget_registration(identity)
                     elif registration.task is None:
                         registration.task = tasks.start_task(
                             self._watch_defaults(registration), f"central config {identity}"
@@ -112,21 +112,21 @@ class CentralConfig:
         if identity in self._registrations and self._state.service(identity) is None:
             self._changed.set()
 
-    def _forget(self, identity: str) -> _Registration | None:
-        self._release(identity)
+    def _forget_registration(self, identity: str) -> _Registration | None:
+        self._release_waiters(identity)
         found = self._registrations.pop(identity, None)
         if found is not None and found.task is not None:
             found.task.cancel()
         return found
 
-    def _release(self, identity: str) -> None:
+    def _release_waiters(self, identity: str) -> None:
         if (future := self._pending_defaults.pop(identity, None)) is not None:
             future.set_result(None)
 
-    def _apply(self, registration: _Registration) -> None:
+    def _apply_defaults(self, registration: _Registration) -> None:
         registration.is_current = True
         service, defaults = registration.service, registration.defaults or ServiceConfigResponse()
-        self._state.set_proxy(service.id, self._merged(service.proxy, defaults))
+        self._state.set_proxy(service.id, self._merge_proxy(service.proxy, defaults))
 
     async def _watch_defaults(self, registration: _Registration) -> None:
         service, state = registration.service, self._state
@@ -150,10 +150,10 @@ class CentralConfig:
                 index, failures = 0, failures + 1
                 # A denial may persist, so the proxy must not keep waiting with outdated intentions.
                 if isinstance(error, Refused):
-                    self._apply(registration)
+                    self._apply_defaults(registration)
             else:
                 index, failures, logged = max(defaults.index, 1), 0, ""
                 registration.defaults = defaults
-                self._apply(registration)
-            self._release(service.id)
+                self._apply_defaults(registration)
+            self._release_waiters(service.id)
             await sleep(backoff_s(failures, PAUSE_MIN_S, PAUSE_MAX_S))

@@ -18,7 +18,7 @@ from pyconsul_agent.wire.serf import CONSUL_EVENT_VERSION, ConsulEvent, decode_c
 
 EVENTS_MAX = 256
 REMOTE_EXEC = "_rexec"
-_SHARED = ("id", "name", "node_filter", "service_filter", "tag_filter", "version")
+_SHARED_FIELDS = ("id", "name", "node_filter", "service_filter", "tag_filter", "version")
 
 
 class Event(Record):
@@ -35,7 +35,7 @@ class Event(Record):
 
     def encode(self) -> bytes:
         """Encode this event as the payload of a serf event."""
-        shared = {name: getattr(self, name) for name in _SHARED}
+        shared = {name: getattr(self, name) for name in _SHARED_FIELDS}
         return encode_consul_event(ConsulEvent(payload=self.payload or b"", **shared))
 
     @property
@@ -51,7 +51,7 @@ class Event(Record):
 def decode(serf_event: UserEvent) -> Event:
     """Decode an event that was delivered by gossip. Raises DecodeError."""
     sent = decode_consul_event(serf_event.payload)
-    shared = {name: getattr(sent, name) for name in _SHARED}
+    shared = {name: getattr(sent, name) for name in _SHARED_FIELDS}
     return Event(payload=sent.payload or None, ltime=serf_event.lamport_time, **shared)
 
 
@@ -93,7 +93,7 @@ class Events:
         A remote execution event is returned but never stored; the caller decides whether to run it. Raises DecodeError.
         """
         event = decode(serf_event)
-        if filter_problem(event) or not self._is_meant(event):
+        if filter_problem(event) or not self._targets_this_node(event):
             return None
         if event.name == REMOTE_EXEC:
             return event
@@ -101,7 +101,7 @@ class Events:
         self.arrivals.notify()
         return event
 
-    def _is_meant(self, event: Event) -> bool:
+    def _targets_this_node(self, event: Event) -> bool:
         budget = Budget()
         if event.node_filter and not _matches(event.node_filter, self._node, budget):
             return False

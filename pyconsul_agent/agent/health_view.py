@@ -67,9 +67,9 @@ class HealthView:
             self.complete = True
         elif event.event_batch is not None:
             for batched_event in event.event_batch.events or ():
-                self._update(batched_event.service_health)
+                self._apply_update(batched_event.service_health)
         else:
-            self._update(event.service_health)
+            self._apply_update(event.service_health)
         if not self.complete:
             return False
         # An index of 0 would make callers poll in a busy loop.
@@ -81,7 +81,7 @@ class HealthView:
         nodes = tuple(row for _, row in sorted(self._rows.items()))
         return IndexedCheckServiceNodes(index=self.index, nodes=nodes or None, backend=STREAMING)
 
-    def _update(self, update: ServiceHealthUpdate | None) -> None:
+    def _apply_update(self, update: ServiceHealthUpdate | None) -> None:
         instance = None if update is None else update.check_service_node
         if update is None or instance is None or instance.node is None or instance.service is None:
             raise DecodeError("health event does not contain a service instance")

@@ -77,8 +77,8 @@ class LeafCertificates:
         self._caller = caller
         self._cache = cache
         self._clock = clock
-        self._draw = draw
-        self._failures = OnceLog(clock.monotonic, log.warn, "Cannot renew a leaf certificate")
+        self._random = draw
+        self._failure_log = OnceLog(clock.monotonic, log.warn, "Cannot renew a leaf certificate")
         self._pacer = Pacer()
         self._entries = BoundedCache[_Key, _Entry](LEAVES_MAX)
 
@@ -92,9 +92,9 @@ class LeafCertificates:
         deadline = self._clock.monotonic() + seconds(asked.max_query_time or WAIT_MAX)
         for_roots = DCSpecificRequest(datacenter=asked.datacenter)
         key = (asked.datacenter, asked.token, service, dns_names)
-        known = self._entry(key).leaf
+        known = self._ensure_entry(key).leaf
         while True:
-            entry = self._entry(key)
+            entry = self._ensure_entry(key)
             async with entry.lock:
                 roots = (await self._cache.get(CA_ROOTS, for_roots)).value
                 leaf = await self._current_leaf(entry, service, asked, roots)
@@ -107,13 +107,13 @@ class LeafCertificates:
             wait_s = max(WAIT_MIN_S, min(left_s, ROOTS_WAIT_S, entry.renew_at - self._now()))
             for_news = replace(for_roots, min_query_index=roots.index, max_query_time=duration(wait_s))
             await run_until_first_done(
-                self._wait(for_news), entry.renewals.after(seen)
+                self._wait_for_roots(for_news), entry.renewals.after(seen)
             )  # another caller may renew it first
 
-    def _entry(self, key: _Key) -> _Entry:
+    def _ensure_entry(self, key: _Key) -> _Entry:
         return self._entries.get_and_touch(key) or self._entries.put(key, _Entry(key[3]))
 
-    async def _wait(self, for_roots: DCSpecificRequest) -> None:
+    async def _wait_for_roots(self, for_roots: DCSpecificRequest) -> None:
         try:
             await self._cache.get(CA_ROOTS, for_roots)
         except ConsulError:  # the cache has logged the error, and the leaf stays valid without servers
@@ -131,9 +131,9 @@ class LeafCertificates:
             # Every peer rejects a leaf whose root is gone.
             is_trusted = any(root.id == entry.root_id for root in roots.roots or ())
             spread_s = SPREAD_S if is_trusted else RETRY_S
-            entry.renew_at = min(entry.renew_at, self._now() + self._draw.uniform(0, spread_s))
+            entry.renew_at = min(entry.renew_at, self._now() + self._random.uniform(0, spread_s))
         entry.roots_index = roots.index
-        entry.renew_at = min(entry.renew_at, self._latest_renewal(entry))  # the clock may have been set back
+        entry.renew_at = min(entry.renew_at, self._renewal_deadline(entry))  # the clock may have been set back
         old = entry.leaf
         if old is not None and self._now() < entry.renew_at and (asked.min_query_index or not entry.outdated):
             return old
@@ -145,8 +145,8 @@ class LeafCertificates:
             if old is None or isinstance(error, Refused) or old.valid_before.unix_seconds <= self._now():
                 entry.leaf = None
                 raise
-            self._failures.emit((service, str(error)), service=service, error=str(error))
-            entry.renew_at = min(self._now() + self._draw.uniform(RETRY_S, SPREAD_S), old.valid_before.unix_seconds)
+            self._failure_log.emit((service, str(error)), service=service, error=str(error))
+            entry.renew_at = min(self._now() + self._random.uniform(RETRY_S, SPREAD_S), old.valid_before.unix_seconds)
             return old
 
     async def _renew(self, entry: _Entry, identity: Identity, token: str) -> IssuedCert:
@@ -164,19 +164,19 @@ class LeafCertificates:
             signed_by = issuing.authority_key_id(leaf.cert_pem).hex(":")
         except ValueError as error:
             raise RPCError(f"invalid response from the CA: {error}") from None
-        if entry.leaf is not None and signed_by == entry.signed_by and self._is_better(entry.leaf, leaf):
+        if entry.leaf is not None and signed_by == entry.signed_by and self._should_keep_old_leaf(entry.leaf, leaf):
             entry.renew_at = self._now() + SPREAD_S
             return entry.leaf
         begin, end = leaf.valid_after.unix_seconds, leaf.valid_before.unix_seconds
-        entry.due_at = begin + (end - begin) * self._draw.uniform(RENEW_FROM, RENEW_UNTIL)
+        entry.due_at = begin + (end - begin) * self._random.uniform(RENEW_FROM, RENEW_UNTIL)
         entry.signed_by = signed_by
         entry.fetched_at = self._clock.monotonic()
         entry.leaf = replace(leaf, private_key_pem=issuing.key_pem(key))
-        entry.renew_at = self._latest_renewal(entry)
+        entry.renew_at = self._renewal_deadline(entry)
         entry.renewals.notify()
         return entry.leaf
 
-    def _latest_renewal(self, entry: _Entry) -> float:
+    def _renewal_deadline(self, entry: _Entry) -> float:
         """Return the latest time to renew the leaf.
 
         It is always in the future, so that a wrong clock cannot cause a tight renewal loop.
@@ -186,7 +186,7 @@ class LeafCertificates:
             return now + SPREAD_S
         return max(entry.due_at, now + SPREAD_S)
 
-    def _is_better(self, old: IssuedCert, new: IssuedCert) -> bool:
+    def _should_keep_old_leaf(self, old: IssuedCert, new: IssuedCert) -> bool:
         """Return whether to keep the old leaf certificate.
 
         It is kept if the new one is not valid yet, and the old one is usable by both the local clock and the CA's
@@ -203,7 +203,7 @@ class LeafCertificates:
             except RPCError as error:
                 if not isinstance(error, SigningRateLimited):
                     raise
-            await sleep(self._draw.uniform(0, 2 * RETRY_S))
+            await sleep(self._random.uniform(0, 2 * RETRY_S))
         return await self._caller.call(CONNECT_CA_SIGN, request)
 
     def _now(self) -> float:

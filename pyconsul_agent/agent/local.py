@@ -101,8 +101,8 @@ class LocalState:
         self.services: dict[str, ServiceEntry] = {}
         self.checks: dict[str, CheckEntry] = {}
         self.node_in_sync = False
-        self._compared = False
-        self._changed = changed
+        self._has_compared = False
+        self._on_change = changed
         self._discard_output = discard_output
         self._tokens = tokens or OwnTokens()
         self._watchers: list[Callable[[str], None]] = []
@@ -142,7 +142,7 @@ class LocalState:
     def _notify(self, service_id: str) -> None:
         for notify in tuple(self._watchers):
             notify(service_id)
-        self._changed()
+        self._on_change()
 
     # --- changing ---------------------------------------------------------------------------------------------
 
@@ -150,7 +150,7 @@ class LocalState:
         """Add or replace a service."""
         before, tags = self.services.get(service.id), tuple(service.tags or ())
         # A service that is present at startup existed before the restart, so the catalog's tags may be newer.
-        is_news = self._compared and (before is None or before.deleted or before.given_tags != tags)
+        is_news = self._has_compared and (before is None or before.deleted or before.given_tags != tags)
         entry = self.services[service.id] = ServiceEntry(
             service, token, from_config=from_config, given_tags=tags, has_new_tags=is_news
         )
@@ -273,7 +273,7 @@ class LocalState:
         if dict(meta) != dict(self.node.meta):
             self.node = replace(self.node, meta=meta)
             self.node_in_sync = False
-            self._changed()
+            self._on_change()
 
     def set_discard_output(self, discard: bool) -> None:
         """Set whether check output is discarded from now on."""
@@ -291,7 +291,7 @@ class LocalState:
         entry.deferred = False
         if entry.in_sync and not entry.deleted:
             entry.in_sync = False
-            self._changed()
+            self._on_change()
 
     def critical_too_long(self, limits: Mapping[str, float], now: float) -> list[str]:
         """Return the IDs of services with a check that has been critical beyond its limit (check ID -> seconds)."""
@@ -308,7 +308,7 @@ class LocalState:
 
     def compare(self, node: Node | None, services: Sequence[NodeService], checks: Sequence[HealthCheck]) -> None:
         """Mark the entries that differ from the servers' view of this node as out of sync."""
-        self._compared = True
+        self._has_compared = True
         self.node_in_sync = node is not None and (
             node.id == self.node.id
             and dict(node.tagged_addresses or {}) == dict(self.node.tagged_addresses)
@@ -357,22 +357,22 @@ class LocalState:
         """Return the requests that would bring the catalog in sync, starting with the node."""
         writes: list[SyncRequest] = []
         if not self.node_in_sync:
-            writes.append(SyncRequest(self._register(self._tokens.agent), node=True))
+            writes.append(SyncRequest(self._register_request(self._tokens.agent), node=True))
         done: set[str] = set()
         for identity, entry in self.services.items():
             if entry.deleted:
-                writes.append(self._remove(entry, service_id=identity))
+                writes.append(self._removal_sync_request(entry, service_id=identity))
             elif not entry.in_sync:
                 together = self._unsynced_checks_of(identity, entry.token)
                 done.update(check.check_id for check in together)
-                writes.append(self._write_service(entry, together))
+                writes.append(self._service_sync_request(entry, together))
         for identity, check_entry in self.checks.items():
             if check_entry.deleted:
                 service = self.services.get(check_entry.check.service_id)
                 if service is None or not service.deleted:
-                    writes.append(self._remove(check_entry, check_id=identity))
+                    writes.append(self._removal_sync_request(check_entry, check_id=identity))
             elif not check_entry.in_sync and identity not in done:
-                writes.append(self._write_check(identity, check_entry))
+                writes.append(self._check_sync_request(identity, check_entry))
         return writes
 
     def _unsynced_checks_of(self, service_id: str, token: str) -> list[HealthCheck]:
@@ -389,7 +389,7 @@ class LocalState:
         service = self.services.get(entry.check.service_id)
         return self._tokens.agent if service is None else self.secret_of(service.token, from_config=service.from_config)
 
-    def _register(self, token: str) -> RegisterRequest:
+    def _register_request(self, token: str) -> RegisterRequest:
         return RegisterRequest(
             datacenter=self.node.datacenter,
             id=self.node.id,
@@ -400,9 +400,9 @@ class LocalState:
             token=token,
         )
 
-    def _write_service(self, entry: ServiceEntry, checks: list[HealthCheck]) -> SyncRequest:
+    def _service_sync_request(self, entry: ServiceEntry, checks: list[HealthCheck]) -> SyncRequest:
         request = replace(
-            self._register(self.secret_of(entry.token, from_config=entry.from_config)),
+            self._register_request(self.secret_of(entry.token, from_config=entry.from_config)),
             service=entry.service,
             check=checks[0] if len(checks) == 1 else None,
             checks=tuple(checks) if len(checks) > 1 else None,
@@ -410,19 +410,21 @@ class LocalState:
         )
         return SyncRequest(request, services=(entry.service.id,), checks=tuple(check.check_id for check in checks))
 
-    def _write_check(self, identity: str, entry: CheckEntry) -> SyncRequest:
+    def _check_sync_request(self, identity: str, entry: CheckEntry) -> SyncRequest:
         service = self.services.get(entry.check.service_id)
         if service is not None and (service.deleted or (service.in_sync and service.follows_tags)):
             service = None
         request = replace(
-            self._register(self._secret_of_check(entry)),
+            self._register_request(self._secret_of_check(entry)),
             service=None if service is None else service.service,
             check=entry.check,
             skip_node_update=self.node_in_sync,
         )
         return SyncRequest(request, checks=(identity,))
 
-    def _remove(self, entry: ServiceEntry | CheckEntry, *, service_id: str = "", check_id: str = "") -> SyncRequest:
+    def _removal_sync_request(
+        self, entry: ServiceEntry | CheckEntry, *, service_id: str = "", check_id: str = ""
+    ) -> SyncRequest:
         request = DeregisterRequest(
             datacenter=self.node.datacenter,
             node=self.node.name,

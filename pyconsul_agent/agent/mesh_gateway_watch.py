@@ -60,11 +60,11 @@ class MeshGatewayWatch:
         report: Callable[[str], None],
     ) -> None:
         self._reads = reads
-        self._sites = sites
-        self._asked = asked
+        self._remote_reads = sites
+        self._base_request = asked
         self._chain_of = chain_of
         self._leaf = leaf
-        self._report = report
+        self._report_problem = report
 
     def snapshot(self, base: ProxySnapshot) -> ProxySnapshot | None:
         """Add the gateway's routes to the `base` snapshot.
@@ -72,12 +72,12 @@ class MeshGatewayWatch:
         Returns None until the local services and the peers are known.
         """
         if (base.service.meta or {}).get(WAN_FEDERATION_KEY) == "1":
-            self._report(Unsupported.WAN_FEDERATION.refusal())
-        services, known = self._services(), self._sites.trusts()
+            self._report_problem(Unsupported.WAN_FEDERATION.refusal())
+        services, known = self._services(), self._remote_reads.trusts()
         usable, refused = known or ({}, {})
         routes = MeshRoutes(
             services=services or (),
-            datacenters=self._datacenters(),
+            datacenters=self._datacenter_gateways(),
             peer_domains=sorted({trust.trust_domain for trust in usable.values()}),
             imports=self._imports(usable),
             peering_servers=self._peering_servers(base),
@@ -89,24 +89,26 @@ class MeshGatewayWatch:
             leaf = None if answer.is_denied else answer.value
             names = ", ".join(export.resolved.chain.service_name for export in needing_leaf)
             if answer.is_denied:
-                self._report(f'peers cannot call {names}: for HTTP, the gateway\'s token needs mesh = "write"')
+                self._report_problem(f'peers cannot call {names}: for HTTP, the gateway\'s token needs mesh = "write"')
                 exports = [export for export in exports if export.resolved.chain.protocol not in HTTP]
             elif leaf is None and not answer.is_pending:
                 # The exports stay, because a running Envoy still has the certificate from before the agent restarted.
-                self._report(f"the CA has not signed the gateway's certificate, which peers need to call {names}")
+                self._report_problem(
+                    f"the CA has not signed the gateway's certificate, which peers need to call {names}"
+                )
         if services is None or known is None:
             return None
         return replace(base, leaf=leaf, mesh_routes=replace(routes, exports=exports))
 
-    def _names(self, peer: str = "") -> list[str] | None:
+    def _service_names(self, peer: str = "") -> list[str] | None:
         what = f"services of peer {peer}" if peer else "services"
-        answer = self._reads.cached(what, SERVICE_LIST, replace(self._asked, peer_name=peer))
+        answer = self._reads.cached(what, SERVICE_LIST, replace(self._base_request, peer_name=peer))
         return None if answer.value is None else [service.name for service in answer.value.services or ()]
 
     def _instances(self, name: str, condition: str = "", *, connect: bool = True) -> tuple[CheckServiceNode, ...]:
         request = ServiceSpecificRequest(
-            datacenter=self._asked.datacenter,
-            token=self._asked.token,
+            datacenter=self._base_request.datacenter,
+            token=self._base_request.token,
             service_name=name,
             filter=condition,
             connect=connect,
@@ -115,8 +117,10 @@ class MeshGatewayWatch:
         return tuple(reply.nodes or ()) if reply is not None else ()
 
     def _services(self) -> list[RoutedService] | None:
-        request = ConfigEntryQuery(datacenter=self._asked.datacenter, token=self._asked.token, kind=SERVICE_RESOLVER)
-        names, entries = self._names(), self._reads.cached("service resolvers", ENTRY_LIST, request).value
+        request = ConfigEntryQuery(
+            datacenter=self._base_request.datacenter, token=self._base_request.token, kind=SERVICE_RESOLVER
+        )
+        names, entries = self._service_names(), self._reads.cached("service resolvers", ENTRY_LIST, request).value
         if names is None or entries is None:
             return None
         resolvers = {
@@ -144,29 +148,29 @@ class MeshGatewayWatch:
                 found.update(proxy.proxy.destination_service_name for proxy in proxies if proxy is not None)
         return sorted(found)
 
-    def _datacenters(self) -> Instances:
-        request = DatacentersRequest(token=self._asked.token, max_age=duration(QUERY_POLL_S / 2))
+    def _datacenter_gateways(self) -> Instances:
+        request = DatacentersRequest(token=self._base_request.token, max_age=duration(QUERY_POLL_S / 2))
         names = self._reads.polled("datacenters", DATACENTERS, request).value or ()
-        is_waiting = not self._reads.follow("start", "start", _after_start, is_needed=False).value
-        others = (name for name in names if name != self._asked.datacenter)
-        return {name: self._sites.gateways(name, is_needed=is_waiting) or () for name in others}
+        is_waiting = not self._reads.follow("start", "start", _wait_out_startup, is_needed=False).value
+        others = (name for name in names if name != self._base_request.datacenter)
+        return {name: self._remote_reads.gateways(name, is_needed=is_waiting) or () for name in others}
 
     def _imports(self, trusts: Mapping[str, PeerTrust]) -> Instances:
         found = {}
         for peer, trust in trusts.items():
-            for name in self._names(peer) or ():
+            for name in self._service_names(peer) or ():
                 if name.endswith(SIDECAR_SUFFIX):
-                    instances = self._sites.imported(peer, name.removesuffix(SIDECAR_SUFFIX)) or ()
+                    instances = self._remote_reads.imported(peer, name.removesuffix(SIDECAR_SUFFIX)) or ()
                     if (meta := peers.imported_meta(instances, trust)) is not None and meta.sni:
                         found[meta.sni[0]] = instances
         return found
 
     def _exports(self, usable: Mapping[str, PeerTrust], refused: Mapping[str, str]) -> list[ExportedService]:
-        reply = self._reads.cached("exported services", EXPORTS, self._asked).value
+        reply = self._reads.cached("exported services", EXPORTS, self._base_request).value
         by_service: dict[str, dict[str, PeerTrust]] = {}
         for peer, names in sorted(((reply.services if reply else None) or {}).items()):
             if peer.lower() not in usable:
-                self._report(f"exports to peer {peer}: {refused.get(peer.lower(), peers.NO_BUNDLE)}")
+                self._report_problem(f"exports to peer {peer}: {refused.get(peer.lower(), peers.NO_BUNDLE)}")
                 continue
             for service_name in names or ():
                 by_service.setdefault(service_name.name, {})[peer] = usable[peer.lower()]
@@ -176,7 +180,7 @@ class MeshGatewayWatch:
                 if (resolved := self._resolve_export(name)) is not None:
                     exports.append(ExportedService(resolved, trusts))
             except ValueError as error:
-                self._report(f"exported service {name}: {error}")
+                self._report_problem(f"exported service {name}: {error}")
         return exports
 
     def _resolve_export(self, name: str) -> ResolvedUpstream | None:
@@ -194,9 +198,11 @@ class MeshGatewayWatch:
         """Return this cluster's servers and those of the peers that it dials, keyed by TLS server name."""
         if base.mesh.peering is None or not base.mesh.peering.peer_through_mesh_gateways:
             return {}
-        found, answer = {}, self._sites.peerings()
+        found, answer = {}, self._remote_reads.peerings()
         if answer.is_denied:
-            self._report('this cluster cannot dial its peers through the gateway: its token needs peering = "read"')
+            self._report_problem(
+                'this cluster cannot dial its peers through the gateway: its token needs peering = "read"'
+            )
         for peering in sorted(answer.value.peerings or () if answer.value else (), key=lambda each: each.modify_index):
             if addresses := _parse_addresses(peering.dial_addresses):
                 found[peering.peer_server_name.lower()] = PeeringServers(addresses, is_remote=True)
@@ -215,6 +221,6 @@ def _parse_addresses(addresses: tuple[str, ...]) -> list[tuple[str, int]]:
     return [(host, int(port)) for host, port in split if host and port.isdecimal() and 0 < int(port) < 2**16]
 
 
-async def _after_start(last: bool | None) -> bool:
+async def _wait_out_startup(last: bool | None) -> bool:
     await sleep(FOREVER_S if last else REMOTE_WAIT_S)
     return True

@@ -45,18 +45,18 @@ class NodeOperationWorker:
         self._agent_token = agent_token
         self._resync = resync
         self._log = log
-        self._announced = asyncio.Event()
+        self._operation_announced = asyncio.Event()
 
     def announce(self) -> None:
         """Record that the leader has pending operator requests for this agent."""
-        self._announced.set()
+        self._operation_announced.set()
 
     async def run(self) -> None:
         """Fetch and execute operator requests until cancelled."""
         node = self._registry.state.node
         while True:
-            await self._announced.wait()
-            self._announced.clear()
+            await self._operation_announced.wait()
+            self._operation_announced.clear()
             request = OrderRequest(datacenter=node.datacenter, node=node.name, token=self._agent_token())
             try:
                 taken = await self._caller.call(ORDER_TAKE, request)

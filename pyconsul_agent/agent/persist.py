@@ -133,7 +133,7 @@ class TTLState(Record):
     expires: int
 
 
-class _Change(Record):
+class _PendingWrite(Record):
     """A file's pending content, or None to delete it. It merges the queued changes from `first` to `last`."""
 
     data: bytes | None
@@ -153,12 +153,12 @@ class Persistence:
         self._dir = data_dir
         self._worker = worker
         self._log = log
-        self._unwritten: dict[str, _Change] = {}
+        self._pending_writes: dict[str, _PendingWrite] = {}
         self._is_writable = False
-        self._states: dict[str, TTLState] = {}
-        self._written = 0
-        self._failures: list[tuple[_Change, OSError]] = []
-        self._waiting = 0
+        self._ttl_states: dict[str, TTLState] = {}
+        self._written_count = 0
+        self._failures: list[tuple[_PendingWrite, OSError]] = []
+        self._waiter_count = 0
         self._write_lock = asyncio.Lock()
         self.queued = 0
         """The total number of changes queued so far."""
@@ -169,31 +169,31 @@ class Persistence:
         If `since` is the current value of `queued`, nothing is raised, even for changes that arrive during the wait.
         """
         until = self.queued
-        if self._written >= until and not self._failures:
+        if self._written_count >= until and not self._failures:
             return
-        self._waiting += 1
+        self._waiter_count += 1
         try:
             async with self._write_lock:
-                if self._written < until:
-                    await self._write_out()
+                if self._written_count < until:
+                    await self._write_batch()
             for change, error in self._failures:
                 if since < until and change.first <= until and change.last > since:
                     raise error
         finally:
-            self._waiting -= 1
-            if not self._waiting:
+            self._waiter_count -= 1
+            if not self._waiter_count:
                 self._failures.clear()
 
-    async def _write_out(self) -> None:
+    async def _write_batch(self) -> None:
         """Write all pending changes as one batch."""
-        batch, last = dict(self._unwritten), self.queued
+        batch, last = dict(self._pending_writes), self.queued
         failed = await self._worker(lambda: _write_files(self._files, batch))
         for path, change in batch.items():
-            if self._unwritten.get(path) is change:
-                del self._unwritten[path]
-        self._written = last
+            if self._pending_writes.get(path) is change:
+                del self._pending_writes[path]
+        self._written_count = last
         if failed:
-            self._states.clear()
+            self._ttl_states.clear()
         for path, error in failed.items():
             error.filename = error.filename or path
             self._log.error("Cannot save a definition to disk", path=path, error=str(error))
@@ -208,7 +208,7 @@ class Persistence:
 
     def remove_service(self, identity: str) -> None:
         """Queue the removal of a service's file."""
-        self._remove("services", identity)
+        self._queue_removal("services", identity)
 
     def save_check(self, check: HealthCheck, definition: CheckType | None, token: str, *, source: str = REMOTE) -> None:
         """Queue a check to be saved."""
@@ -221,15 +221,15 @@ class Persistence:
 
     def remove_check(self, identity: str) -> None:
         """Queue the removal of a check's file and its TTL state."""
-        self._states.pop(identity, None)
-        self._remove("checks", identity)
-        self._remove("checks/state", identity)
+        self._ttl_states.pop(identity, None)
+        self._queue_removal("checks", identity)
+        self._queue_removal("checks/state", identity)
 
     def save_state(self, state: TTLState) -> None:
         """Queue a TTL check's update to be saved. Identical updates within the same second are written once."""
-        if self._states.get(state.check_id) == state:
+        if self._ttl_states.get(state.check_id) == state:
             return
-        self._states[state.check_id] = state
+        self._ttl_states[state.check_id] = state
         body = {"CheckID": state.check_id, "Status": state.status, "Output": state.output, "Expires": state.expires}
         # No fsync: this runs for every TTL update, and one that is lost in a power failure is repeated within the TTL.
         self._write("checks/state", state.check_id, body, sync=False)
@@ -247,10 +247,10 @@ class Persistence:
             self._log.error("Ignoring unreadable check state", path=path, error=str(error))
             return None
         except (ValueError, KeyError, TypeError, RecursionError) as error:
-            self._set_aside(path, error)
+            self._quarantine_file(path, error)
             return None
         if now_unix >= state.expires:
-            self._remove("checks/state", check_id)
+            self._queue_removal("checks/state", check_id)
             return None
         return state
 
@@ -283,17 +283,17 @@ class Persistence:
 
     def _require_writable(self, path: str) -> None:
         """Raise OSError if a status file is not writable, because a newer status may then have been lost."""
-        if not self._is_writable and path not in self._unwritten:
+        if not self._is_writable and path not in self._pending_writes:
             self._files.write_atomic(path, self._files.read(path), mode=0o600, sync=False, sync_folder=False)
             self._is_writable = True
 
     def services(self) -> list[SavedService]:
         """Load all saved services. Corrupt files are logged and set aside."""
-        return list(self._load("services", _saved_service, lambda saved: saved.service.id))
+        return list(self._load("services", _parse_saved_service, lambda saved: saved.service.id))
 
     def checks(self) -> list[SavedCheck]:
         """Load all saved checks. Corrupt files are logged and set aside."""
-        return list(self._load("checks", _saved_check, lambda saved: saved.check.check_id))
+        return list(self._load("checks", _parse_saved_check, lambda saved: saved.check.check_id))
 
     def _load(self, folder: str, make: Callable[[Any], T], identity: Callable[[T], str]) -> Iterator[T]:
         if not self._dir:
@@ -310,12 +310,12 @@ class Persistence:
                 saved = make(body)
                 if not identity(saved):
                     raise ValueError("the definition has no ID")
-                self._rename(file, self._path(folder, identity(saved)))
+                self._rename_legacy_file(file, self._path(folder, identity(saved)))
             except OSError as error:
                 self._log.error("Ignoring unreadable definition file", path=file, error=str(error))
                 continue
             except (ValueError, KeyError, TypeError, AttributeError, RecursionError, DecodeError) as error:
-                self._set_aside(file, error)
+                self._quarantine_file(file, error)
                 continue
             yield saved
 
@@ -323,7 +323,7 @@ class Persistence:
         """Return the sorted paths in a directory, as they will be once all pending changes are written."""
         there = self._files.list_dir(folder) if self._files.is_dir(folder) else ()
         paths = {f"{folder}/{name}" for name in there}
-        for path, change in self._unwritten.items():
+        for path, change in self._pending_writes.items():
             if change.data is None:
                 paths.discard(path)
             elif path.rpartition("/")[0] == folder:
@@ -331,12 +331,12 @@ class Persistence:
         return sorted(paths)
 
     def _exists(self, path: str) -> bool:
-        change = self._unwritten.get(path)
+        change = self._pending_writes.get(path)
         return self._files.exists(path) if change is None else change.data is not None
 
     def _read_object(self, file: str) -> dict[str, Any]:
         """Read the JSON object in a file. Raises ValueError, RecursionError or OSError."""
-        change = self._unwritten.get(file)
+        change = self._pending_writes.get(file)
         if change is not None and change.data is not None:
             text = change.data
         elif self._files.size(file) > FILE_BYTES_MAX:
@@ -348,13 +348,13 @@ class Persistence:
             raise ValueError("the file does not contain a JSON object")
         return body
 
-    def _rename(self, file: str, wanted: str) -> None:
+    def _rename_legacy_file(self, file: str, wanted: str) -> None:
         """Rename a file from an older release, which is named by an MD5 hash, to its current name."""
         if file != wanted:
             self._log.info("renaming a definition file to match the current naming scheme", path=file, to=wanted)
             self._files.rename(file, wanted)
 
-    def _set_aside(self, file: str, error: Exception) -> None:
+    def _quarantine_file(self, file: str, error: Exception) -> None:
         """Rename a corrupt file so that it is ignored, but remains available to the operator."""
         reason = f"no {error}" if isinstance(error, KeyError) else str(error)
         self._log.error("Moved a corrupt file aside", path=file, to=file + SET_ASIDE, error=reason)
@@ -370,19 +370,19 @@ class Persistence:
         if self._dir:
             self._queue(self._path(folder, identity), gojson.dump(body), sync=sync)
 
-    def _remove(self, folder: str, identity: str) -> None:
+    def _queue_removal(self, folder: str, identity: str) -> None:
         path = self._path(folder, identity)
         if self._dir and self._exists(path):
             self._queue(path, None, sync=False)
 
     def _queue(self, path: str, data: bytes | None, *, sync: bool) -> None:
         self.queued += 1
-        before = self._unwritten.get(path)
+        before = self._pending_writes.get(path)
         first = self.queued if before is None else before.first
-        self._unwritten[path] = _Change(data, sync, first, self.queued)
+        self._pending_writes[path] = _PendingWrite(data, sync, first, self.queued)
 
 
-def _write_files(files: Files, batch: Mapping[str, _Change]) -> dict[str, OSError]:
+def _write_files(files: Files, batch: Mapping[str, _PendingWrite]) -> dict[str, OSError]:
     """Apply a batch of changes, continuing after failures, and return the errors by path. Runs on a thread."""
     failed: dict[str, OSError] = {}
     touched: dict[str, list[str]] = {}
@@ -430,25 +430,25 @@ def _make_directory(files: Files, folder: str) -> None:
         files.sync_dir(above or "/")
 
 
-def _saved_service(body: Any) -> SavedService:
+def _parse_saved_service(body: Any) -> SavedService:
     service = replace(
-        _from_json(NodeService, _block(body["Service"])),
+        _from_json(NodeService, _require_object(body["Service"])),
         locally_registered_as_sidecar=body.get("LocallyRegisteredAsSidecar") is True,
     )
     return SavedService(service, str(body.get("Token", "")))
 
 
-def _saved_check(body: Any) -> SavedCheck:
+def _parse_saved_check(body: Any) -> SavedCheck:
     kind = body.get("ChkType")
     return SavedCheck(
-        _from_json(HealthCheck, _block(body["Check"])),
-        None if kind is None else _from_json(CheckType, _block(kind)),
+        _from_json(HealthCheck, _require_object(body["Check"])),
+        None if kind is None else _from_json(CheckType, _require_object(kind)),
         str(body.get("Token", "")),
         str(body.get("Source", REMOTE)),
     )
 
 
-def _block(value: Any) -> Any:
+def _require_object(value: Any) -> Any:
     if not isinstance(value, dict):
         raise ValueError("the saved definition is not a JSON object")
     return value

@@ -25,11 +25,11 @@ def with_new_health(resources: Resources, old: ProxySnapshot, new: ProxySnapshot
 
     Return None if anything but checks has changed, if more than endpoints is affected, or if a full build is faster.
     """
-    if len(old.upstreams) != len(new.upstreams) or len(_inferred(old)) != len(_inferred(new)):
+    if len(old.upstreams) != len(new.upstreams) or len(_inferred_upstreams(old)) != len(_inferred_upstreams(new)):
         return None
-    full_cost = _cost(new)
-    old, new = _difference(old, new), _difference(new, old)
-    if _cost(old) + _cost(new) >= full_cost or _without_checks(old) != _without_checks(new):
+    full_cost = _build_cost(new)
+    old, new = _with_changed_upstreams(old, new), _with_changed_upstreams(new, old)
+    if _build_cost(old) + _build_cost(new) >= full_cost or _without_checks(old) != _without_checks(new):
         return None
     before, after = ProxyResources(old), ProxyResources(new)
     old_endpoints, new_endpoints = before.resources.pop(ENDPOINTS), after.resources.pop(ENDPOINTS)
@@ -40,11 +40,11 @@ def with_new_health(resources: Resources, old: ProxySnapshot, new: ProxySnapshot
     return resources | {ENDPOINTS: resources[ENDPOINTS] | new_endpoints}
 
 
-def _cost(snapshot: ProxySnapshot) -> int:
-    return FIXED_COST + len(snapshot.upstreams) + len(_inferred(snapshot))
+def _build_cost(snapshot: ProxySnapshot) -> int:
+    return FIXED_COST + len(snapshot.upstreams) + len(_inferred_upstreams(snapshot))
 
 
-def _inferred(snapshot: ProxySnapshot) -> Sequence[InferredUpstream]:
+def _inferred_upstreams(snapshot: ProxySnapshot) -> Sequence[InferredUpstream]:
     return snapshot.transparent.upstreams if snapshot.transparent else ()
 
 
@@ -55,12 +55,16 @@ def _with_upstreams(
     return replace(snapshot, upstreams=explicit, transparent=transparent)
 
 
-def _difference(snapshot: ProxySnapshot, other: ProxySnapshot) -> ProxySnapshot:
+def _with_changed_upstreams(snapshot: ProxySnapshot, other: ProxySnapshot) -> ProxySnapshot:
     """Return a snapshot without the upstreams that are the same in `other`."""
     return _with_upstreams(
         snapshot,
         [ours for ours, theirs in zip(snapshot.upstreams, other.upstreams, strict=True) if ours != theirs],
-        [ours for ours, theirs in zip(_inferred(snapshot), _inferred(other), strict=True) if ours != theirs],
+        [
+            ours
+            for ours, theirs in zip(_inferred_upstreams(snapshot), _inferred_upstreams(other), strict=True)
+            if ours != theirs
+        ],
     )
 
 
@@ -76,5 +80,8 @@ def _without_checks(snapshot: ProxySnapshot) -> ProxySnapshot:
     return _with_upstreams(
         snapshot,
         [upstream(resolved) for resolved in snapshot.upstreams],
-        [InferredUpstream(upstream(inferred.resolved), rows(inferred.instances)) for inferred in _inferred(snapshot)],
+        [
+            InferredUpstream(upstream(inferred.resolved), rows(inferred.instances))
+            for inferred in _inferred_upstreams(snapshot)
+        ],
     )

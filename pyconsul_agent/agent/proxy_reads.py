@@ -70,7 +70,7 @@ class LatestResult(MutableRecord, Generic[T]):
         return self.value is None and (self.failures < FAILURES_MAX or self.is_in_outage)
 
 
-class _Part(Record):
+class _MemoizedResult(Record):
     """The result of part of a round, with its arguments and the requests that it made."""
 
     arguments: tuple[Any, ...]
@@ -97,10 +97,10 @@ class ProxyReads:
         self._tasks = TaskOwner(log)
         self._round_requests: dict[Hashable, bool] = {}
         """The requests made in this round, mapped to whether the snapshot must wait for the result."""
-        self._updated: set[Hashable] = set()
+        self._updated_requests: set[Hashable] = set()
         """The requests whose answer has changed since the last round."""
-        self._parts: dict[Hashable, _Part] = {}
-        self._last_parts: dict[Hashable, _Part] = {}
+        self._memoized: dict[Hashable, _MemoizedResult] = {}
+        self._previous_memoized: dict[Hashable, _MemoizedResult] = {}
 
     async def close(self) -> None:
         """Stop all watches."""
@@ -112,9 +112,13 @@ class ProxyReads:
     def round(self) -> Iterator[None]:
         """Wrap one round of reads. On exit, stop the watches that the round did not request."""
         self._round_requests = {}
-        self._updated.update([key for key, (_, task) in self._watches.items() if task.done()])  # `follow` raises these
-        self._last_parts = {name: part for name, part in self._parts.items() if self._updated.isdisjoint(part.asked)}
-        self._parts, self._updated = {}, set()
+        self._updated_requests.update(
+            [key for key, (_, task) in self._watches.items() if task.done()]
+        )  # `follow` raises these
+        self._previous_memoized = {
+            name: part for name, part in self._memoized.items() if self._updated_requests.isdisjoint(part.asked)
+        }
+        self._memoized, self._updated_requests = {}, set()
         yield
         for key in [key for key in self._watches if key not in self._round_requests]:
             self._watches.pop(key)[1].cancel()
@@ -127,20 +131,20 @@ class ProxyReads:
 
         `compute` must depend only on its arguments and on what it reads through this object.
         """
-        part = self._last_parts.get(name)
+        part = self._previous_memoized.get(name)
         if part is None or part.arguments != arguments:
             outer, self._round_requests = self._round_requests, {}
             try:
-                part = _Part(arguments, self._round_requests, compute(*arguments))
+                part = _MemoizedResult(arguments, self._round_requests, compute(*arguments))
             finally:
                 self._round_requests = outer
-        self._parts[name] = part
+        self._memoized[name] = part
         for key, is_needed in part.asked.items():
             self._round_requests[key] = is_needed or self._round_requests.get(key, False)
         result: T = part.result
         return result
 
-    def _changed(self) -> None:
+    def _on_change(self) -> None:
         if self._debounce_timer is None:
             self._notify()
         else:
@@ -177,7 +181,9 @@ class ProxyReads:
             index = 0 if last is None else max(last.index, 1)
             return (await self._cache.get(kind, replace(asked, min_query_index=index, max_query_time=WAIT))).value
 
-        return self.follow(cache_key(kind, asked), what, after, is_needed=is_needed, is_local=self._is_local(asked))
+        return self.follow(
+            cache_key(kind, asked), what, after, is_needed=is_needed, is_local=self._is_local_datacenter(asked)
+        )
 
     def polled(
         self, what: str, kind: CacheType[RequestT, T], asked: RequestT, *, is_needed: bool = True
@@ -189,9 +195,11 @@ class ProxyReads:
                 await sleep(QUERY_POLL_S)
             return (await self._cache.get(kind, replace(asked, max_query_time=WAIT))).value
 
-        return self.follow(cache_key(kind, asked), what, after, is_needed=is_needed, is_local=self._is_local(asked))
+        return self.follow(
+            cache_key(kind, asked), what, after, is_needed=is_needed, is_local=self._is_local_datacenter(asked)
+        )
 
-    def _is_local(self, asked: QueryOptions) -> bool:
+    def _is_local_datacenter(self, asked: QueryOptions) -> bool:
         return getattr(asked, "datacenter", "") in ("", self._datacenter)
 
     def follow(
@@ -228,21 +236,21 @@ class ProxyReads:
             except ConsulError as error:
                 cause = str(error).rpartition(FORWARDED_ERROR_PREFIX)[2]
                 if isinstance(error, UnknownToken):
-                    self._changed()  # the stream will end and log the error once
+                    self._on_change()  # the stream will end and log the error once
                 elif cause != logged and not isinstance(error, NoServers):
                     self._log.warn("Cannot read data for a proxy", proxy=self._proxy_id, data=answer.what, error=cause)
-                self._updated.add(key)
+                self._updated_requests.add(key)
                 answer.failures += 1
                 answer.error = cause
                 answer.is_denied |= isinstance(error, Forbidden)
                 answer.is_in_outage = is_local and isinstance(error, OUTAGE_ERRORS)
                 if cause != logged or answer.failures == FAILURES_MAX:
-                    self._changed()
+                    self._on_change()
                 logged = cause
             else:
                 if value is not answer.value or answer.failures:
-                    self._updated.add(key)
-                    self._changed()
+                    self._updated_requests.add(key)
+                    self._on_change()
                 answer.value, answer.failures, answer.is_denied = value, 0, False
                 logged = ""
             await sleep(backoff_s(answer.failures, PAUSE_MIN_S, PAUSE_MAX_S))

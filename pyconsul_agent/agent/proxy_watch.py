@@ -82,7 +82,9 @@ class ProxyWatch:
         self._token = token
         self._reads = ProxyReads(sources.cache, self._datacenter, proxy_id, changed, log)
         self._problems: list[str] = []
-        self._sites = RemoteClusterReads(self._reads, sources.call_peering, self._datacenter, token, self._report)
+        self._remote_reads = RemoteClusterReads(
+            self._reads, sources.call_peering, self._datacenter, token, self._report_problem
+        )
         self._gateway_mode = MeshGatewayConfig()
         """The mesh gateway mode for upstreams that do not set their own."""
         self._has_served = False
@@ -119,13 +121,13 @@ class ProxyWatch:
                 mesh=entry,
                 metrics_of_1_16=self._sources.metrics_of_1_16,
             )
-            self._sites.begin(service.proxy.destination_service_name or service.service, roots.trust_domain)
+            self._remote_reads.begin(service.proxy.destination_service_name or service.service, roots.trust_domain)
             found = join.get(service.kind, self._sidecar_snapshot)(base)
             return (
                 None if found is None else replace(found, is_complete=self._reads.is_complete, problems=self._problems)
             )
 
-    def _report(self, problem: str) -> None:
+    def _report_problem(self, problem: str) -> None:
         self._problems.append(problem)
 
     # --- the kinds of proxies ---------------------------------------------------------------------------------
@@ -138,10 +140,10 @@ class ProxyWatch:
         except ValueError:  # the error is reported when the public listener is built
             protocol = ""
         own = self._destination(proxy.destination_service_name, protocol)
-        upstreams = self._upstreams(
+        upstreams = self._resolve_upstreams(
             base, (upstream for upstream in proxy.upstreams or () if not upstream.centrally_configured)
         )
-        transparent = self._transparent(base) if proxy.mode == TRANSPARENT else None
+        transparent = self._read_transparent_data(base) if proxy.mode == TRANSPARENT else None
         checks = self._sources.exposed_checks(proxy.destination_service_id) if proxy.expose.checks else ()
         if own is None:
             return None
@@ -155,41 +157,46 @@ class ProxyWatch:
             agent_address=self._sources.address,
         )
 
-    def _transparent(self, base: ProxySnapshot) -> Transparent:
+    def _read_transparent_data(self, base: ProxySnapshot) -> Transparent:
         """Read a transparent proxy's data. Traffic may not leave the mesh until the mesh entry is known to allow it."""
         is_open = self._mesh_entry().value is not None and not base.mesh.transparent_proxy.mesh_destinations_only
         watch = TransparentWatch(self._reads, self._datacenter, self._token)
-        return watch.read(base.service.proxy, partial(self._upstreams, base), passes_through=is_open)
+        return watch.read(base.service.proxy, partial(self._resolve_upstreams, base), passes_through=is_open)
 
     def _ingress_snapshot(self, base: ProxySnapshot) -> ProxySnapshot | None:
         name = base.service.service
-        reply, links = self._entry(kinds.INGRESS_GATEWAY, name).value, self._links(base.service)
+        reply, links = self._config_entry(kinds.INGRESS_GATEWAY, name).value, self._linked_services(base.service)
         if reply is None or links is None:
             return None
         entry = reply.entry if isinstance(reply.entry, IngressGatewayConfigEntry) else IngressGatewayConfigEntry()
         # Keep using the leaf for the previous hosts until the CA has signed a leaf for the new hosts.
         leaf = self._leaf(name, ingress.dns_names(entry, self._datacenter, self._sources.domains)).value
         self._ingress_leaf = leaf = leaf or self._ingress_leaf
-        upstreams = self._upstreams(base, filter(None, (ingress.upstream_of(entry, link) for link in links)))
+        upstreams = self._resolve_upstreams(base, filter(None, (ingress.upstream_of(entry, link) for link in links)))
         return None if leaf is None else replace(base, leaf=leaf, upstreams=upstreams, ingress=entry)
 
     def _mesh_gateway_snapshot(self, base: ProxySnapshot) -> ProxySnapshot | None:
         request = DCSpecificRequest(datacenter=self._datacenter, token=self._token)
         watch = MeshGatewayWatch(
-            self._reads, self._sites, request, chain_of=self._chain, leaf=lambda: self._leaf(""), report=self._report
+            self._reads,
+            self._remote_reads,
+            request,
+            chain_of=self._discovery_chain,
+            leaf=lambda: self._leaf(""),
+            report=self._report_problem,
         )
         return watch.snapshot(base)
 
     def _api_gateway_snapshot(self, base: ProxySnapshot) -> ProxySnapshot | None:
         name = base.service.service
-        leaf, gateway = self._leaf(name).value, read_gateway(name, self._entry, self._report)
+        leaf, gateway = self._leaf(name).value, read_gateway(name, self._config_entry, self._report_problem)
         if gateway is None:
             return None
-        upstreams = self._upstreams(base, api_gateway.route_upstreams(gateway))
+        upstreams = self._resolve_upstreams(base, api_gateway.route_upstreams(gateway))
         return None if leaf is None else replace(base, leaf=leaf, upstreams=upstreams, api_gateway=gateway)
 
     def _terminating_snapshot(self, base: ProxySnapshot) -> ProxySnapshot | None:
-        if (links := self._links(base.service)) is None:
+        if (links := self._linked_services(base.service)) is None:
             return None
         destinations = []
         for link in links:
@@ -214,7 +221,7 @@ class ProxyWatch:
             return Destination(name, protocol, leaf, (), default_allow=False)
         matches = intentions.value.matches if intentions.value else None
         rows = [row for rows in matches or () for row in rows or ()]
-        callers = self._sites.callers(name, rows)
+        callers = self._remote_reads.callers(name, rows)
         if leaf is None or intentions.value is None or callers is None:
             return None
         local = local_sources(rows)
@@ -227,7 +234,7 @@ class ProxyWatch:
 
     def _jwt_providers(self, intentions: Sequence[Intention]) -> dict[str, JWTProviderConfigEntry] | None:
         """Return the readable JWT providers that the intentions refer to, or None while any is pending."""
-        reads = {name: self._entry(kinds.JWT_PROVIDER, name) for name in sorted(required_providers(intentions))}
+        reads = {name: self._config_entry(kinds.JWT_PROVIDER, name) for name in sorted(required_providers(intentions))}
         if any(read.is_pending for read in reads.values()):
             return None
         entries = {name: read.value.entry for name, read in reads.items() if read.value is not None}
@@ -238,7 +245,7 @@ class ProxyWatch:
         name = link.service.name
         request = ServiceConfigRequest(datacenter=self._datacenter, token=self._token, name=name)
         defaults = self._reads.cached(f"defaults of {name}", DEFAULTS, request).value
-        reply = self._entry(kinds.SERVICE_RESOLVER, name).value
+        reply = self._config_entry(kinds.SERVICE_RESOLVER, name).value
         entry = reply.entry if reply else None
         resolver = entry if isinstance(entry, ServiceResolverConfigEntry) else ServiceResolverConfigEntry()
         whole = ServiceSpecificRequest(datacenter=self._datacenter, token=self._token, service_name=name)
@@ -254,7 +261,7 @@ class ProxyWatch:
         addresses = defaults.destination or DestinationConfig()
         return replace(found, external=ExternalService(link, resolver, instances, addresses))
 
-    def _links(self, gateway: NodeService) -> list[GatewayService] | None:
+    def _linked_services(self, gateway: NodeService) -> list[GatewayService] | None:
         request = ServiceSpecificRequest(datacenter=self._datacenter, token=self._token, service_name=gateway.service)
         reply = self._reads.cached("services of the gateway", GATEWAY_SERVICES, request).value
         return (
@@ -263,7 +270,7 @@ class ProxyWatch:
             else [service for service in reply.services or () if service.gateway_kind == gateway.kind]
         )
 
-    def _entry(self, kind: str, name: str) -> LatestResult[ConfigEntryResponse]:
+    def _config_entry(self, kind: str, name: str) -> LatestResult[ConfigEntryResponse]:
         request = ConfigEntryQuery(datacenter=self._datacenter, token=self._token, kind=kind, name=name)
         return self._reads.cached(f"{kind} {name}", ENTRIES, request)
 
@@ -296,7 +303,7 @@ class ProxyWatch:
             if not answer.is_pending
         }
 
-    def _upstreams(self, base: ProxySnapshot, upstreams: Iterable[Upstream]) -> list[ResolvedUpstream]:
+    def _resolve_upstreams(self, base: ProxySnapshot, upstreams: Iterable[Upstream]) -> list[ResolvedUpstream]:
         found = []
         for upstream in upstreams:
             name = "upstream", upstream_id(upstream), upstream.local_bind_port
@@ -321,12 +328,12 @@ class ProxyWatch:
         if upstream.destination_type == PREPARED_QUERY:
             if upstream.destination_peer:
                 raise ValueError("a prepared query cannot be executed on a cluster peer")
-            return self._query(upstream, trust_domain)
+            return self._resolve_prepared_query(upstream, trust_domain)
         if not upstream.mesh_gateway.mode:
             upstream = replace(upstream, mesh_gateway=self._gateway_mode)
         if upstream.destination_peer:
-            return self._sites.at_peer(upstream)
-        if (chain := self._chain(upstream)) is None:
+            return self._remote_reads.at_peer(upstream)
+        if (chain := self._discovery_chain(upstream)) is None:
             return None
         # The second attempt makes the snapshot wait for the targets that are still pending.
         return self._resolve_chain(upstream, chain, is_needed=False) or self._resolve_chain(
@@ -340,12 +347,12 @@ class ProxyWatch:
             key: self._instances_request(target) for key, target in (chain.targets or {}).items() if not target.peer
         }
         known = self._known_instances(requests, is_needed=is_needed)
-        if (resolved := self._sites.resolved(upstream, chain, is_needed=is_needed)) is None:
+        if (resolved := self._remote_reads.resolved(upstream, chain, is_needed=is_needed)) is None:
             return None
         resolved = replace(resolved, instances={**resolved.instances, **known})
         return resolved if is_ready(resolved, self._datacenter) else None
 
-    def _chain(self, upstream: Upstream) -> CompiledDiscoveryChain | None:
+    def _discovery_chain(self, upstream: Upstream) -> CompiledDiscoveryChain | None:
         settings = Settings(upstream.config)
         request = DiscoveryChainRequest(
             datacenter=self._sources.datacenter,
@@ -371,7 +378,7 @@ class ProxyWatch:
             connect=True,
         )
 
-    def _query(self, upstream: Upstream, trust_domain: str) -> ResolvedUpstream | None:
+    def _resolve_prepared_query(self, upstream: Upstream, trust_domain: str) -> ResolvedUpstream | None:
         sources, name = self._sources, upstream.destination_name
         request = PreparedQueryExecuteRequest(
             datacenter=upstream.datacenter or sources.datacenter,

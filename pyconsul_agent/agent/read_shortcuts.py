@@ -70,7 +70,7 @@ class NotPlain(Exception):
     """Raised when a request cannot use the fast path and needs the general handler."""
 
 
-class _Call:
+class _SuspendedCall:
     """An awaitable that suspends the handler and passes its RPC to the `PlainRead` that runs it."""
 
     __slots__ = ("method", "request")
@@ -79,17 +79,17 @@ class _Call:
         self.method = method
         self.request = request
 
-    def __await__(self) -> Generator[_Call, Any, Any]:
+    def __await__(self) -> Generator[_SuspendedCall, Any, Any]:
         return (yield self)
 
 
-class _Suspending:
+class _SuspendingCaller:
     async def call(self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
-        reply: ReplyT = await _Call(method, request)
+        reply: ReplyT = await _SuspendedCall(method, request)
         return reply
 
 
-SUSPENDING = _Suspending()
+SUSPENDING = _SuspendingCaller()
 """The `Caller` for handlers that `PlainRead` runs. They must not await anything else."""
 
 
@@ -97,14 +97,14 @@ class ReceivedReply:
     """The `Caller` for a handler that moves to the general path after the reply to its first call has arrived."""
 
     def __init__(self, data: bytes, reads: ReadFastPath, servers: Caller) -> None:
-        self._data: bytes | None = data
+        self._reply_data: bytes | None = data
         self._reads = reads
-        self._servers = servers
+        self._server_caller = servers
 
     async def call(self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
-        data, self._data = self._data, None
+        data, self._reply_data = self._reply_data, None
         if data is None:
-            return await self._servers.call(method, request)
+            return await self._server_caller.call(method, request)
         return await self._reads.decode(method, request, data)
 
 
@@ -121,17 +121,17 @@ def decode_outcome(method: Method[Any, ReplyT], outcome: bytes | RPCError) -> Re
 class PlainRead(Generic[ResultT]):
     """A handler split into two pure halves: building its RPC, and turning a reply into a result."""
 
-    __slots__ = ("_body", "_start", "_suspended", "method", "request")
+    __slots__ = ("_body", "_start_handler", "_suspended_handler", "method", "request")
 
     def __init__(self, start: Callable[[], Awaitable[ResultT]], datacenter: str) -> None:
         """Run the handler, by calling `start`, up to its RPC. Raises NotPlain, or what the handler raises."""
-        self._start = start
+        self._start_handler = start
         work = start().__await__()
         call = next(work, None)
-        if not isinstance(call, _Call) or not is_plain(call.method, call.request, datacenter):
+        if not isinstance(call, _SuspendedCall) or not is_plain(call.method, call.request, datacenter):
             work.close()
             raise NotPlain
-        self._suspended: Generator[Any, Any, ResultT] | None = work
+        self._suspended_handler: Generator[Any, Any, ResultT] | None = work
         self.method, self.request = call.method, call.request
         self._body = b""
 
@@ -146,9 +146,9 @@ class PlainRead(Generic[ResultT]):
 
         Raises NotPlain if the handler makes a second RPC.
         """
-        work, self._suspended = self._suspended, None
+        work, self._suspended_handler = self._suspended_handler, None
         if work is None:
-            work = self._start().__await__()
+            work = self._start_handler().__await__()
             next(work)
         try:
             if isinstance(reply, RPCError):

@@ -103,19 +103,19 @@ class Registry:
         central: CentralConfig | None = None,
     ) -> None:
         """Create the registry. `synced` waits until the changes so far have reached the catalog."""
-        self._synced = synced
+        self._wait_synced = synced
         self.central = central
         self.state = state
         self.sidecar_ports = sidecar_ports
         self._persistence = persistence
         self._settings = settings
-        self._tools = tools
+        self._dependencies = tools
         self._log = log
         self._definitions: dict[str, CheckType] = {}
         self._runners: dict[str, asyncio.Task[None]] = {}
-        self._set_aside = DetachedProbes()
-        self._deferrals: dict[str, asyncio.TimerHandle] = {}
-        self._ttl: dict[str, TTLTimer] = {}
+        self._detached_probes = DetachedProbes()
+        self._deferral_timers: dict[str, asyncio.TimerHandle] = {}
+        self._ttl_timers: dict[str, TTLTimer] = {}
         self._alias_changed: dict[str, asyncio.Event] = {}
         self._tasks = TaskOwner(log)
         self._stopped = False
@@ -138,7 +138,7 @@ class Registry:
                 for identity, check in self._definitions.items()
                 if check.deregister_critical_service_after > 0 and check_type_name(check) != ALIAS.name
             }
-            for service_id in self.state.critical_too_long(limits, self._tools.clock.boottime()):
+            for service_id in self.state.critical_too_long(limits, self._dependencies.clock.boottime()):
                 self._log.info("Check for service has been critical for too long, deregistering", service=service_id)
                 self.remove_service(service_id)
 
@@ -149,10 +149,10 @@ class Registry:
             await self.kept.write()
         for identity in list(self._runners):
             self._stop_runner(identity)
-        self._set_aside.cancel()
-        for handle in self._deferrals.values():
+        self._detached_probes.cancel()
+        for handle in self._deferral_timers.values():
             handle.cancel()
-        self._deferrals.clear()
+        self._deferral_timers.clear()
         await self._tasks.wait_cancelled()
         await self._persistence.wait_persisted(self._persistence.queued)
 
@@ -177,8 +177,8 @@ class Registry:
                     await self._persistence.wait_persisted(self._persistence.queued)
         if self.central is not None:
             await self.central.wait_for_defaults()
-        if self._synced is not None:
-            await self._synced()
+        if self._wait_synced is not None:
+            await self._wait_synced()
         return result
 
     # --- services ---------------------------------------------------------------------------------------------
@@ -294,17 +294,17 @@ class Registry:
     ) -> None:
         identity = row.check_id
         self._stop_runner(identity, may_return=True)
-        running = self._set_aside.take(identity, lambda: digest(check, row) if check else "")
+        running = self._detached_probes.take(identity, lambda: digest(check, row) if check else "")
         saved = None
         if check is not None and check.ttl > 0:
-            now_unix = self._tools.clock.wall_ns() // 1_000_000_000
+            now_unix = self._dependencies.clock.wall_ns() // 1_000_000_000
             is_restored = not persist or self.kept.has_status(check, row)
             saved = self._persistence.load_state(identity, now_unix) if is_restored else None
             if saved is not None:
                 row = replace(row, status=saved.status, output=saved.output)
         elif check is not None:
             row = self.kept.restored(check, row)
-        self.state.add_check(row, token, from_config=from_config, now=self._tools.clock.boottime())
+        self.state.add_check(row, token, from_config=from_config, now=self._dependencies.clock.boottime())
         if persist and not from_config:
             self._persistence.save_check(row, check, token, source=REMOTE if check is not None else LOCAL)
         if check is not None:
@@ -327,11 +327,11 @@ class Registry:
 
     def update_ttl(self, identity: str, status: str, output: str) -> None:
         """Record an update for a TTL check. Raises NotTTL."""
-        timer = self._ttl.get(identity)
+        timer = self._ttl_timers.get(identity)
         if timer is None:
             raise NotTTL(f'CheckID "{identity}" does not have associated TTL')
         kept = timer.update(status, output)
-        expires = self._tools.clock.wall_ns() // 1_000_000_000 + int(timer.ttl_s)
+        expires = self._dependencies.clock.wall_ns() // 1_000_000_000 + int(timer.ttl_s)
         self._persistence.save_state(TTLState(identity, status, kept, expires))
 
     # --- undoing ----------------------------------------------------------------------------------------------
@@ -400,7 +400,7 @@ class Registry:
         services, checks = self.state.entries()
         checks = {identity: entry for identity, entry in checks.items() if not self.kept.is_unconfirmed(identity)}
         before = PreReloadState(
-            services, checks, {identity: timer.last_output for identity, timer in self._ttl.items()}
+            services, checks, {identity: timer.last_output for identity, timer in self._ttl_timers.items()}
         )
         for identity in list(self._runners):
             self._stop_runner(identity, may_return=True)
@@ -412,10 +412,10 @@ class Registry:
 
     def carry_over(self, before: PreReloadState) -> None:
         """Restore the status and output of checks that survived a reload. Unchanged entries need no sync."""
-        self._set_aside.cancel()
+        self._detached_probes.cancel()
         self.state.carry_over(before.services, before.checks)
         for identity, text in before.said.items():
-            if (timer := self._ttl.get(identity)) is not None:
+            if (timer := self._ttl_timers.get(identity)) is not None:
                 timer.restore(text)
 
     # --- restore ----------------------------------------------------------------------------------------------
@@ -463,29 +463,31 @@ class Registry:
             self._runners[identity] = self._tasks.start_task(work, f"check {identity}")
 
     def _ttl_runner(self, identity: str, check: CheckType, saved: TTLState | None) -> Coroutine[Any, Any, None]:
-        timer = TTLTimer(check, self._report, output_bytes_max=output_limit(check, self._settings.output_bytes_max))
+        timer = TTLTimer(
+            check, self._report_result, output_bytes_max=output_limit(check, self._settings.output_bytes_max)
+        )
         if saved is not None:
             timer.restore(saved.output)
-        self._ttl[identity] = timer
+        self._ttl_timers[identity] = timer
         return timer.run()
 
     def _check_runner(self, identity: str, check: CheckType, token: str) -> Coroutine[Any, Any, None]:
         """Return the coroutine that runs a check other than a TTL check."""
         if check_kinds(check)[0] is not ALIAS:
             limit = output_limit(check, self._settings.output_bytes_max)
-            probe = self.exposed.probe(check, lambda routed: create_probe(routed, self._tools, limit))
+            probe = self.exposed.probe(check, lambda routed: create_probe(routed, self._dependencies, limit))
             first_s_max = FIRST_RUN_S if self.kept.is_unconfirmed(identity) else math.inf
-            return run_probe(check, probe, self._report, self._tools.random, first_s_max=first_s_max)
+            return run_probe(check, probe, self._report_result, self._dependencies.random, first_s_max=first_s_max)
         if check.alias_node:
             return run_remote_alias(
                 check,
-                self._tools.caller,
-                self._report,
+                self._dependencies.caller,
+                self._report_result,
                 datacenter=self.state.node.datacenter,
                 token=lambda: self.state.secret_of(token, from_config=False),
             )
         changed = self._alias_changed[identity] = asyncio.Event()
-        return run_alias(identity, self._alias_evaluator(check.alias_service), changed, self._report)
+        return run_alias(identity, self._alias_evaluator(check.alias_service), changed, self._report_result)
 
     def _alias_evaluator(self, service_id: str) -> Callable[[], Result]:
         def evaluate() -> Result:
@@ -519,32 +521,32 @@ class Registry:
             and check_kinds(check)[0] is not ALIAS
             and identity in self._runners
         ):
-            self._set_aside.put(identity, digest(check, row), self._runners.pop(identity))
-        self._ttl.pop(identity, None)
+            self._detached_probes.put(identity, digest(check, row), self._runners.pop(identity))
+        self._ttl_timers.pop(identity, None)
         self._alias_changed.pop(identity, None)
-        if (handle := self._deferrals.pop(identity, None)) is not None:
+        if (handle := self._deferral_timers.pop(identity, None)) is not None:
             handle.cancel()
         if (task := self._runners.pop(identity, None)) is not None:
             task.cancel()
 
-    def _report(self, identity: str, status: str, output: str) -> None:
+    def _report_result(self, identity: str, status: str, output: str) -> None:
         defer = self._settings.update_interval_s > 0 and not self.kept.is_unconfirmed(identity)
         check, row = self._definitions.get(identity), self.state.check(identity)
         is_urgent = row is not None and is_first_reason(status, row.output, output)
         if is_urgent and check and check.interval:  # a crashing task may be gone within seconds
             defer = False
         self.kept.confirm(identity)
-        now = self._tools.clock.boottime()
+        now = self._dependencies.clock.boottime()
         if self.state.update_check(identity, status, output, now, defer_output=defer):
             interval = self._settings.update_interval_s
-            delay = interval / 2 + self._tools.random.uniform(0, interval)
+            delay = interval / 2 + self._dependencies.random.uniform(0, interval)
             if is_urgent:
                 delay = min(delay, FIRST_REASON_S)
             loop = asyncio.get_running_loop()
-            if (before := self._deferrals.pop(identity, None)) is not None:
+            if (before := self._deferral_timers.pop(identity, None)) is not None:
                 before.cancel()  # the deferred output was already sent with a status change
-            self._deferrals[identity] = loop.call_later(delay, self._end_deferral, identity)
+            self._deferral_timers[identity] = loop.call_later(delay, self._end_deferral, identity)
 
     def _end_deferral(self, identity: str) -> None:
-        self._deferrals.pop(identity, None)
+        self._deferral_timers.pop(identity, None)
         self.state.end_deferral(identity)

@@ -30,7 +30,7 @@ def _name_in_errors(what: str) -> Iterator[None]:
         raise ConfigError(f"{what}: {error}") from None
 
 
-def _with_ports(registry: Registry, definitions: Definitions, given: Iterable[NodeService]) -> Definitions:
+def _with_sidecar_ports(registry: Registry, definitions: Definitions, given: Iterable[NodeService]) -> Definitions:
     """Assign each sidecar a port: its previous one, or one that no service in `definitions` or `given` uses.
 
     Raises ConfigError.
@@ -58,7 +58,7 @@ def _with_ports(registry: Registry, definitions: Definitions, given: Iterable[No
 def load(registry: Registry, definitions: Definitions) -> None:
     """Load the configured services and checks, together with the persisted ones. Raises ConfigError."""
     saved = registry.saved_services()
-    definitions = _with_ports(registry, definitions, (entry.service for entry in saved))
+    definitions = _with_sidecar_ports(registry, definitions, (entry.service for entry in saved))
     for number, service in enumerate(definitions.services):
         with _name_in_errors(f"services[{number}]"):
             registry.add_service(
@@ -74,7 +74,7 @@ def load(registry: Registry, definitions: Definitions) -> None:
 def validate_definitions(registry: Registry, definitions: Definitions) -> Definitions:
     """Raise ConfigError if `load` would, without changing anything. Return the definitions for `reload_definitions`."""
     given, live = registry.state.given_services(), registry.state.live_services()
-    definitions = _with_ports(registry, definitions, (live[identity] for identity in given))
+    definitions = _with_sidecar_ports(registry, definitions, (live[identity] for identity in given))
     for number, service in enumerate(definitions.services):
         with _name_in_errors(f"services[{number}]"):
             registry.validate_all(definition_checks(service))

@@ -54,7 +54,7 @@ class RemoteClusterReads:
         self._call = call
         self._datacenter = datacenter
         self._token = token
-        self._report = report
+        self._report_problem = report
         self._own_name = self._own_domain = ""
 
     def begin(self, own_name: str, trust_domain: str) -> None:
@@ -126,7 +126,7 @@ class RemoteClusterReads:
             return None
         usable, refused = known
         for peer, cause in refused.items():
-            self._report(f"service {service}: peer {peer}: {cause}")
+            self._report_problem(f"service {service}: peer {peer}: {cause}")
         return PeerCallers(
             own=PeerTrust((), self._own_domain, roots=()),
             gateway=Identity(self._own_domain, self._datacenter, "", role=MESH_GATEWAY).uri,
@@ -177,10 +177,12 @@ class RemoteClusterReads:
         """Set the Envoy cluster name of a target in a peer cluster, and report any reason that it is unreachable."""
         about, trust = f"service {target.service} at peer {target.peer}", usable.get(target.peer.lower())
         if trust is None:
-            self._report(f"{about}: {refused.get(target.peer.lower(), peers.NO_BUNDLE)}")
+            self._report_problem(f"{about}: {refused.get(target.peer.lower(), peers.NO_BUNDLE)}")
             return target
         if not instances:
-            self._report(f"{about}: the peer does not export it, it has no sidecar, or the peer has no mesh gateway")
+            self._report_problem(
+                f"{about}: the peer does not export it, it has no sidecar, or the peer has no mesh gateway"
+            )
         elif peers.imported_meta(instances, trust) is None:
-            self._report(f"{about}: the peer did not send a server name and identity from its own trust domain")
+            self._report_problem(f"{about}: the peer did not send a server name and identity from its own trust domain")
         return replace(target, name=f"{target.service}.default.{target.peer}.external.{trust.trust_domain}")

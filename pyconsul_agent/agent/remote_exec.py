@@ -54,13 +54,13 @@ class Job(Record):
     wait_s: float
 
 
-class _Refused(Exception):
+class _SessionEnded(Exception):
     """The session has ended, so no client is waiting for the result."""
 
 
 def read_target(payload: bytes | None) -> tuple[str, str]:
     """Return the prefix and the session that an event names. Raises DecodeError."""
-    value = _object(payload or b"")
+    value = _parse_json_object(payload or b"")
     prefix, session = value.get("Prefix"), value.get("Session")
     for part in (prefix, session):
         if not isinstance(part, str) or not part or len(part) > NAME_CHARACTERS_MAX:
@@ -71,7 +71,7 @@ def read_target(payload: bytes | None) -> tuple[str, str]:
 
 def read_job(value: bytes | None) -> Job:
     """Parse a job from a key's value. Raises DecodeError."""
-    spec = _object(value or b"")
+    spec = _parse_json_object(value or b"")
     command, arguments, script, wait = (spec.get(key) for key in ("Command", "Args", "Script", "Wait"))
     words = arguments if isinstance(arguments, list) else []
     if not all(isinstance(word, str) and "\0" not in word for word in words):
@@ -87,7 +87,7 @@ def read_job(value: bytes | None) -> Job:
     return Job(text, tuple(words), decoded, min(max(wait_s, WAIT_S_MIN), WAIT_S_MAX))
 
 
-def _object(data: bytes) -> dict[str, object]:
+def _parse_json_object(data: bytes) -> dict[str, object]:
     try:
         value = json.loads(data)
     except (ValueError, RecursionError) as error:
@@ -97,23 +97,23 @@ def _object(data: bytes) -> dict[str, object]:
     return value
 
 
-class _Output:
+class _OutputBuffer:
     """A bounded buffer of program output that has not been written to the KV store yet."""
 
     def __init__(self) -> None:
-        self._waiting = bytearray()
+        self._pending_bytes = bytearray()
         self._dropping = False
         self._wake = asyncio.Event()
         self.ended = False
 
     def feed(self, data: bytes) -> None:
         """Append output, dropping whatever exceeds the limit."""
-        room = BACKLOG_BYTES_MAX - len(self._waiting)
-        self._waiting += data[: max(room, 0)]
+        room = BACKLOG_BYTES_MAX - len(self._pending_bytes)
+        self._pending_bytes += data[: max(room, 0)]
         if len(data) <= room:
             self._dropping = self._dropping and room < BACKLOG_BYTES_MAX // 2
         elif not self._dropping:
-            self._waiting += DROPPED
+            self._pending_bytes += DROPPED
             self._dropping = True
         self._wake.set()
 
@@ -124,18 +124,18 @@ class _Output:
 
     async def chunk(self, quiet_s: float) -> bytes | None:
         """Return the next chunk: empty if there was no output for `quiet_s`, or None after the last one."""
-        if not self._waiting and not self.ended:
+        if not self._pending_bytes and not self.ended:
             await self._wait_for_wakeup(quiet_s)
-        if self._waiting and len(self._waiting) < CHUNK_BYTES and not self.ended:
+        if self._pending_bytes and len(self._pending_bytes) < CHUNK_BYTES and not self.ended:
             try:
                 async with timeout(CHUNK_DEADLINE_S):
-                    while len(self._waiting) < CHUNK_BYTES and not self.ended:
+                    while len(self._pending_bytes) < CHUNK_BYTES and not self.ended:
                         self._wake.clear()
                         await self._wake.wait()
             except TimeoutError:
                 pass  # send the partial chunk
-        taken = bytes(self._waiting[:CHUNK_BYTES])
-        del self._waiting[:CHUNK_BYTES]
+        taken = bytes(self._pending_bytes[:CHUNK_BYTES])
+        del self._pending_bytes[:CHUNK_BYTES]
         return None if self.ended and not taken else taken
 
     async def _wait_for_wakeup(self, limit_s: float) -> None:
@@ -170,22 +170,22 @@ class RemoteExec:
         self._node = node
         self._datacenter = datacenter
         self._token = token
-        self._temporary = temporary
-        self._running = 0
+        self._make_temp_path = temporary
+        self._running_count = 0
 
     async def run(self, event: Event) -> None:
         """Run the job that an event names. Failures caused by other nodes or clients are logged, not raised."""
         self._log.debug("received remote exec event", id=event.id)
-        if self._running >= JOBS_MAX:
+        if self._running_count >= JOBS_MAX:
             self._log.warn("remote exec refused: too many jobs are running", id=event.id)
             return
-        self._running += 1
+        self._running_count += 1
         try:
             await self._run(event)
-        except (ConsulError, _Refused) as error:
+        except (ConsulError, _SessionEnded) as error:
             self._log.error("remote exec ended early", id=event.id, error=str(error))
         finally:
-            self._running -= 1
+            self._running_count -= 1
 
     async def _run(self, event: Event) -> None:
         prefix, session = read_target(event.payload)
@@ -217,24 +217,24 @@ class RemoteExec:
         row = DirEntry(key=key.encode("utf-8", "surrogateescape"), value=value or None, session=session)
         request = KVSRequest(datacenter=self._datacenter, op="lock", dir_ent=row, token=self._token())
         if not await self._caller.call(KVS_APPLY, request):
-            raise _Refused(f"write of {key} failed")
+            raise _SessionEnded(f"write of {key} failed")
 
     async def _execute(self, job: Job, write: Write) -> int:
         """Run the job and return its exit code. On any exit, stop the program and remove the script file."""
         script = ""
         arguments = list(job.arguments)
         if job.script:
-            script = self._temporary()
+            script = self._make_temp_path()
             self._files.write_atomic(script, job.script, mode=0o700)
         if not arguments:
             arguments = [SHELL, "-c", script or job.command]
         self._log.info("remote exec", command=" ".join(arguments))
-        output = _Output()
+        output = _OutputBuffer()
         program = asyncio.get_running_loop().create_task(
             self._run_program(arguments, output), name="remote exec program"
         )
         try:
-            await _upload(output, write, job.wait_s)
+            await _upload_output(output, write, job.wait_s)
             return await program
         finally:
             program.cancel()
@@ -242,7 +242,7 @@ class RemoteExec:
             if script:
                 self._files.remove(script)
 
-    async def _run_program(self, arguments: list[str], output: _Output) -> int:
+    async def _run_program(self, arguments: list[str], output: _OutputBuffer) -> int:
         try:
             ended = await self._process.run(
                 arguments, timeout_s=JOB_S_MAX, output_bytes_max=CHUNK_BYTES, on_output=output.feed
@@ -255,7 +255,7 @@ class RemoteExec:
         return max(ended.exit_code, -1)
 
 
-async def _upload(output: _Output, write: Write, wait_s: float) -> None:
+async def _upload_output(output: _OutputBuffer, write: Write, wait_s: float) -> None:
     number = 0
     while (chunk := await output.chunk(wait_s)) is not None:
         await write(f"out/{number:05x}", chunk)

@@ -15,29 +15,29 @@ class Rollbacks:
     """The journals of the requests that are waiting for the disk, oldest first."""
 
     def __init__(self) -> None:
-        self._waiting: list[UndoLog] = []
-        self._recording: UndoLog | None = None
+        self._pending_logs: list[UndoLog] = []
+        self._current_log: UndoLog | None = None
 
     def record(self, journal: UndoLog, work: Callable[[], T]) -> T:
         """Run `work` and record its changes in `journal`. The caller must call `close` afterwards."""
-        self._waiting.append(journal)
-        self._recording = journal
+        self._pending_logs.append(journal)
+        self._current_log = journal
         try:
             return work()
         finally:
-            self._recording = None
+            self._current_log = None
 
     def record_undo(self, key: Hashable, undo: Undo) -> None:
         """Record how to undo a change to `key`. Call this before a registration makes the change."""
-        if self._recording is None:
+        if self._current_log is None:
             self.make_permanent(key)
         else:
-            self._recording.setdefault(key, undo)
+            self._current_log.setdefault(key, undo)
 
     def make_permanent(self, key: Hashable) -> None:
         """Make a change to `key` permanent, so that no earlier request can undo it."""
-        for journal in self._waiting:
-            if journal is not self._recording:
+        for journal in self._pending_logs:
+            if journal is not self._current_log:
                 journal.pop(key, None)
 
     def close(self, journal: UndoLog, *, undo: bool) -> None:
@@ -45,11 +45,11 @@ class Rollbacks:
 
         An entry that a later request has changed again is rolled back only if that request fails too.
         """
-        at = next(position for position, other_journal in enumerate(self._waiting) if other_journal is journal)
-        del self._waiting[at]
+        at = next(position for position, other_journal in enumerate(self._pending_logs) if other_journal is journal)
+        del self._pending_logs[at]
         if not undo:
             return
-        later = {key: other_journal for other_journal in reversed(self._waiting[at:]) for key in other_journal}
+        later = {key: other_journal for other_journal in reversed(self._pending_logs[at:]) for key in other_journal}
         for key, step in journal.items():
             if key in later:
                 later[key][key] = step

@@ -64,7 +64,7 @@ class TokenFile:
     """Sets the agent's tokens, and persists them if that is enabled and there is a data directory."""
 
     def __init__(self, own: OwnTokens, files: Files, blocking: Blocking, data_dir: str, *, keeps: bool) -> None:
-        self._own = own
+        self._own_tokens = own
         self._files = files
         self._blocking = blocking
         self._path = f"{data_dir}/{FILE_NAME}" if data_dir and keeps else ""
@@ -74,8 +74,8 @@ class TokenFile:
         """Persist a new secret, and then start using it. On OSError, nothing is changed."""
         async with self._write_lock:
             if self._path:
-                given = {**self._own.overrides, kind: secret}
+                given = {**self._own_tokens.overrides, kind: secret}
                 body = {STORED_NAMES[kind]: given[kind] for kind in STORED_NAMES if given.get(kind)}
                 data = json.dumps(body).encode()
                 await self._blocking(lambda: self._files.write_atomic(self._path, data, mode=0o600))
-            self._own.set_secret(kind, secret)
+            self._own_tokens.set_secret(kind, secret)

@@ -56,13 +56,13 @@ class TransparentWatch:
             upstreams, [egress for egress in egresses if egress is not None], passes_through, frozenset(allowed)
         )
 
-    def _request(self, service: str) -> ServiceSpecificRequest:
+    def _service_request(self, service: str) -> ServiceSpecificRequest:
         return ServiceSpecificRequest(datacenter=self._datacenter, token=self._token, service_name=service)
 
     def _allowed_services(
         self, what: str, kind: CacheType[ServiceSpecificRequest, IndexedServiceList], source: str
     ) -> list[str]:
-        reply = self._reads.cached(f"allowed {what} of {source}", kind, self._request(source)).value
+        reply = self._reads.cached(f"allowed {what} of {source}", kind, self._service_request(source)).value
         return sorted(service.name for service in reply.services or ()) if reply else []
 
     def _imported_services(self) -> list[PeeredName]:
@@ -75,14 +75,14 @@ class TransparentWatch:
         return self._reads.memoize(("instances", peer, service), self._read_instances, peer, service)
 
     def _read_instances(self, peer: str, service: str) -> tuple[CheckServiceNode, ...]:
-        asked = replace(self._request(service), connect=True, peer_name=peer)
+        asked = replace(self._service_request(service), connect=True, peer_name=peer)
         reply = self._reads.cached(f"instances of {asked.service_name}", HEALTH_NODES, asked).value
         return tuple(reply.nodes or ()) if reply else ()
 
     def _egress(self, name: str) -> Egress | None:
         query = ConfigEntryQuery(datacenter=self._datacenter, token=self._token, kind=kinds.SERVICE_DEFAULTS, name=name)
         defaults = self._reads.cached(f"{kinds.SERVICE_DEFAULTS} {name}", DEFAULTS_ENTRY, query).value
-        asked = replace(self._request(name), service_kind=kinds.TERMINATING_GATEWAY)
+        asked = replace(self._service_request(name), service_kind=kinds.TERMINATING_GATEWAY)
         gateways = self._reads.cached(f"terminating gateways of {name}", GATEWAYS, asked).value
         entry = defaults.entry if defaults else None
         if not isinstance(entry, ServiceConfigEntry) or entry.destination is None:

@@ -103,28 +103,28 @@ class Watches:
         self._poster = poster
         self._environ = environ
         self._log = log
-        self._running: list[tuple[str, asyncio.Task[None]]] = []
+        self._watch_tasks: list[tuple[str, asyncio.Task[None]]] = []
         self._tasks = TaskOwner(log)
 
     def __len__(self) -> int:
-        return len(self._running)
+        return len(self._watch_tasks)
 
     def replace_watches(self, wanted: Sequence[Definition]) -> None:
         """Replace the running watches with `wanted`. Unchanged watches keep running."""
         left = Counter(definition.key for definition in wanted)
         kept = []
-        for key, task in self._running:
+        for key, task in self._watch_tasks:
             if left[key] > 0:
                 left[key] -= 1
                 kept.append((key, task))
             else:
                 task.cancel()
-        self._running = kept
+        self._watch_tasks = kept
         for definition in wanted:
             if left[definition.key] > 0:
                 left[definition.key] -= 1
                 task = self._tasks.start_task(self._run(definition), definition.label)
-                self._running.append((definition.key, task))
+                self._watch_tasks.append((definition.key, task))
 
     async def stop(self) -> None:
         """Stop all watches and wait until their programs have exited. Idempotent."""

@@ -44,25 +44,29 @@ class OutputDecoder:
 
     def __init__(self, body: BodySink) -> None:
         self._body = body
-        self._head = b""
-        self._left = 0
-        self._plain = False
+        self._frame_header = b""
+        self._frame_bytes_left = 0
+        self._is_unframed = False
 
     def feed(self, data: bytes) -> None:
         """Decode the next part of the response body. See `BodySink`."""
         while data:
-            if self._plain or self._left:
-                piece, data = (data, b"") if self._plain else (data[: self._left], data[self._left :])
-                self._left = max(self._left - len(piece), 0)
+            if self._is_unframed or self._frame_bytes_left:
+                piece, data = (
+                    (data, b"")
+                    if self._is_unframed
+                    else (data[: self._frame_bytes_left], data[self._frame_bytes_left :])
+                )
+                self._frame_bytes_left = max(self._frame_bytes_left - len(piece), 0)
                 self._body.feed(piece)
                 continue
-            missing = FRAME_HEADER_BYTES - len(self._head)
-            self._head, data = self._head + data[:missing], data[missing:]
-            if self._head[0] > 2 or self._head[1:4].strip(b"\0"):
-                self._plain = True
-                self._body.feed(self._head)
-            elif len(self._head) == FRAME_HEADER_BYTES:
-                self._left, self._head = int.from_bytes(self._head[4:], "big"), b""
+            missing = FRAME_HEADER_BYTES - len(self._frame_header)
+            self._frame_header, data = self._frame_header + data[:missing], data[missing:]
+            if self._frame_header[0] > 2 or self._frame_header[1:4].strip(b"\0"):
+                self._is_unframed = True
+                self._body.feed(self._frame_header)
+            elif len(self._frame_header) == FRAME_HEADER_BYTES:
+                self._frame_bytes_left, self._frame_header = int.from_bytes(self._frame_header[4:], "big"), b""
 
 
 class DockerExecutor:
@@ -70,7 +74,7 @@ class DockerExecutor:
 
     def __init__(self, client: Client, host: str = "") -> None:
         self._client, self._host = client, host
-        self._version: str | None = None
+        self._api_version: str | None = None
         """The API version that this Engine speaks, as a path prefix."""
 
     def probe(self, check: CheckType, *, output_bytes_max: int) -> Probe:
@@ -81,23 +85,23 @@ class DockerExecutor:
         async def probe() -> Result:
             nonlocal begun
             try:
-                if begun and (await self._inspect(begun)).get("Running"):
+                if begun and (await self._inspect_exec(begun)).get("Running"):
                     return Result(CRITICAL, "the command from a previous run has not finished yet")
-                begun = await self._create(check)
+                begun = await self._create_exec(check)
                 output = await self._run(begun, check, output_bytes_max)
-                code = (await self._inspect(begun)).get("ExitCode")
+                code = (await self._inspect_exec(begun)).get("ExitCode")
             except DockerFailed as error:
                 return Result(CRITICAL, str(error))
             except NetTimeout:
                 return Result(CRITICAL, "context deadline exceeded")
             except NetError as error:
-                self._version = None  # the Engine may come back with a different version
+                self._api_version = None  # the Engine may come back with a different version
                 return Result(CRITICAL, f"create exec failed for container {container}: {error}")
             return Result(script_status(code if isinstance(code, int) else -1), output)
 
         return probe
 
-    async def _create(self, check: CheckType) -> str:
+    async def _create_exec(self, check: CheckType) -> str:
         """Create an exec instance without starting it, and return its ID."""
         container = check.docker_container_id
         wanted = {
@@ -112,7 +116,7 @@ class DockerExecutor:
         if answer.status == 404:
             raise DockerFailed(f"create exec failed for unknown container {container}")
         _require_status(answer, 201, f"create exec failed for container {container}", said.data)
-        return quote(str(_document(said.data).get("Id", "")), safe="")
+        return quote(str(_parse_json_object(said.data).get("Id", "")), safe="")
 
     async def _run(self, run: str, check: CheckType, limit: int) -> str:
         """Start an exec instance, wait for it to finish, and return its output."""
@@ -125,11 +129,11 @@ class DockerExecutor:
             raise NetTimeout(answer.problem)
         return with_capture_note(said.data, said.total, limit)
 
-    async def _inspect(self, run: str) -> dict[str, Any]:
+    async def _inspect_exec(self, run: str) -> dict[str, Any]:
         """Return the state of an exec instance, or an empty dict if the Engine no longer knows it."""
         said = HeadBuffer(ANSWER_BYTES_MAX)
         answer = await self._send_request("GET", f"/exec/{run}/json", said, CALL_S)
-        return _document(said.data) if answer.status == 200 else {}
+        return _parse_json_object(said.data) if answer.status == 200 else {}
 
     async def _send_request(
         self, method: str, path: str, body: BodySink, timeout_s: float, content: dict[str, Any] | None = None
@@ -140,9 +144,9 @@ class DockerExecutor:
 
         engine = DockerEngine(self._client, self._host)
         try:
-            if self._version is None:
-                self._version = await engine.version()
-            return await engine.ask(method, self._version + path, body, content, timeout_s)
+            if self._api_version is None:
+                self._api_version = await engine.version()
+            return await engine.ask(method, self._api_version + path, body, content, timeout_s)
         except BadHost as error:
             raise DockerFailed(str(error)) from None
 
@@ -154,7 +158,7 @@ def _require_status(answer: ResponseHead, status: int, words: str, said: bytes) 
         raise DockerFailed(f"{words} with status {answer.status}: {text}")
 
 
-def _document(data: bytes) -> dict[str, Any]:
+def _parse_json_object(data: bytes) -> dict[str, Any]:
     try:
         value = json.loads(data)
     except ValueError:

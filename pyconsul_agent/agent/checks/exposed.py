@@ -51,7 +51,7 @@ class ExposedChecks:
             if check.service_id
             and check.service_id in hosts
             and (
-                _path(self._definitions[identity])
+                _exposed_path(self._definitions[identity])
                 if identity in self._definitions
                 else identity in self._listener_addresses
             )
@@ -78,7 +78,7 @@ class ExposedChecks:
             for identity, (_, port) in self._listener_addresses.items()
             if port
             and self._state.checks[identity].check.service_id == service_id
-            and (path := _path(self._definitions.get(identity) or CheckType()))
+            and (path := _exposed_path(self._definitions.get(identity) or CheckType()))
         ]
 
     def probe(self, check: CheckType, make: Callable[[CheckType], Probe]) -> Probe:
@@ -96,7 +96,7 @@ class ExposedChecks:
         return run
 
 
-def _path(check: CheckType) -> ExposePath | None:
+def _exposed_path(check: CheckType) -> ExposePath | None:
     """Return the path to expose, without a listener port, or None if the check cannot be exposed."""
     try:
         if check.grpc and not check.grpc_use_tls:

@@ -92,12 +92,12 @@ class ExternalChecks:
         token: Callable[[], str],
         log: Log,
     ) -> None:
-        self._tools = tools
+        self._dependencies = tools
         self._settings = settings
-        self._gate = gate
+        self._version_gate = gate
         self._token = token
         self._log = log
-        self._group = CheckRunnerGroup(
+        self._runner_group = CheckRunnerGroup(
             tools.caller,
             datacenter=settings.datacenter,
             node=settings.node,
@@ -107,14 +107,14 @@ class ExternalChecks:
         self._tasks = TaskOwner(log)
         self._agents: tuple[str, ...] = ()
         self._watch_task: asyncio.Task[None] | None = None
-        self._expiry: asyncio.TimerHandle | None = None
-        self._lists = 0
-        self._running: dict[Key, SharedCheck] = {}
+        self._expiry_timer: asyncio.TimerHandle | None = None
+        self._list_generation = 0
+        self._running_checks: dict[Key, SharedCheck] = {}
         self._runners: dict[Key, asyncio.Task[None]] = {}
-        self._probed: dict[str, str] = {}
-        self._unwritten: dict[Key, None] = {}
+        self._probed_addresses: dict[str, str] = {}
+        self._unwritten_checks: dict[Key, None] = {}
         self._has_unwritten = asyncio.Event()
-        self._warned: dict[str, float] = {}
+        self._warned_at: dict[str, float] = {}
 
     def stats(self) -> dict[str, str]:
         """Return the section for `consul info`: the size of the group, and this agent's share."""
@@ -123,9 +123,9 @@ class ExternalChecks:
 
     def _warn(self, text: str, **fields: str) -> None:
         """Log a warning, but each distinct text at most once per `WARN_AGAIN_S`."""
-        now = self._tools.clock.monotonic()
-        if now >= self._warned.get(text, now):
-            self._warned[text] = now + WARN_AGAIN_S
+        now = self._dependencies.clock.monotonic()
+        if now >= self._warned_at.get(text, now):
+            self._warned_at[text] = now + WARN_AGAIN_S
             self._log.warn(text, **fields)
 
     # --- the group ------------------------------------------------------------------------------------------------
@@ -141,23 +141,25 @@ class ExternalChecks:
                 started_at = loop.time()
                 try:
                     async with timeout(CALL_S):
-                        agents = await self._group.renew()
+                        agents = await self._runner_group.renew()
                 except (ConsulError, TimeoutError) as error:
-                    if loop.time() - failing_since >= self._group.ttl_s:  # do not warn during startup or an election
+                    if (
+                        loop.time() - failing_since >= self._runner_group.ttl_s
+                    ):  # do not warn during startup or an election
                         self._warn("Cannot participate in running external checks", error=str(error) or "no response")
                 else:
                     failing_since = started_at
-                    self._update_agents(agents, until=started_at + self._group.ttl_s)
+                    self._update_agents(agents, until=started_at + self._runner_group.ttl_s)
                 await sleep(RENEW_S)
         finally:
-            if self._expiry is not None:
-                self._expiry.cancel()
+            if self._expiry_timer is not None:
+                self._expiry_timer.cancel()
             await self._tasks.close()
 
     def _update_agents(self, agents: tuple[str, ...], *, until: float) -> None:
-        if self._expiry is not None:
-            self._expiry.cancel()
-        self._expiry = asyncio.get_running_loop().call_at(until, self._on_session_expired)
+        if self._expiry_timer is not None:
+            self._expiry_timer.cancel()
+        self._expiry_timer = asyncio.get_running_loop().call_at(until, self._on_session_expired)
         if agents != self._agents:
             self._log.info("Sharing external checks with other agents", agents=len(agents))
             self._agents = agents
@@ -167,12 +169,14 @@ class ExternalChecks:
 
     def _on_session_expired(self) -> None:
         """Stop all checks, because the session may have expired and other agents may take them over."""
-        self._log.warn("Stopping external checks: the session was not renewed in time", checks=len(self._running))
+        self._log.warn(
+            "Stopping external checks: the session was not renewed in time", checks=len(self._running_checks)
+        )
         self._agents = ()
         if self._watch_task is not None:
             self._watch_task.cancel()
-        for key in list(self._running):
-            self._stop(key)
+        for key in list(self._running_checks):
+            self._stop_runner(key)
 
     async def _publish_reports(self) -> None:
         """Periodically report to the servers which checks this agent runs."""
@@ -181,23 +185,23 @@ class ExternalChecks:
             await sleep(REPORT_PAUSE_S)
             if not self._agents:
                 continue
-            report, now = self._own_report(), self._tools.clock.monotonic()
+            report, now = self._own_report(), self._dependencies.clock.monotonic()
             if report == published or (now < due and _without_run_times(report) == _without_run_times(published)):
                 continue
             try:
                 async with timeout(CALL_S):
-                    await self._group.publish(report)
+                    await self._runner_group.publish(report)
             except (ConsulError, TimeoutError) as error:
                 self._warn("Cannot report the state of external checks", error=str(error) or "no response")
             else:
                 published, due = report, now + REPORT_AGAIN_S
 
     def _own_report(self) -> Report:
-        checks = self._running.values()
+        checks = self._running_checks.values()
         return Report(
-            self._group.session,
+            self._runner_group.session,
             {check.name: check.ran_unix_s for check in checks},
-            {check.name: problem for check in checks if (problem := self._problem(check))},
+            {check.name: problem for check in checks if (problem := self._write_problem(check))},
             [
                 row_digest(check.row)
                 for check in checks
@@ -205,9 +209,9 @@ class ExternalChecks:
             ],
         )
 
-    def _problem(self, shared: SharedCheck) -> str:
+    def _write_problem(self, shared: SharedCheck) -> str:
         """Return why a check's results do not reach the catalog, or "" if they do."""
-        if unsupported_field_error(shared.row, self._gate, ignored=()):
+        if unsupported_field_error(shared.row, self._version_gate, ignored=()):
             return external.HELD
         return shared.problem or (external.REFUSED if shared.is_refused else "")
 
@@ -216,7 +220,7 @@ class ExternalChecks:
     async def _watch_catalog(self, agents: Sequence[str]) -> None:
         """Watch the catalog, and run the checks that are assigned to this agent out of `agents`."""
         index, known, is_first = 0, dict[str, bool](), True
-        await run_paced(self._run_assigned([shared.row for shared in self._running.values()], agents, known))
+        await run_paced(self._run_assigned([shared.row for shared in self._running_checks.values()], agents, known))
         while True:
             request = ChecksInStateRequest(
                 datacenter=self._settings.datacenter,
@@ -226,10 +230,10 @@ class ExternalChecks:
                 max_query_time=duration(LIST_WAIT_S),
                 token=self._token(),
             )
-            self._lists += 1
+            self._list_generation += 1
             try:
                 async with timeout(2 * CALL_S + (LIST_WAIT_S if index else 0)):
-                    reply = await self._tools.caller.call(HEALTH_CHECKS_IN_STATE, request)
+                    reply = await self._dependencies.caller.call(HEALTH_CHECKS_IN_STATE, request)
                     probed = await self._probed_nodes()
             except (ConsulError, TimeoutError) as error:
                 index = 0
@@ -238,7 +242,7 @@ class ExternalChecks:
                 # Servers do not report whether ACLs filtered the result.
                 if not (reply.health_checks or probed) and (known or is_first):
                     self._log.info("No checks were found on external nodes, or the token is not allowed to read them")
-                index, is_first, self._probed = reply.index, False, probed
+                index, is_first, self._probed_addresses = reply.index, False, probed
                 known = await run_paced(
                     self._run_assigned(_with_node_checks(reply.health_checks or (), probed), agents, known)
                 )
@@ -247,7 +251,7 @@ class ExternalChecks:
     async def _probed_nodes(self) -> dict[str, str]:
         """Return the addresses of the nodes to probe, by node name. Raises ConsulError."""
         request = DCSpecificRequest(datacenter=self._settings.datacenter, node_meta_filters=PROBED, token=self._token())
-        reply = await self._tools.caller.call(CATALOG_LIST_NODES, request)
+        reply = await self._dependencies.caller.call(CATALOG_LIST_NODES, request)
         return {node.node: node.address or node.node for node in reply.nodes or ()}
 
     async def _ports_of(self, node: str) -> list[int]:
@@ -256,7 +260,7 @@ class ExternalChecks:
         while True:
             try:
                 async with timeout(CALL_S):
-                    found = (await self._tools.caller.call(CATALOG_NODE_SERVICES, request)).node_services
+                    found = (await self._dependencies.caller.call(CATALOG_NODE_SERVICES, request)).node_services
             except (ConsulError, TimeoutError) as error:
                 self._warn("Cannot list the services of an external node", node=node, error=str(error) or "no response")
                 await sleep(RENEW_S)
@@ -286,8 +290,8 @@ class ExternalChecks:
                 kept.add((row.node, row.check_id))
             if count % SLICE_ROWS == 0:
                 yield
-        for key in [key for key in self._running if key not in kept]:
-            self._stop(key)
+        for key in [key for key in self._running_checks if key not in kept]:
+            self._stop_runner(key)
         return is_own
 
     def _checks_with_expect(self) -> set[str]:
@@ -295,17 +299,21 @@ class ExternalChecks:
 
         A Consul leader lists them without that field.
         """
-        if not self._gate.own_refusal("Expect"):
+        if not self._version_gate.own_refusal("Expect"):
             return set()
-        return self._group.expecting() | set(self._own_report().expecting)
+        return self._runner_group.expecting() | set(self._own_report().expecting)
 
     def _ensure_running(self, row: HealthCheck, expecting: Set[str]) -> bool:
         """Start a check, or update its row if it is already running. Return False if it needs no runner."""
         key = row.node, row.check_id
-        shared = self._running.get(key)
-        if shared is not None and shared.written_during == self._lists and row.modify_index < shared.row.modify_index:
+        shared = self._running_checks.get(key)
+        if (
+            shared is not None
+            and shared.written_during == self._list_generation
+            and row.modify_index < shared.row.modify_index
+        ):
             return True
-        address, problem = self._probed.get(row.node, "") if is_node_check(row) else "", ""
+        address, problem = self._probed_addresses.get(row.node, "") if is_node_check(row) else "", ""
         if expecting and not row.definition.expect and row_digest(row) in expecting:
             problem = external.HELD
         if (
@@ -317,20 +325,23 @@ class ExternalChecks:
             shared.row = row
             self._note_change(key, shared)
             return True
-        self._stop(key)
+        self._stop_runner(key)
         if not (needs_runner(row) or is_node_check(row)):
             return False
-        shared = self._running[key] = SharedCheck(row, address, problem)
+        shared = self._running_checks[key] = SharedCheck(row, address, problem)
         if not problem:
-            self._start(key, shared)
+            self._start_runner(key, shared)
         return True
 
-    def _start(self, key: Key, shared: SharedCheck) -> None:
+    def _start_runner(self, key: Key, shared: SharedCheck) -> None:
         row, settings = shared.row, self._settings
         if shared.address:
-            check, probe = NODE_PROBE, node_probe(shared.address, partial(self._ports_of, row.node), self._tools)
+            check, probe = NODE_PROBE, node_probe(shared.address, partial(self._ports_of, row.node), self._dependencies)
         elif (defined := check_of(row.definition)) is not None:
-            check, probe = defined, create_probe(defined, self._tools, output_limit(defined, settings.output_bytes_max))
+            check, probe = (
+                defined,
+                create_probe(defined, self._dependencies, output_limit(defined, settings.output_bytes_max)),
+            )
         else:
             if needs_runner(row):
                 shared.problem = external.NOT_RUNNABLE
@@ -339,21 +350,21 @@ class ExternalChecks:
             return
         thresholds = Thresholds(settings.success_before_passing, settings.failures_before_critical)
         if has_result(row):
-            shared.output_due = self._tools.clock.monotonic() + settings.update_interval_s
+            shared.output_due = self._dependencies.clock.monotonic() + settings.update_interval_s
             thresholds.resume()
         work = run_probe(
             check,
             partial(self._run_probe, shared, probe),
-            partial(self._report, key),
-            self._tools.random,
+            partial(self._record_result, key),
+            self._dependencies.random,
             first_s_max=FIRST_RUN_S_MAX,
             thresholds=thresholds,
         )
         self._runners[key] = self._tasks.start_task(work, f"external check {row.node}/{row.check_id}")
 
-    def _stop(self, key: Key) -> None:
-        self._unwritten.pop(key, None)
-        self._running.pop(key, None)
+    def _stop_runner(self, key: Key) -> None:
+        self._unwritten_checks.pop(key, None)
+        self._running_checks.pop(key, None)
         if (task := self._runners.pop(key, None)) is not None:
             task.cancel()
 
@@ -363,18 +374,18 @@ class ExternalChecks:
         try:
             return await probe()
         finally:
-            shared.ran_unix_s = int(seconds(self._tools.clock.wall_ns()))
+            shared.ran_unix_s = int(seconds(self._dependencies.clock.wall_ns()))
 
-    def _report(self, key: Key, _: str, status: str, output: str) -> None:
-        if (shared := self._running.get(key)) is not None:
+    def _record_result(self, key: Key, _: str, status: str, output: str) -> None:
+        if (shared := self._running_checks.get(key)) is not None:
             shared.record_result(
-                Result(status, "" if self._settings.discards_output else output), self._tools.clock.monotonic()
+                Result(status, "" if self._settings.discards_output else output), self._dependencies.clock.monotonic()
             )
             self._note_change(key, shared)
 
     def _note_change(self, key: Key, shared: SharedCheck) -> None:
-        if shared.operations(self._tools.clock.monotonic()):
-            self._unwritten[key] = None
+        if shared.operations(self._dependencies.clock.monotonic()):
+            self._unwritten_checks[key] = None
             self._has_unwritten.set()
 
     async def _write_results(self) -> None:
@@ -394,11 +405,11 @@ class ExternalChecks:
     def _next_batch(self) -> list[tuple[Key, TxnOp]]:
         batch: list[tuple[Key, TxnOp]] = []
         rows = size = 0
-        while self._unwritten and rows < WRITES_MAX and size < WRITE_BYTES_MAX:
-            del self._unwritten[key := next(iter(self._unwritten))]
-            operations = self._running[key].operations(self._tools.clock.monotonic())
+        while self._unwritten_checks and rows < WRITES_MAX and size < WRITE_BYTES_MAX:
+            del self._unwritten_checks[key := next(iter(self._unwritten_checks))]
+            operations = self._running_checks[key].operations(self._dependencies.clock.monotonic())
             if problem := unsupported_field_error(
-                operations, self._gate, ignored=()
+                operations, self._version_gate, ignored=()
             ):  # the write would strip the definition
                 self._warn("Cannot write the result of an external check", node=key[0], check=key[1], error=problem)
             elif operations:
@@ -413,22 +424,22 @@ class ExternalChecks:
         request = TxnRequest(
             datacenter=self._settings.datacenter, ops=tuple(op for _, op in batch), token=self._token()
         )
-        reply = await self._tools.caller.call(TXN_APPLY, request)
+        reply = await self._dependencies.caller.call(TXN_APPLY, request)
         if reply.errors:
             refused = {batch[error.op_index][0]: error.what for error in reply.errors if error.op_index < len(batch)}
             for key, what in refused.items():
-                if not what.endswith("index is stale") and key in self._running:
-                    self._running[key].is_refused = True
+                if not what.endswith("index is stale") and key in self._running_checks:
+                    self._running_checks[key].is_refused = True
                     self._warn("Cannot write the result of an external check", node=key[0], check=key[1], error=what)
-            self._unwritten |= {
-                key: None for key, _ in batch if refused and key not in refused and key in self._running
+            self._unwritten_checks |= {
+                key: None for key, _ in batch if refused and key not in refused and key in self._running_checks
             }
             return
         for row in (result.check for result in reply.results or () if result.check is not None):
-            running = self._running.get((row.node, row.check_id))
+            running = self._running_checks.get((row.node, row.check_id))
             if running and running.is_same(row) and row.modify_index >= running.row.modify_index:
-                running.row, running.written_during, running.is_refused = row, self._lists, False
-                running.output_due = self._tools.clock.monotonic() + self._settings.update_interval_s
+                running.row, running.written_during, running.is_refused = row, self._list_generation, False
+                running.output_due = self._dependencies.clock.monotonic() + self._settings.update_interval_s
         for _, operation in batch:
             if (gone := operation.service) is not None:
                 self._on_deregistered(gone.node, gone.service.id)
@@ -436,9 +447,11 @@ class ExternalChecks:
     def _on_deregistered(self, node: str, service_id: str) -> None:
         self._log.info("Deregistered an external service that was critical for too long", node=node, service=service_id)
         for key in [
-            key for key, shared in self._running.items() if key[0] == node and shared.row.service_id == service_id
+            key
+            for key, shared in self._running_checks.items()
+            if key[0] == node and shared.row.service_id == service_id
         ]:
-            self._stop(key)
+            self._stop_runner(key)
 
 
 def _without_run_times(report: Report) -> Report:

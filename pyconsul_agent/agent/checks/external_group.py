@@ -37,7 +37,7 @@ class CheckRunnerGroup:
         self._node = node
         self._token = token
         self._session = ""
-        self._listed: object = None
+        self._last_listing: object = None
         self._entries: tuple[DirEntry, ...] = ()
         self.ttl_s = max(ttl_s, TTL_S_MIN)
 
@@ -71,7 +71,7 @@ class CheckRunnerGroup:
             session = Session(
                 name=SESSION_NAME, node=self._node, behavior="delete", ttl=f"{self.ttl_s}s", node_checks=("serfHealth",)
             )
-            self._session = await self._apply("create", session)
+            self._session = await self._apply_session_op("create", session)
         own = PREFIX + self._node.encode(errors="surrogateescape")
         if (held := await self._locked_keys()).get(own) != self._session:
             entry = DirEntry(key=own, session=self._session)
@@ -96,9 +96,9 @@ class CheckRunnerGroup:
         request = NodeSpecificRequest(datacenter=self._datacenter, node=self._node, token=self._token())
         for session in (await self._caller.call(methods.SESSION_NODE_SESSIONS, request)).sessions or ():
             if session.name == SESSION_NAME:
-                await self._apply("destroy", Session(id=session.id))
+                await self._apply_session_op("destroy", Session(id=session.id))
 
-    async def _apply(self, op: str, session: Session) -> str:
+    async def _apply_session_op(self, op: str, session: Session) -> str:
         request = SessionRequest(datacenter=self._datacenter, op=op, session=session, token=self._token())
         return await self._caller.call(methods.SESSION_APPLY, request)
 
@@ -106,8 +106,8 @@ class CheckRunnerGroup:
         """Return the locked keys and their sessions. Reports may be large, so values are read only after a change."""
         listing = KeyListRequest(datacenter=self._datacenter, prefix=PREFIX, token=self._token())
         names = await self._caller.call(methods.KVS_LIST_KEYS, listing)
-        if (names.index, names.keys) != self._listed:
+        if (names.index, names.keys) != self._last_listing:
             request = KeyRequest(datacenter=self._datacenter, key=PREFIX, token=self._token())
             self._entries = (await self._caller.call(methods.KVS_LIST, request)).entries or ()
-            self._listed = names.index, names.keys
+            self._last_listing = names.index, names.keys
         return {entry.key: entry.session for entry in self._entries if entry.session}

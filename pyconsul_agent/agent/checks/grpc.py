@@ -60,7 +60,7 @@ def probe(check: CheckType, tools: CheckDependencies, output_bytes_max: int) -> 
             service, host, port = split_target(target)
             async with timeout(timeout_s):
                 status = await run_over_http2(
-                    tools, host, port, check, lambda wire: _health(wire, service, target), tls=check.grpc_use_tls
+                    tools, host, port, check, lambda wire: _query_health(wire, service, target), tls=check.grpc_use_tls
                 )
         except RPCFailed as error:
             return Result(CRITICAL, str(error))
@@ -77,7 +77,7 @@ def probe(check: CheckType, tools: CheckDependencies, output_bytes_max: int) -> 
     return run
 
 
-async def _health(wire: HTTP2Client, service: str, target: str) -> int:
+async def _query_health(wire: HTTP2Client, service: str, target: str) -> int:
     """Call the health service and return the serving status. Raises RPCFailed."""
     name = service.encode()
     message = bytes_field(1, name) if name else b""
@@ -106,13 +106,13 @@ async def _health(wire: HTTP2Client, service: str, target: str) -> int:
                     raise RPCFailed("ResourceExhausted", "grpc: received message larger than max")
                 wire.h2.acknowledge_received_data(event.flow_controlled_length or 0, stream)
             elif isinstance(event, h2.events.StreamEnded):
-                return _status(told, bytes(body))
+                return _parse_response_status(told, bytes(body))
             elif isinstance(event, h2.events.StreamReset):
                 raise RPCFailed("Internal", f"stream terminated by RST_STREAM with error code: {event.error_code}")
     raise RPCFailed("Unavailable", "transport is closing")
 
 
-def _status(told: dict[str, str], body: bytes) -> int:
+def _parse_response_status(told: dict[str, str], body: bytes) -> int:
     """Return the serving status from a response's headers, trailers and body. Raises RPCFailed."""
     if told.get(":status", "200") != "200":
         raise RPCFailed("Unavailable", f"unexpected HTTP status code received from server: {told[':status']}")

@@ -40,7 +40,7 @@ class HTTP2Client:
         self.scheme = scheme
         self._reader = reader
         self._writer = writer
-        self._frames = bytearray()
+        self._frame_buffer = bytearray()
         config = h2.config.H2Configuration(client_side=True, header_encoding="utf-8")
         self.h2 = h2.connection.H2Connection(config)
         self.h2.initiate_connection()
@@ -68,7 +68,7 @@ class HTTP2Client:
         """Return the complete frames except GOAWAY. h2 rejects all frames after a GOAWAY, although calls in progress
         may still get a response.
         """
-        frames, kept = self._frames, bytearray()
+        frames, kept = self._frame_buffer, bytearray()
         frames += data
         while len(frames) >= FRAME_HEADER_BYTES:
             size = FRAME_HEADER_BYTES + int.from_bytes(frames[:3], "big")

@@ -173,7 +173,7 @@ class TTLTimer:
     def __init__(self, check: CheckType, report: Report, *, output_bytes_max: int = OUTPUT_BYTES_MAX) -> None:
         self._check = check
         self._report = report
-        self._limit = output_bytes_max
+        self._output_limit = output_bytes_max
         self._last_output = ""
         self._updated = asyncio.Event()
 
@@ -189,7 +189,7 @@ class TTLTimer:
 
     def update(self, status: str, output: str) -> str:
         """Report an update and restart the timer. Return the output as stored, which may be truncated."""
-        output = truncate_output(output, self._limit)
+        output = truncate_output(output, self._output_limit)
         self._last_output = output
         self._updated.set()
         self._report(self._check.check_id, status, output)

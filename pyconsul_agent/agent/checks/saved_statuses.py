@@ -55,12 +55,12 @@ class SavedStatuses:
         self._clock = clock
         self._loaded_statuses: dict[str, str] = {}
         """The statuses from the file, by digest. Used only while the agent loads its checks."""
-        self._unconfirmed: dict[str, tuple[str, str]] = {}
+        self._unconfirmed_statuses: dict[str, tuple[str, str]] = {}
         """The digest and restored status of each check that has not produced a result yet."""
         self._loaded_at = 0.0
-        self._confirmed: dict[str, tuple[CheckType, str]] = {}
+        self._confirmed_definitions: dict[str, tuple[CheckType, str]] = {}
         """The definition, and its digest, that produced each check's last result."""
-        self._written: dict[str, str] = {}
+        self._written_statuses: dict[str, str] = {}
         self._changed = asyncio.Event()
 
     # --- at the start -------------------------------------------------------------------------------------------
@@ -68,10 +68,10 @@ class SavedStatuses:
     def load(self) -> None:
         """Read the file. Call this before adding the configured and persisted checks."""
         self._loaded_at = self._clock.boottime()
-        written_ns, self._written = self._persistence.load_statuses()
+        written_ns, self._written_statuses = self._persistence.load_statuses()
         if 0 <= self._clock.wall_ns() - written_ns <= AGE_S_MAX * NANOSECONDS_PER_SECOND:
             self._loaded_statuses = {
-                key: status for key, status in self._written.items() if status in (PASSING, WARNING)
+                key: status for key, status in self._written_statuses.items() if status in (PASSING, WARNING)
             }
 
     def has_status(self, check: CheckType, row: HealthCheck) -> bool:
@@ -80,69 +80,69 @@ class SavedStatuses:
 
     def restored(self, check: CheckType, row: HealthCheck) -> HealthCheck:
         """Return the row of a check that the agent runs, with its saved status applied if there is one."""
-        kept = self._unconfirmed.pop(row.check_id, None)
+        kept = self._unconfirmed_statuses.pop(row.check_id, None)
         if kept is None and not self._loaded_statuses:
             return row
         key = digest(check, row)
         status = kept[1] if kept is not None and kept[0] == key else self._loaded_statuses.get(key)
         if status is None or self._clock.boottime() - self._loaded_at > AGE_S_MAX:
             return row
-        self._unconfirmed[row.check_id] = key, status
+        self._unconfirmed_statuses[row.check_id] = key, status
         return replace(row, status=status, output=RESTORED_OUTPUT)
 
     def is_unconfirmed(self, identity: str) -> bool:
         """Return whether a check has a restored status but no result of its own yet."""
-        return identity in self._unconfirmed
+        return identity in self._unconfirmed_statuses
 
     # --- while the agent runs -----------------------------------------------------------------------------------
 
     def confirm(self, identity: str) -> None:
         """Record that a check has produced a result."""
-        self._unconfirmed.pop(identity, None)
+        self._unconfirmed_statuses.pop(identity, None)
         check, row = self._definitions.get(identity), self._state.check(identity)
         if check is None or row is None:
             return
-        known = self._confirmed.get(identity)
+        known = self._confirmed_definitions.get(identity)
         if known is None or known[0] is not check:
-            self._confirmed[identity] = check, digest(check, row)
+            self._confirmed_definitions[identity] = check, digest(check, row)
             self._changed.set()
 
     def forget(self, identity: str) -> None:
         """Forget a check that was removed or replaced."""
-        self._unconfirmed.pop(identity, None)
-        self._confirmed.pop(identity, None)
+        self._unconfirmed_statuses.pop(identity, None)
+        self._confirmed_definitions.pop(identity, None)
 
     async def run(self) -> None:
         """Keep the file up to date until cancelled. Checks that are registered from now on get no restored status."""
         loop = asyncio.get_running_loop()
         self._loaded_statuses, refresh_at = {}, loop.time() + REFRESH_S
-        self._state.watch(self._wake)
+        self._state.watch(self._wake_writer)
         try:
             while True:
                 with suppress(TimeoutError):
-                    async with timeout_at(refresh_at if self._written else None):
+                    async with timeout_at(refresh_at if self._written_statuses else None):
                         await self._changed.wait()
                 self._changed.clear()
                 if await self.write(is_due=loop.time() >= refresh_at):
                     refresh_at = loop.time() + REFRESH_S
                 await sleep(PAUSE_S)
         finally:
-            self._state.unwatch(self._wake)
+            self._state.unwatch(self._wake_writer)
 
-    def _wake(self, service_id: str) -> None:
+    def _wake_writer(self, service_id: str) -> None:
         self._changed.set()
 
     async def write(self, *, is_due: bool = True) -> bool:
         """Write the file if the statuses have changed or a refresh `is_due`. Return whether it was written."""
         statuses = {}
-        for identity, (check, key) in list(self._confirmed.items()):
+        for identity, (check, key) in list(self._confirmed_definitions.items()):
             row = self._state.check(identity)
             if row is None or self._definitions.get(identity) != check:
-                del self._confirmed[identity]
+                del self._confirmed_definitions[identity]
             elif row.status in (PASSING, WARNING):
                 statuses[key] = row.status
-        if statuses != self._written or (statuses and is_due):
+        if statuses != self._written_statuses or (statuses and is_due):
             await self._persistence.save_statuses(self._clock.wall_ns(), statuses)
-            self._written = statuses
+            self._written_statuses = statuses
             return True
         return False

@@ -18,9 +18,9 @@ class Thresholds:
         self, success_before_passing: int = 0, failures_before_critical: int = 0, failures_before_warning: int = 0
     ) -> None:
         """Set the thresholds. Without `failures_before_warning`, failures are never reported as a warning."""
-        self._success_before = success_before_passing
-        self._failures_before = failures_before_critical
-        self._warning_before = failures_before_warning
+        self._passing_threshold = success_before_passing
+        self._critical_threshold = failures_before_critical
+        self._warning_threshold = failures_before_warning
         self._successes = success_before_passing
         self._failures = failures_before_critical
 
@@ -33,12 +33,12 @@ class Thresholds:
         if status in (PASSING, WARNING):
             self._successes += 1
             self._failures = 0
-            return status if self._successes >= self._success_before else ""
+            return status if self._successes >= self._passing_threshold else ""
         self._failures += 1
         self._successes = 0
-        if self._failures >= self._failures_before:
+        if self._failures >= self._critical_threshold:
             return status
-        return WARNING if self._failures >= self._warning_before > 0 else ""
+        return WARNING if self._failures >= self._warning_threshold > 0 else ""
 
 
 def is_first_reason(status: str, before: str, output: str) -> bool:

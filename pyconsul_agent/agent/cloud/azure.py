@@ -63,10 +63,10 @@ class AzureProvider:
         self._rest = rest
 
     async def __call__(self, settings: Settings) -> list[str]:
-        cloud = self._cloud(settings)
-        subscription = self._value(settings, "subscription_id") or await self._own_subscription()
+        cloud = self._cloud_urls(settings)
+        subscription = self._setting_or_env(settings, "subscription_id") or await self._own_subscription()
         first = url = f"{cloud.api}{_listing_path(subscription, settings)}?api-version={API_VERSION}"
-        session = Session(self._rest, API, partial(self._token, settings, cloud))
+        session = Session(self._rest, API, partial(self._fetch_token, settings, cloud))
         found: list[str] = []
         while True:
             page = await session.page(url)
@@ -80,10 +80,10 @@ class AzureProvider:
             if not _is_same_origin(url, first):  # the request would carry the access token
                 raise NetError(f"{API.name} returned a next-page link to a different host, which was not followed")
 
-    def _value(self, settings: Settings, key: str) -> str:
+    def _setting_or_env(self, settings: Settings, key: str) -> str:
         return next(filter(None, (settings.get(key), *map(self._environ.get, ENV_VARS[key]))), "")
 
-    def _cloud(self, settings: Settings) -> Cloud:
+    def _cloud_urls(self, settings: Settings) -> Cloud:
         known = CLOUDS.get((self._environ.get("AZURE_ENVIRONMENT") or "AzurePublicCloud").lower())
         if known is None:
             raise NetError("AZURE_ENVIRONMENT must be AzurePublicCloud, AzureUSGovernmentCloud or AzureChinaCloud")
@@ -92,12 +92,15 @@ class AzureProvider:
             login = f"https://{login}"
         return Cloud(api=(settings.get("endpoint") or known.api).rstrip("/"), login=login.rstrip("/"))
 
-    async def _token(self, settings: Settings, cloud: Cloud) -> str:
+    async def _fetch_token(self, settings: Settings, cloud: Cloud) -> str:
         """Return a new access token, using the client secret if there is one, or else the managed identity."""
-        client, secret = self._value(settings, "client_id"), self._value(settings, "secret_access_key")
+        client, secret = (
+            self._setting_or_env(settings, "client_id"),
+            self._setting_or_env(settings, "secret_access_key"),
+        )
         if not secret:
             return await self._token_of_managed_identity(client, cloud)
-        tenant = self._value(settings, "tenant_id")
+        tenant = self._setting_or_env(settings, "tenant_id")
         if not (tenant and client):
             raise NetError("a client secret also needs tenant_id and client_id, or ARM_TENANT_ID and ARM_CLIENT_ID")
         form = {
@@ -106,7 +109,7 @@ class AzureProvider:
             "client_secret": secret,
             "scope": f"{cloud.api}/.default",
         }
-        call = Call(url=f"{cloud.login}/{_segment(tenant)}/oauth2/v2.0/token", form=form, secrets=(secret,))
+        call = Call(url=f"{cloud.login}/{_quote_segment(tenant)}/oauth2/v2.0/token", form=form, secrets=(secret,))
         return await self._rest.access_token(LOGIN, call)
 
     async def _token_of_managed_identity(self, client: str, cloud: Cloud) -> str:
@@ -133,16 +136,16 @@ class AzureProvider:
         return Call(url=f"{base}/metadata/{path}?{urlencode(query, errors='replace')}", headers=(("Metadata", "true"),))
 
 
-def _segment(text: str) -> str:
+def _quote_segment(text: str) -> str:
     return quote(text, safe="", errors="replace")
 
 
 def _listing_path(subscription: str, settings: Settings) -> str:
-    path = f"/subscriptions/{_segment(subscription)}"
+    path = f"/subscriptions/{_quote_segment(subscription)}"
     if not settings.get("vm_scale_set"):
         return f"{path}/providers/Microsoft.Network/networkInterfaces"
-    path += f"/resourceGroups/{_segment(settings['resource_group'])}/providers/Microsoft.Compute"
-    return f"{path}/virtualMachineScaleSets/{_segment(settings['vm_scale_set'])}/networkInterfaces"
+    path += f"/resourceGroups/{_quote_segment(settings['resource_group'])}/providers/Microsoft.Compute"
+    return f"{path}/virtualMachineScaleSets/{_quote_segment(settings['vm_scale_set'])}/networkInterfaces"
 
 
 def _is_same_origin(url: str, other: str) -> bool:

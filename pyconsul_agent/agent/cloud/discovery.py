@@ -37,13 +37,13 @@ class Discovery:
 
         Raises NetError if there are none.
         """
-        answers = await asyncio.gather(*map(self._find, given))
+        answers = await asyncio.gather(*map(self._find_addresses, given))
         found = [address for addresses, _ in answers for address in addresses]
         if not found:
             raise NetError(f"No servers to join: {'; '.join(problem for _, problem in answers)}")
         return list(dict.fromkeys(found))
 
-    async def _find(self, text: str) -> tuple[list[str], str]:
+    async def _find_addresses(self, text: str) -> tuple[list[str], str]:
         """Return the addresses for one string, and the reason to report if there are none."""
         if (settings := self._settings.get(text)) is None:
             return [text], ""

@@ -83,7 +83,7 @@ def _parse_credentials(data: bytes) -> Document:
     return document
 
 
-def _text(document: Document, key: str, default: str = "") -> str:
+def _string_field(document: Document, key: str, default: str = "") -> str:
     value = document.get(key) or default
     if not isinstance(value, str) or not value:
         raise ValueError(f"the key {key} is missing")
@@ -92,28 +92,28 @@ def _text(document: Document, key: str, default: str = "") -> str:
 
 def _login_call(document: Document, now: int) -> Call:
     """Return the OAuth request for the credentials in a file. Raises ValueError."""
-    kind, url = _text(document, "type"), _text(document, "token_uri", TOKEN_URL)
+    kind, url = _string_field(document, "type"), _string_field(document, "token_uri", TOKEN_URL)
     if kind == "service_account":
-        assertion = _assertion(document, url, now)
+        assertion = _jwt_assertion(document, url, now)
         return Call(url=url, form={"grant_type": JWT_GRANT, "assertion": assertion}, secrets=(assertion,))
     if kind == "authorized_user":
-        secrets = {key: _text(document, key) for key in ("client_secret", "refresh_token")}
-        form = {"grant_type": "refresh_token", "client_id": _text(document, "client_id"), **secrets}
+        secrets = {key: _string_field(document, key) for key in ("client_secret", "refresh_token")}
+        form = {"grant_type": "refresh_token", "client_id": _string_field(document, "client_id"), **secrets}
         return Call(url=url, form=form, secrets=tuple(secrets.values()))
     raise ValueError("only the types service_account and authorized_user are supported")
 
 
-def _assertion(document: Document, audience: str, now: int) -> str:
+def _jwt_assertion(document: Document, audience: str, now: int) -> str:
     """Return the JWT with which a service account asks for a token (RFC 7523). Raises ValueError."""
-    key = load_key(_text(document, "private_key"))
+    key = load_key(_string_field(document, "private_key"))
     if not isinstance(key, rsa.RSAPrivateKey):
         raise ValueError("private_key is not an RSA key")
     header = {"alg": "RS256", "typ": "JWT"}
     if document.get("private_key_id"):
-        header["kid"] = _text(document, "private_key_id")
+        header["kid"] = _string_field(document, "private_key_id")
     issued = now - BACKDATED_S
     claims = {
-        "iss": _text(document, "client_email"),
+        "iss": _string_field(document, "client_email"),
         "scope": SCOPE,
         "aud": audience,
         "iat": issued,

@@ -64,10 +64,10 @@ class Credentials:
     async def access(self, kubeconfig: str) -> APIServerAccess:
         """Return the address and credentials, from `kubeconfig` if it is set. Raises NetError."""
         try:
-            entry = await self._blocking(lambda: self._entry(kubeconfig))
+            entry = await self._blocking(lambda: self._load_context(kubeconfig))
             if entry.get("exec") and not any(entry.get(key) for key in STATIC_CREDENTIAL_KEYS):
                 entry |= await self._run_plugin(entry)
-            return await self._blocking(lambda: self._access(entry))
+            return await self._blocking(lambda: self._api_server_access(entry))
         except OSError as error:
             raise NetError(f"{error.filename or 'kubeconfig'}: {(error.strerror or str(error)).lower()}") from None
         except ValueError as error:
@@ -77,12 +77,12 @@ class Credentials:
         except (TypeError, LookupError, AttributeError):
             raise NetError(f"{kubeconfig or 'the kubeconfig'} has a value of the wrong type") from None
 
-    def _entry(self, kubeconfig: str) -> Entry:
+    def _load_context(self, kubeconfig: str) -> Entry:
         environ = self._environ
         usual = environ.get("KUBECONFIG") or f"{environ.get('HOME', '')}/.kube/config"
         host, port = environ.get("KUBERNETES_SERVICE_HOST"), environ.get("KUBERNETES_SERVICE_PORT")
         if paths := [kubeconfig] if kubeconfig else [path for path in usual.split(":") if self._files.is_file(path)]:
-            documents = [(path, _document(path, self._read(path))) for path in paths]
+            documents = [(path, _parse_kubeconfig(path, self._read(path))) for path in paths]
             if kubeconfig or not (host and port) or any(document.get("current-context") for _, document in documents):
                 return _current_context(documents)
         if not (host and port):
@@ -92,7 +92,7 @@ class Credentials:
         server = f"https://{endpoint(host, int(port))}"
         return {"server": server, "certificate-authority": f"{ACCOUNT}/ca.crt", "tokenFile": f"{ACCOUNT}/token"}
 
-    def _access(self, entry: Entry) -> APIServerAccess:
+    def _api_server_access(self, entry: Entry) -> APIServerAccess:
         def source(key: str) -> str:
             return f"{key}-data" if entry.get(f"{key}-data") else str(entry.get(key) or "")
 
@@ -145,7 +145,7 @@ class Credentials:
             environment={**self._environ, **variables, "KUBERNETES_EXEC_INFO": json.dumps(info)},
         )
         output = result.output.decode(errors="replace")
-        if result.exit_code != 0 or not (status := _status(output)):
+        if result.exit_code != 0 or not (status := _exec_credential_status(output)):
             said = "" if "{" in output or result.exit_code == 0 else redacted(" ".join(output.split()))
             how = "timed out" if result.timed_out else f"exit code {result.exit_code}"
             raise ValueError(
@@ -156,7 +156,7 @@ class Credentials:
         return {**found, "token": status.get("token")}
 
 
-def _status(output: str) -> Any:
+def _exec_credential_status(output: str) -> Any:
     """Return the status of the ExecCredential in a plugin's output (which includes stderr), or None."""
     for brace in islice(re.finditer(r"\{", output), BRACES_MAX):
         with suppress(ValueError, RecursionError):
@@ -166,7 +166,7 @@ def _status(output: str) -> Any:
     return None
 
 
-def _document(path: str, data: bytes) -> Mapping[str, Any]:
+def _parse_kubeconfig(path: str, data: bytes) -> Mapping[str, Any]:
     require_extra("k8s")
     import yaml
 

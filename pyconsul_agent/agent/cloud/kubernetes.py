@@ -36,16 +36,16 @@ class KubernetesProvider:
     def __init__(
         self, access: Callable[[str], Awaitable[APIServerAccess]], client: Callable[[AgentTLS], Client]
     ) -> None:
-        self._access = access
-        self._client = client
+        self._load_credentials = access
+        self._make_client = client
 
     async def __call__(self, settings: Settings) -> list[str]:
         kubeconfig, on_host = settings.get("kubeconfig", ""), parse_bool(settings.get("host_network") or "false")
-        access, is_fresh = await self._access(kubeconfig), True
+        access, is_fresh = await self._load_credentials(kubeconfig), True
         found: list[str] = []
         following, retries = "", 0
         while True:
-            answer, body = await self._page(access, settings, following)
+            answer, body = await self._fetch_page(access, settings, following)
             if answer.status == 200:
                 addresses, following = _read_page(body, on_host=on_host)
                 found += addresses
@@ -55,7 +55,7 @@ class KubernetesProvider:
                 continue
             may_retry, told = retries < RETRIES_MAX, answer.headers.get("retry-after", "")
             if may_retry and answer.status == 401 and not is_fresh:  # the token has expired between two pages
-                access, is_fresh = await self._access(kubeconfig), True
+                access, is_fresh = await self._load_credentials(kubeconfig), True
             elif may_retry and answer.status == 410 and following:  # the snapshot being paged through has expired
                 found, following = [], ""
             elif may_retry and (answer.status == 429 or (answer.status >= 500 and told)):
@@ -64,7 +64,9 @@ class KubernetesProvider:
                 raise NetError(f"error listing pods: status {answer.status}{error_reason(body)}")
             retries += 1
 
-    async def _page(self, access: APIServerAccess, settings: Settings, following: str) -> tuple[ResponseHead, bytes]:
+    async def _fetch_page(
+        self, access: APIServerAccess, settings: Settings, following: str
+    ) -> tuple[ResponseHead, bytes]:
         query = {
             "labelSelector": settings.get("label_selector"),
             "fieldSelector": settings.get("field_selector"),
@@ -80,7 +82,7 @@ class KubernetesProvider:
             skip_verify=access.skip_verify,
         )
         body, tls = HeadBuffer(PAGE_BYTES_MAX), AgentTLS(Contexts(checks=CheckTLS(access.material, access.server_name)))
-        answer = await self._client(tls).ask(request, body, timeout_s=ANSWER_S)
+        answer = await self._make_client(tls).ask(request, body, timeout_s=ANSWER_S)
         if body.total > PAGE_BYTES_MAX:
             raise NetError(f"error listing pods: a page is larger than {PAGE_BYTES_MAX} bytes")
         if answer.status == 200 and answer.problem:

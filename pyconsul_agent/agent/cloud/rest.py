@@ -78,7 +78,7 @@ class RESTClient:
 
     def __init__(self, client: Client, direct: Client, jitter: Callable[[], float]) -> None:
         self._client = client
-        self._direct = direct
+        self._direct_client = direct
         self._jitter = jitter
         self._not_before: dict[str, float] = {}
         """The loop time before which each service has asked not to receive requests, by service name."""
@@ -99,7 +99,7 @@ class RESTClient:
             if is_transient and retry_after.isdecimal():
                 self._not_before[service.name] = loop.time() + min(float(retry_after), RETRY_AFTER_S_MAX)
             if not is_transient or retries == RETRIES_MAX:
-                reason = _reason(body, call.secrets)
+                reason = _error_reason(body, call.secrets)
                 raise Refused(f"{service.name} responded with status {answer.status}{reason}", answer.status)
             if not retry_after.isdecimal():
                 await sleep(backoff_s(retries, FIRST_PAUSE_S, PAUSE_S_MAX) + self._jitter())
@@ -132,7 +132,7 @@ class RESTClient:
         body = HeadBuffer(RESPONSE_BYTES_MAX)
         try:
             if service.is_metadata:
-                answer = await self._direct.ask(request, body, timeout_s=METADATA_RESPONSE_S)
+                answer = await self._direct_client.ask(request, body, timeout_s=METADATA_RESPONSE_S)
             else:
                 answer = await self._client.ask(request, body, timeout_s=RESPONSE_S)
         except NetError as error:
@@ -152,12 +152,12 @@ class Session:
         self._service = service
         self._log_in = log_in
         self._token = ""
-        self._pages = 0
+        self._page_count = 0
 
     async def page(self, url: str) -> Document:
         """Return one page of a listing. A token that has expired since the last page is replaced. Raises NetError."""
-        self._pages += 1
-        if self._pages > PAGES_MAX:
+        self._page_count += 1
+        if self._page_count > PAGES_MAX:
             raise NetError(f"the listing from {self._service.name} has more than {PAGES_MAX} pages")
         if self._token:
             try:
@@ -187,7 +187,7 @@ def _is_rate_limit(status: int, body: bytes) -> bool:
         return False
 
 
-def _reason(body: bytes, secrets: Iterable[str]) -> str:
+def _error_reason(body: bytes, secrets: Iterable[str]) -> str:
     """Extract the message from an OAuth, Google or Azure error body, prefixed with a colon.
 
     Returns "" for any other body.

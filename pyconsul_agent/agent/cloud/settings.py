@@ -35,7 +35,7 @@ def parse(text: str) -> dict[str, str]:
         if value in ("", "="):
             raise ValueError(f"pair {number} has no value")
         try:
-            key, value = _text(key), _text(value)
+            key, value = _unquote_word(key), _unquote_word(value)
         except ValueError:
             raise ValueError(f"pair {number} has unbalanced quotes or an unknown escape") from None
         if key in settings:
@@ -44,7 +44,7 @@ def parse(text: str) -> dict[str, str]:
     return settings
 
 
-def _text(word: str) -> str:
+def _unquote_word(word: str) -> str:
     if not word.startswith('"'):
         return word
     if len(word) < 2 or not word.endswith('"'):

@@ -132,12 +132,14 @@ def _service_settings(container: Mapping[str, Any]) -> dict[str, str]:
     """Return the container's `SERVICE_` labels and variables, without that prefix."""
     config = container["Config"]
     variables = dict(line.split("=", 1) for line in config.get("Env") or () if "=" in line)
-    public = {name: text for name, text in variables.items() if name.startswith(PREFIX) and _is_public(name, text)}
+    public = {
+        name: text for name, text in variables.items() if name.startswith(PREFIX) and _is_public_variable(name, text)
+    }
     words = {**public, **(config.get("Labels") or {})}
     return {name.removeprefix(PREFIX): text for name, text in words.items() if name.startswith(PREFIX)}
 
 
-def _is_public(variable: str, text: str) -> bool:
+def _is_public_variable(variable: str, text: str) -> bool:
     """Return whether an environment variable may be published in the catalog.
 
     Unlike a label, a variable may be intended only for the program in the container.
@@ -191,11 +193,11 @@ def _describe_service(
         raise ValueError(
             f"{ignored[0]} does not define a supported check: use one of {', '.join(PREFIX + kind for kind in CHECKS)}"
         )
-    check = _check(words, kind, port.address or address, port.outside)
+    check = _build_check(words, kind, port.address or address, port.outside)
     return ContainerService(service, (check,) if check else (), ignored)
 
 
-def _check(words: Mapping[str, str], kind: str, address: str, port: int) -> CheckType | None:
+def _build_check(words: Mapping[str, str], kind: str, address: str, port: int) -> CheckType | None:
     """Build the check that a container requests. Raises ValueError for an invalid label."""
     if words.get("CHECK_EXPECT") and "HTTP" not in kind:
         raise ValueError("SERVICE_CHECK_EXPECT needs SERVICE_CHECK_HTTP or SERVICE_CHECK_HTTPS")
@@ -205,41 +207,43 @@ def _check(words: Mapping[str, str], kind: str, address: str, port: int) -> Chec
     status = words.get("CHECK_INITIAL_STATUS", "")
     if status and status not in STATUSES:
         raise ValueError(f"SERVICE_CHECK_INITIAL_STATUS must be one of {', '.join(sorted(STATUSES))}")
-    reap_after = _duration(words, "CHECK_DEREGISTER_AFTER")
+    reap_after = _duration_setting(words, "CHECK_DEREGISTER_AFTER")
     if kind == "CHECK_TTL":
-        return CheckType(ttl=_duration(words, kind), status=status, deregister_critical_service_after=reap_after)
+        return CheckType(
+            ttl=_duration_setting(words, kind), status=status, deregister_critical_service_after=reap_after
+        )
     script = text.replace("$SERVICE_IP", address).replace("$SERVICE_PORT", str(port))
     return CheckType(
         http=f"{kind.removeprefix('CHECK_').lower()}://{where}/{text.lstrip('/')}" if "HTTP" in kind else "",
         method=words.get(f"{kind}_METHOD") or words.get("CHECK_HTTP_METHOD", "") if "HTTP" in kind else "",
         tcp=where if kind == "CHECK_TCP" else "",
         grpc=where if kind == "CHECK_GRPC" else "",
-        grpc_use_tls=kind == "CHECK_GRPC" and _is_on(words, "CHECK_GRPC_USE_TLS"),
-        tls_skip_verify=_is_on(words, "CHECK_TLS_SKIP_VERIFY"),
+        grpc_use_tls=kind == "CHECK_GRPC" and _bool_setting(words, "CHECK_GRPC_USE_TLS"),
+        tls_skip_verify=_bool_setting(words, "CHECK_TLS_SKIP_VERIFY"),
         deregister_critical_service_after=reap_after,
         script_args=("/bin/sh", "-c", script) if kind == "CHECK_SCRIPT" else None,
-        interval=_duration(words, "CHECK_INTERVAL", INTERVAL),
-        timeout=_duration(words, "CHECK_TIMEOUT"),
+        interval=_duration_setting(words, "CHECK_INTERVAL", INTERVAL),
+        timeout=_duration_setting(words, "CHECK_TIMEOUT"),
         status=status,
-        expect=_expectation(words),
+        expect=_parse_expectation(words),
     )
 
 
-def _is_on(words: Mapping[str, str], key: str) -> bool:
+def _bool_setting(words: Mapping[str, str], key: str) -> bool:
     try:
         return parse_bool(words.get(key) or "false")
     except ValueError:
         raise ValueError(f"{PREFIX}{key} must be true or false") from None
 
 
-def _duration(words: Mapping[str, str], key: str, default: str = "0") -> Duration:
+def _duration_setting(words: Mapping[str, str], key: str, default: str = "0") -> Duration:
     try:
         return parse_duration(words.get(key) or default)
     except ValueError as error:
         raise ValueError(f"{PREFIX}{key}: {error}") from None
 
 
-def _expectation(words: Mapping[str, str]) -> Expectation | None:
+def _parse_expectation(words: Mapping[str, str]) -> Expectation | None:
     """Parse `SERVICE_CHECK_EXPECT`, a JSON object in the format of the HTTP API. Raises ValueError."""
     if not (text := words.get("CHECK_EXPECT")):
         return None

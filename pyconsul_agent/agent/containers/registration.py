@@ -59,7 +59,7 @@ ServiceAuthorizer = Callable[[NodeService, Iterable[CheckType]], None]
 """A function that raises PermissionDenied if a token may not write a service, its checks, or what they replace."""
 
 
-class _Changes:
+class _ChangedContainers:
     """The containers named in events since the last scan. Events continue to be read during a scan."""
 
     def __init__(self) -> None:
@@ -109,7 +109,7 @@ class ContainerRegistrar:
         are disabled.
         """
         self._authorizer_of = judge_of
-        self._refusals = 0
+        self._denied_scan_count = 0
         """The number of consecutive scans that lacked a permission.
 
         Scans run more often while it is nonzero, because the permission may be granted soon.
@@ -118,8 +118,8 @@ class ContainerRegistrar:
         self._tokens_used: dict[str, str] = {}
         self._engine, self._registry, self._log = engine, registry, log
         self._which, self._node, self._address = which, node, address
-        self._known: dict[str, ContainerService] = {}
-        self._inspected: dict[str, Any] = {}
+        self._known_services: dict[str, ContainerService] = {}
+        self._container_details: dict[str, Any] = {}
         """The engine's last response for each running container."""
         self._last_errors: dict[str, str] = {}
         """The last error for each container, so that it is logged only once."""
@@ -131,7 +131,7 @@ class ContainerRegistrar:
             try:
                 async with self._engine.stream(EVENTS) as events:
                     await self.sync_services()
-                    self._log.info("registering containers", which=self._which, services=len(self._known))
+                    self._log.info("registering containers", which=self._which, services=len(self._known_services))
                     failures, was_there = 0, True
                     await self._watch_events(events)
                 self._log.warn("the Docker engine closed its event stream")
@@ -144,13 +144,15 @@ class ContainerRegistrar:
 
     async def _watch_events(self, events: AsyncIterator[Any]) -> None:
         """Scan after each burst of events, and periodically without one. Return when the event stream ends."""
-        loop, changes = asyncio.get_running_loop(), _Changes()
+        loop, changes = asyncio.get_running_loop(), _ChangedContainers()
         reading = asyncio.ensure_future(changes.read(events))
         try:
             whole_at = loop.time() + RESYNC_INTERVAL_S
             while True:
                 pause_s = (
-                    backoff_s(self._refusals - 1, RETRY_MIN_S, RETRY_MAX_S) if self._refusals else RESYNC_INTERVAL_S
+                    backoff_s(self._denied_scan_count - 1, RETRY_MIN_S, RETRY_MAX_S)
+                    if self._denied_scan_count
+                    else RESYNC_INTERVAL_S
                 )
                 with suppress(TimeoutError):
                     async with timeout_at(min(loop.time() + pause_s, whole_at)):
@@ -173,8 +175,8 @@ class ContainerRegistrar:
         """
         found: dict[str, ContainerService] = {}
         refused: dict[str, str] = {}
-        self._inspected = await self._inspect(changed)
-        for identity, container in self._inspected.items():
+        self._container_details = await self._inspect_containers(changed)
+        for identity, container in self._container_details.items():
             try:
                 services = container_services(container, self._which, node=self._node, address=self._address)
             except (ValueError, LookupError, TypeError) as error:
@@ -187,19 +189,19 @@ class ContainerRegistrar:
         self._log_refusals(refused)
         await self._sync_services(found)
 
-    async def _inspect(self, changed: Set[str] | None) -> dict[str, Any]:
+    async def _inspect_containers(self, changed: Set[str] | None) -> dict[str, Any]:
         """Return the details of the running containers, by ID. Raises NetError."""
         found = {}
         for row in await self._engine.get("/containers/json"):
             identity = row["Id"]
-            if changed is not None and identity not in changed and identity in self._inspected:
-                found[identity] = self._inspected[identity]
+            if changed is not None and identity not in changed and identity in self._container_details:
+                found[identity] = self._container_details[identity]
                 continue
             try:
                 found[identity] = await self._engine.get(f"/containers/{identity}/json")
             except NetError:  # the engine is slow or unreachable; if the container is gone, an event will follow
-                if identity in self._inspected:
-                    found[identity] = self._inspected[identity]
+                if identity in self._container_details:
+                    found[identity] = self._container_details[identity]
         return found
 
     async def _sync_services(self, found: Mapping[str, ContainerService]) -> None:
@@ -211,7 +213,7 @@ class ContainerRegistrar:
             for name, service in self._registry.state.live_services().items()
             if (service.meta or {}).get("external-source") == SOURCE["external-source"]
         }
-        known = {name: service for name, service in self._known.items() if name in registered}
+        known = {name: service for name, service in self._known_services.items() if name in registered}
         refused: dict[str, str] = {}
         lacks_right = False
         for name in [*sorted(registered.keys() - found.keys()), *found]:
@@ -233,8 +235,8 @@ class ContainerRegistrar:
                 refused[name] = f"{name}: {error}"
                 lacks_right |= isinstance(error, PermissionDenied)
         self._log_refusals(refused)
-        self._known, self._tokens_used = known, {name: self._tokens_used[name] for name in known}
-        self._refusals = self._refusals + 1 if lacks_right else 0
+        self._known_services, self._tokens_used = known, {name: self._tokens_used[name] for name in known}
+        self._denied_scan_count = self._denied_scan_count + 1 if lacks_right else 0
 
     async def _authorizer(self, token: str) -> ServiceAuthorizer:
         """Return the token's authorization function, which denies everything if the token cannot be resolved."""

@@ -28,21 +28,23 @@ class FindingKind(Record):
     public: str = ""
 
 
-_MAKE_ROOM = "Stop the application that leaks data and delete that data, or give the servers more disk space or memory."
-_NEW_CERTIFICATE = FindingKind("Give the agent a new certificate and reload it.")
-_NEW_CA = FindingKind(
+_FREE_SPACE_ADVICE = (
+    "Stop the application that leaks data and delete that data, or give the servers more disk space or memory."
+)
+_NEW_CERTIFICATE_KIND = FindingKind("Give the agent a new certificate and reload it.")
+_NEW_CA_KIND = FindingKind(
     "Create a new CA, give every agent the CA file and a certificate signed by it, and reload the agents."
 )
-_ROTATE = FindingKind(
+_ROTATE_CA_KIND = FindingKind(
     "Rotate the CA with `connect ca set-config`, or repair the provider that renews its intermediate."
 )
-_NEW_CREDENTIALS = FindingKind(
+_NEW_CREDENTIALS_KIND = FindingKind(
     "Issue new credentials with `cluster credentials -renew`, or retire their holder with `cluster retire`.",
     public="Credentials issued by `cluster credentials` have expired or will expire soon. "
     "Run `cluster credentials -list` to see which.",
 )
-_CHECK_CLOCK = FindingKind("Correct the machine's clock, or wait until the certificate is valid.")
-_REJOIN = FindingKind(
+_CHECK_CLOCK_KIND = FindingKind("Correct the machine's clock, or wait until the certificate is valid.")
+_REJOIN_KIND = FindingKind(
     "Stop the affected server, remove `bootstrap` and `bootstrap_expect = 1` from its configuration, move raft/ out "
     "of its data directory, and start it. Writes that it accepted on its own are only in that directory."
 )
@@ -51,10 +53,10 @@ KINDS: Mapping[str, FindingKind] = {
     "clock-skew": FindingKind("Synchronize the machine's clock."),
     "disk-space": FindingKind("Free up space on the disk, or enlarge it."),
     "quota-low": FindingKind(
-        _MAKE_ROOM, HOLD_S, "The servers will soon refuse new data. Run `troubleshoot` on the leader."
+        _FREE_SPACE_ADVICE, HOLD_S, "The servers will soon refuse new data. Run `troubleshoot` on the leader."
     ),
     "quota-exceeded": FindingKind(
-        _MAKE_ROOM, public="The servers are refusing new data. Run `troubleshoot` on the leader."
+        _FREE_SPACE_ADVICE, public="The servers are refusing new data. Run `troubleshoot` on the leader."
     ),
     "disk-stalled": FindingKind(
         "Check the disk and the kernel log. If the agent is a server, stop it until the disk is working again."
@@ -93,11 +95,11 @@ KINDS: Mapping[str, FindingKind] = {
         "If the earlier servers are lost, run `cluster recover` on the restored server. If they may be running, stop "
         "the restored server instead."
     ),
-    "ca-expired": _NEW_CA,
-    "ca-not-yet-valid": _CHECK_CLOCK,
-    "certificate-expired": _NEW_CERTIFICATE,
-    "certificate-not-yet-valid": _CHECK_CLOCK,
-    "certificate-unfit": _NEW_CERTIFICATE,
+    "ca-expired": _NEW_CA_KIND,
+    "ca-not-yet-valid": _CHECK_CLOCK_KIND,
+    "certificate-expired": _NEW_CERTIFICATE_KIND,
+    "certificate-not-yet-valid": _CHECK_CLOCK_KIND,
+    "certificate-unfit": _NEW_CERTIFICATE_KIND,
     "certificate-refused": FindingKind(
         "Give both agents valid certificates from a CA that both trust, and reload them."
     ),
@@ -110,8 +112,8 @@ KINDS: Mapping[str, FindingKind] = {
         'Find out whether servers were reverted to older disks. Copy the data that you need (see "Lost writes" on the '
         "manual's troubleshooting page), then move the directory with the copy out of the data directory."
     ),
-    "stray-server": _REJOIN,
-    "foreign-log": _REJOIN,
+    "stray-server": _REJOIN_KIND,
+    "foreign-log": _REJOIN_KIND,
     "several-leaders": FindingKind(
         "Stop the server that bootstrapped a cluster of its own (-bootstrap, bootstrap_expect = 1), and compare the "
         "others' data with your last snapshot. Start it again without that setting and with an empty data directory.",
@@ -160,12 +162,12 @@ KINDS: Mapping[str, FindingKind] = {
         "The servers rejected a registration from this agent. Run `troubleshoot` on its machine for details.",
     ),
     "connect-ca-missing": FindingKind("Read the leader's log, and repair the CA's provider.", HOLD_S),
-    "connect-ca-expired": _ROTATE,
+    "connect-ca-expired": _ROTATE_CA_KIND,
     "connect-ca-not-yet-valid": FindingKind(
         "Correct the machine's clock. If the root was created with a clock that was ahead, rotate it with "
         "`connect ca set-config -force-without-cross-signing` and a new key."
     ),
-    "credentials-expired": _NEW_CREDENTIALS,
+    "credentials-expired": _NEW_CREDENTIALS_KIND,
     "renewal-failing": FindingKind(
         "Check the agent's clock and its connection to port 8300 of the servers. If they refuse it, enroll it again.",
         RENEWAL_HOLD_S,
@@ -262,14 +264,14 @@ KINDS: Mapping[str, FindingKind] = {
         "Fix or remove the setting. The Envoy page of the manual lists the limitations.",
         public="Part of a proxy's configuration is not applied. Run `troubleshoot` on its machine for details.",
     ),
-    "ca-expiring": _NEW_CA,
+    "ca-expiring": _NEW_CA_KIND,
     "ca-replacement-due": FindingKind(
         "Run `cluster rotate ca` at a convenient time, then give the new CA to every program that has a copy of "
         "ca.pem. Enrolled agents and enrollment.ca_copy are updated automatically."
     ),
-    "certificate-expiring": _NEW_CERTIFICATE,
-    "connect-ca-expiring": _ROTATE,
-    "credentials-expiring": _NEW_CREDENTIALS,
+    "certificate-expiring": _NEW_CERTIFICATE_KIND,
+    "connect-ca-expiring": _ROTATE_CA_KIND,
+    "credentials-expiring": _NEW_CREDENTIALS_KIND,
     "agent-failed": FindingKind("Start that agent, or remove it with `force-leave`."),
     "agent-silent": FindingKind("Run `troubleshoot` on that machine, and check that port 8301 is open for UDP."),
     "agent-unobserved": FindingKind("Check that agent's log directly, or upgrade it to this release."),

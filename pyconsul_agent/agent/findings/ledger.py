@@ -33,7 +33,7 @@ class FindingTracker:
     """Tracks findings across observations. `findings` and `told` hold the results of the last `evaluate`."""
 
     def __init__(self) -> None:
-        self._own_since: dict[Key, float] = {}
+        self._own_faults_since: dict[Key, float] = {}
         self._shown_since: dict[Key, float] = {}
         self._observations = Observations(node="")
         self.findings: tuple[Finding, ...] = ()
@@ -43,14 +43,14 @@ class FindingTracker:
     def evaluate(self, seen: Observations, now: float) -> None:
         """Evaluate one set of observations. `now` is monotonic time."""
         self._observations, faults = seen, own_faults(seen)
-        self._own_since = since = _update_start_times(self._own_since, faults, now)
+        self._own_faults_since = since = _update_start_times(self._own_faults_since, faults, now)
         aged = [replace(fault, age_s=now - since[_key(fault)]) for fault in faults]
         own = sorted((fault for fault in aged if fault.age_s >= KINDS[fault.kind].hold_s), key=_rank)
         self.told = _shareable_faults(own, seen)
         merged = _merge_faults(own, seen)
         self._shown_since = since = _update_start_times(self._shown_since, merged, now)
         merged = sorted((_escalated(fault, now - since[_key(fault)]) for fault in merged), key=_rank)
-        self.findings = tuple(_finding(fault, seen, now - since[_key(fault)]) for fault in merged)
+        self.findings = tuple(_to_finding(fault, seen, now - since[_key(fault)]) for fault in merged)
 
     @property
     def is_settling(self) -> bool:
@@ -66,7 +66,7 @@ class FindingTracker:
         shown = tuple(finding for finding in self.findings if finding.node in ("", seen.node) or may_read(finding.node))
         if len(shown) == len(self.findings) and all(may_read(peer.name) for peer in seen.peers):
             return shown
-        return *shown, _finding(
+        return *shown, _to_finding(
             Fault("nodes-hidden", UNKNOWN, "", "The token does not have permission to read all nodes."), seen
         )
 
@@ -87,7 +87,7 @@ def _update_start_times(since: dict[Key, float], faults: Iterable[Fault], now: f
     return {_key(fault): since.get(_key(fault), now - fault.age_s) for fault in faults}
 
 
-def _finding(fault: Fault, seen: Observations, age_s: float = 0.0) -> Finding:
+def _to_finding(fault: Fault, seen: Observations, age_s: float = 0.0) -> Finding:
     action = KINDS.get(fault.kind, UNKNOWN_KIND).action
     return Finding(
         kind=_printable_line(fault.kind),

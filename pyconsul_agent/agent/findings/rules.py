@@ -64,7 +64,7 @@ def _check_certificates(seen: Observations) -> Iterator[Fault]:
         yield Fault("certificate-unfit", CRITICAL, seen.node, f"{problem[:1].upper()}{problem[1:]}.", problem)
 
 
-def _check_calls(seen: Observations) -> Iterator[Fault]:
+def _check_rpc_errors(seen: Observations) -> Iterator[Fault]:
     for server, error in seen.call_errors.items():
         if tls_error := find_code(error, ErrorCode.TLS_FAILED):
             is_remote = find_code(error, ErrorCode.TLS_ALERT_RECEIVED)
@@ -83,14 +83,14 @@ def _check_calls(seen: Observations) -> Iterator[Fault]:
         )
 
 
-def _key_error(seen: Observations) -> str:
+def _gossip_key_error(seen: Observations) -> str:
     return next((text for text in KEY_ERRORS if text in seen.join_error), "")
 
 
 def _check_gossip(seen: Observations) -> Iterator[Fault]:
     if seen.name_taken_by:
         yield Fault("name-taken", CRITICAL, seen.node, f"The node at {seen.name_taken_by} has the same name.")
-    if reason := _key_error(seen):
+    if reason := _gossip_key_error(seen):
         yield Fault(
             "gossip-key-wrong",
             CRITICAL,
@@ -120,7 +120,7 @@ def _check_leader(seen: Observations) -> Iterator[Fault]:
             "leader. If this persists, check whether its data directory is from another cluster."
         )
         yield Fault("certificate-refused", CRITICAL, seen.node, summary, "peers")
-    if seen.leaderless and not _key_error(seen):  # with a wrong gossip key, the cluster itself may be healthy
+    if seen.leaderless and not _gossip_key_error(seen):  # with a wrong gossip key, the cluster itself may be healthy
         yield Fault("no-leader", CRITICAL, seen.node, f"No leader is known: {ERROR_CLASS.sub('', seen.leaderless)}.")
 
 
@@ -166,7 +166,7 @@ def _check_servers(seen: Observations) -> Iterator[Fault]:
             )
 
 
-def _check_tolerance(seen: Observations) -> Iterator[Fault]:
+def _check_failure_tolerance(seen: Observations) -> Iterator[Fault]:
     server = seen.server
     if not server.judged or max(len(server.judged), server.expected_servers, len(server.enrolled_servers)) < 2:
         return
@@ -351,13 +351,13 @@ def _report_unobserved(seen: Observations) -> Iterator[Fault]:
 RULES: tuple[Callable[[Observations], Iterable[Fault]], ...] = (
     _check_lifetimes,
     _check_certificates,
-    _check_calls,
+    _check_rpc_errors,
     _check_gossip,
     _check_leader,
     _check_other_leader,
     peering_faults,
     _check_servers,
-    _check_tolerance,
+    _check_failure_tolerance,
     _missing_servers,
     _check_tokens,
     _check_registrations,

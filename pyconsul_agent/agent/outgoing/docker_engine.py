@@ -46,7 +46,7 @@ class DockerEngine:
 
     async def version(self) -> str:
         """Return the API version as a path prefix, such as "/v1.43", or "" if the engine reports none."""
-        ping = await self._client.ask(self._request("GET", "/_ping"), HeadBuffer(0), timeout_s=ANSWER_S)
+        ping = await self._client.ask(self._build_request("GET", "/_ping"), HeadBuffer(0), timeout_s=ANSWER_S)
         offered = ping.headers.get("api-version", "")
         return f"/v{offered}" if offered.replace(".", "").isdecimal() else ""
 
@@ -57,7 +57,9 @@ class DockerEngine:
 
         `content` is sent as JSON. Errors use the wording of Go's client.
         """
-        return await self._client.ask(self._request(method, path, content, follows=True), body, timeout_s=timeout_s)
+        return await self._client.ask(
+            self._build_request(method, path, content, follows=True), body, timeout_s=timeout_s
+        )
 
     async def get(self, path: str) -> Any:
         """Send a GET request and return the decoded JSON. As with `stream`, errors include the engine's address."""
@@ -68,9 +70,9 @@ class DockerEngine:
     async def stream(self, path: str) -> AsyncIterator[AsyncIterator[Any]]:
         """Open an endless response with one JSON value per line. On entry, the response has already started."""
         async with self._open_body(path) as pieces:
-            yield self._values(pieces)
+            yield self._decode_json_lines(pieces)
 
-    def _request(self, method: str, path: str, content: Any = None, *, follows: bool = False) -> Request:
+    def _build_request(self, method: str, path: str, content: Any = None, *, follows: bool = False) -> Request:
         scheme, _, rest = self._host.partition("://")
         if scheme not in ("unix", "tcp", "http"):
             raise BadHost(self._host)
@@ -91,7 +93,7 @@ class DockerEngine:
         unread = _BufferedBody()
         with contextlib.ExitStack() as connection:
             with self._translate_errors():
-                request = self._request("GET", await self.version() + path)
+                request = self._build_request("GET", await self.version() + path)
                 answer, reader = await self._client.begin(request, unread, connection, timeout_s=ANSWER_S)
 
             async def pieces() -> AsyncIterator[bytes]:
@@ -104,13 +106,13 @@ class DockerEngine:
                         break
                     answer.feed(data)
                 if answer.problem or (answer.has_length and not answer.over):
-                    raise self._failure("the response is not HTTP")
+                    raise self._engine_error("the response is not HTTP")
 
             if answer.status != 200:
                 text = (await self._read_all(pieces())).decode(errors="replace").strip()
                 with contextlib.suppress(ValueError, TypeError, KeyError):
                     text = json.loads(text)["message"]
-                raise self._failure(text or f"status {answer.status}")
+                raise self._engine_error(text or f"status {answer.status}")
             yield pieces()
 
     async def _read_all(self, pieces: AsyncIterator[bytes]) -> bytes:
@@ -118,19 +120,19 @@ class DockerEngine:
             async with timeout(ANSWER_S):
                 data = b"".join([piece async for piece in pieces])
         except TimeoutError:
-            raise self._failure("no response") from None
+            raise self._engine_error("no response") from None
         if len(data) >= BODY_BYTES_MAX:
-            raise self._failure("the response is too long")
+            raise self._engine_error("the response is too long")
         return data
 
-    async def _values(self, pieces: AsyncIterator[bytes]) -> AsyncIterator[Any]:
+    async def _decode_json_lines(self, pieces: AsyncIterator[bytes]) -> AsyncIterator[Any]:
         rest = b""
         async for piece in pieces:
             *lines, rest = (rest + piece).split(b"\n")
             for line in filter(bytes.strip, lines):
                 yield self._decode_json(line)
             if len(rest) > LINE_BYTES_MAX:
-                raise self._failure("a line in the response is too long")
+                raise self._engine_error("a line in the response is too long")
 
     @contextlib.contextmanager
     def _translate_errors(self) -> Iterator[None]:
@@ -139,18 +141,20 @@ class DockerEngine:
         except BadHost:
             raise
         except NetTimeout:
-            raise self._failure("no response") from None
+            raise self._engine_error("no response") from None
         except NetError as error:
             is_garbled = isinstance(error.__cause__, DecodeError)
-            raise self._failure("the response is not HTTP" if is_garbled else str(error).rpartition(": ")[2]) from error
+            raise self._engine_error(
+                "the response is not HTTP" if is_garbled else str(error).rpartition(": ")[2]
+            ) from error
         except OSError as error:
-            raise self._failure(error_text(error)) from error
+            raise self._engine_error(error_text(error)) from error
 
     def _decode_json(self, data: bytes) -> Any:
         try:
             return json.loads(data)
         except ValueError:
-            raise self._failure("the response is not JSON") from None
+            raise self._engine_error("the response is not JSON") from None
 
-    def _failure(self, text: str) -> NetError:
+    def _engine_error(self, text: str) -> NetError:
         return NetError(f"Docker engine at {self._host}: {text}")

@@ -21,7 +21,7 @@ USER_AGENT = "pyconsul"
 TIMEOUT_S = 10.0
 REPLY_BYTES_MAX = 1024 * 1024
 REASON_CHARS_MAX = 300
-_CREDENTIALS = patterns.pattern(r"(?<=://)[^/]*@|\?[^\s\"]*")
+_URL_CREDENTIALS = patterns.pattern(r"(?<=://)[^/]*@|\?[^\s\"]*")
 """The parts of a URL that may hold a password. They are removed because any client that logs in sees the errors."""
 
 
@@ -29,7 +29,7 @@ class ProviderClient:
     """Makes the HTTP requests to identity providers and Vault. Implements `server.acl.http_client.HTTPClient`."""
 
     def __init__(self, client: Callable[[AgentTLS], Client]) -> None:
-        self._client = client
+        self._make_client = client
 
     async def __call__(self, url: str, *, ca_cert: str = "", bearer: str = "", body: bytes | None = None) -> bytes:
         headers = [("Accept", "application/json, application/jwk-set+json, */*")]
@@ -40,7 +40,7 @@ class ProviderClient:
         method = "GET" if body is None else "POST"
         status, answer = await self.request(method, url, headers, body or b"", tls=_tls_settings(ca_cert), verify=True)
         if status not in (200, 201):
-            raise NetError(f"{_CREDENTIALS.sub('', url)}: unexpected status {status}{error_reason(answer)}")
+            raise NetError(f"{_URL_CREDENTIALS.sub('', url)}: unexpected status {status}{error_reason(answer)}")
         return answer
 
     async def request(
@@ -51,14 +51,14 @@ class ProviderClient:
         request = Request(url=url, method=method, headers=named, body=body, keeps_tls=True, skip_verify=not verify)
         found = HeadBuffer(REPLY_BYTES_MAX)
         try:
-            answer = await self._client(tls).ask(request, found, timeout_s=TIMEOUT_S)
+            answer = await self._make_client(tls).ask(request, found, timeout_s=TIMEOUT_S)
         except NetError as error:
-            raise NetError(_CREDENTIALS.sub("", str(error))) from None
+            raise NetError(_URL_CREDENTIALS.sub("", str(error))) from None
         problem = answer.problem
         if found.total > REPLY_BYTES_MAX:
             problem = f"the response is larger than {REPLY_BYTES_MAX} bytes"
         if problem and answer.status < 300:
-            raise NetError(f"{_CREDENTIALS.sub('', url)}: {problem}")
+            raise NetError(f"{_URL_CREDENTIALS.sub('', url)}: {problem}")
         return answer.status, found.data
 
 

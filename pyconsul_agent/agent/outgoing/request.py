@@ -10,8 +10,8 @@ from pyconsul_agent.record import replace
 from pyconsul_agent.structs.base import GoStruct
 
 WITH_BODY = {"POST", "PUT", "PATCH"}
-_NAME = patterns.pattern(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+")
-_BREAKS = patterns.pattern(r"[\x00\r\n]")
+_HTTP_TOKEN_PATTERN = patterns.pattern(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+")
+_LINE_BREAK_OR_NUL = patterns.pattern(r"[\x00\r\n]")
 _RESERVED_HEADERS = {"host", "content-length", "transfer-encoding", "trailer", "connection"}
 _SECRET_HEADERS = {"authorization", "cookie", "www-authenticate"}
 
@@ -45,12 +45,12 @@ class Request(GoStruct):
 
 def encode_request(request: Request, url: URL, proxy: URL | None) -> bytes:
     """Encode the request for the host itself or for a proxy. Raises BadRequest."""
-    if not _NAME.fullmatch(request.method):
+    if not _HTTP_TOKEN_PATTERN.fullmatch(request.method):
         raise BadRequest(f'net/http: invalid method "{request.method}"')
     for name, value in request.headers:
-        if not _NAME.fullmatch(name):
+        if not _HTTP_TOKEN_PATTERN.fullmatch(name):
             raise BadRequest(f'net/http: invalid header field name "{name}"')
-        if _BREAKS.search(value):
+        if _LINE_BREAK_OR_NUL.search(value):
             raise BadRequest(f'net/http: invalid header field value for "{name}"')
     host = next((value for name, value in request.headers if name.lower() == "host" and value), url.authority)
     target = f"http://{url.authority}{url.target}" if proxy is not None else url.target

@@ -29,9 +29,9 @@ WITHOUT_BODY = (SWITCHING_PROTOCOLS, 204, 304)
 REDIRECTS = (301, 302, 303, 307, 308)
 
 _STATUS_LINE = patterns.pattern(rb"(?s)HTTP/(\d\.\d) +((\d{3}|\+\d\d)(?: .*)?)")
-_NAME = patterns.pattern(rb"[ !#$%&'*+.^_`|~0-9A-Za-z-]*")
+_HEADER_NAME = patterns.pattern(rb"[ !#$%&'*+.^_`|~0-9A-Za-z-]*")
 _CHUNK_SIZE = patterns.pattern(rb"(?s)([0-9A-Fa-f]{1,16})[ \t\r]*(?:;.*)?")
-_LENGTH = patterns.pattern(r"0*([0-9]{1,19})")
+_CONTENT_LENGTH = patterns.pattern(r"0*([0-9]{1,19})")
 
 T = TypeVar("T")
 ParseSteps: TypeAlias = Generator[None, None, T]
@@ -49,35 +49,35 @@ class TailBuffer:
     """A `BodySink` that keeps only the last bytes."""
 
     def __init__(self, bytes_max: int) -> None:
-        self._max = bytes_max
-        self._kept = bytearray()
+        self._bytes_max = bytes_max
+        self._buffer = bytearray()
         self.total = 0
 
     def feed(self, data: bytes) -> None:
         """Append data, discarding the oldest bytes beyond the limit."""
         self.total += len(data)
-        self._kept += data
-        if len(self._kept) > 2 * self._max:
-            del self._kept[: -self._max or None]
+        self._buffer += data
+        if len(self._buffer) > 2 * self._bytes_max:
+            del self._buffer[: -self._bytes_max or None]
 
     @property
     def data(self) -> bytes:
         """The last bytes of the body, up to the limit."""
-        return bytes(self._kept[-self._max :]) if self._max else b""
+        return bytes(self._buffer[-self._bytes_max :]) if self._bytes_max else b""
 
 
 class HeadBuffer:
     """A `BodySink` that keeps only the first bytes."""
 
     def __init__(self, bytes_max: int) -> None:
-        self._max = bytes_max
+        self._bytes_max = bytes_max
         self.data = b""
         self.total = 0
 
     def feed(self, data: bytes) -> None:
         """Append data, discarding everything beyond the limit."""
         self.total += len(data)
-        self.data += data[: self._max - len(self.data)]
+        self.data += data[: self._bytes_max - len(self.data)]
 
 
 class ResponseParser:
@@ -85,15 +85,15 @@ class ResponseParser:
 
     def __init__(self, body: BodySink, *, method: str, follows: bool, takes_gzip: bool) -> None:
         """Create a reader. `accepts_gzip` means that this client requested gzip, so it must decompress the body."""
-        self._body = body
+        self._body_sink = body
         self._has_body = method not in ("HEAD", "CONNECT")
-        self._follows = follows
-        self._takes_gzip = takes_gzip
+        self._follows_redirects = follows
+        self._accepts_gzip = takes_gzip
         self._decompressor: Any = None
         self._unread = bytearray()
         self._head_bytes = 0
         self._body_bytes = 0
-        self._reading = self._read_response()
+        self._parse_steps = self._read_response()
         self.status = 0
         self.status_text = ""
         self.headers: dict[str, str] = {}
@@ -108,7 +108,7 @@ class ResponseParser:
     @property
     def location(self) -> str:
         """The redirect target, or "" if there is no redirect to follow."""
-        return self.headers.get("location", "") if self._follows and self.status in REDIRECTS else ""
+        return self.headers.get("location", "") if self._follows_redirects and self.status in REDIRECTS else ""
 
     def feed(self, data: bytes) -> None:
         """Parse more data. Raises DecodeError for a malformed head. A malformed body just ends the response."""
@@ -116,7 +116,7 @@ class ResponseParser:
             return
         self._unread += data
         try:
-            next(self._reading)
+            next(self._parse_steps)
         except StopIteration:
             self.over = True
         except (DecodeError, zlib.error) as error:
@@ -132,7 +132,7 @@ class ResponseParser:
         self.begun, self.has_length = True, is_chunked or length is not None
         if not self._has_body or self.status in WITHOUT_BODY or self.location:
             return
-        if self._takes_gzip and self.headers.get("content-encoding", "").lower() == "gzip":
+        if self._accepts_gzip and self.headers.get("content-encoding", "").lower() == "gzip":
             self._decompressor = zlib.decompressobj(zlib.MAX_WBITS | 16)
         if is_chunked:
             yield from self._read_chunks()
@@ -180,7 +180,7 @@ class ResponseParser:
 
     def _store_header(self, line: bytes) -> None:
         spelled, colon, rest = line.partition(b":")
-        if not colon or not _NAME.fullmatch(spelled):
+        if not colon or not _HEADER_NAME.fullmatch(spelled):
             raise DecodeError(f"malformed MIME header line: {_quote_line(line)}")
         name, value = spelled.decode().lower(), rest.strip(b" \t").decode("utf-8", "surrogateescape")
         if name not in self.headers:
@@ -195,7 +195,7 @@ class ResponseParser:
     def _content_length(self) -> int | None:
         if not (text := self.headers.get("content-length")):
             return None
-        if not (match := _LENGTH.fullmatch(text)):
+        if not (match := _CONTENT_LENGTH.fullmatch(text)):
             raise DecodeError(f"bad Content-Length {quote(text[:SHOWN_BYTES_MAX])}")
         return int(match[1])
 
@@ -234,7 +234,7 @@ class ResponseParser:
             data = self._decompressor.unused_data if self._decompressor.eof else self._decompressor.unconsumed_tail
 
     def _add_body_data(self, data: bytes) -> None:
-        self._body.feed(data)
+        self._body_sink.feed(data)
         self._body_bytes += len(data)
         self.over = self._body_bytes >= BODY_BYTES_MAX
 

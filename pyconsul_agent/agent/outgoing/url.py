@@ -9,8 +9,8 @@ from pyconsul_agent import patterns
 from pyconsul_agent.record import Record
 
 PORTS = {"http": 80, "https": 443}
-_CONTROL = patterns.pattern(r"[\x00-\x1f\x7f]")
-_KEPT = "!#$%&'()*+,/:;=?@[]~"
+_CONTROL_CHARACTER = patterns.pattern(r"[\x00-\x1f\x7f]")
+_SAFE_CHARACTERS = "!#$%&'()*+,/:;=?@[]~"
 """The characters that are not percent-encoded in a request target."""
 
 
@@ -39,7 +39,7 @@ class URL(Record):
 
 def parse(text: str) -> URL:
     """Parse an HTTP or HTTPS URL. Raises BadURL."""
-    if _CONTROL.search(text):
+    if _CONTROL_CHARACTER.search(text):
         raise BadURL("net/url: invalid control character in URL")
     try:
         parts = urlsplit(text)
@@ -61,11 +61,15 @@ def parse(text: str) -> URL:
         except UnicodeError:
             raise BadURL(f"invalid host {host}") from None
         host, authority = ascii_host, authority.lower().replace(host, ascii_host)
-    target = quote(parts.path or "/", safe=_KEPT) + (f"?{quote(parts.query, safe=_KEPT)}" if parts.query else "")
-    return URL(text, parts.scheme, host, port or PORTS[parts.scheme], authority, target, _credentials(parts.netloc))
+    target = quote(parts.path or "/", safe=_SAFE_CHARACTERS) + (
+        f"?{quote(parts.query, safe=_SAFE_CHARACTERS)}" if parts.query else ""
+    )
+    return URL(
+        text, parts.scheme, host, port or PORTS[parts.scheme], authority, target, _basic_auth_header(parts.netloc)
+    )
 
 
-def _credentials(netloc: str) -> str:
+def _basic_auth_header(netloc: str) -> str:
     user, at, _ = netloc.rpartition("@")
     if not at:
         return ""
