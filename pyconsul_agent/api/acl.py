@@ -86,7 +86,7 @@ class ACL(Group[M]):
         """Create a token, which expires after `ttl` if given. A `local` token is valid only in its datacenter."""
         if ttl is not None and not to_seconds(ttl):
             raise ValueError("ttl must not be 0, because the token would never expire")
-        shared, body = _split_grants(options, Roles=_links("roles", roles), Local=local)
+        shared, body = _split_grants(options, Roles=_names_to_links("roles", roles), Local=local)
         expiry = {} if ttl is None else {"ExpirationTTL": duration_text(ttl)}
         return upsert_call("token", None, parser_for(Token), shared, {**body, **expiry})
 
@@ -95,7 +95,7 @@ class ACL(Group[M]):
         self, accessor: str, *, roles: Sequence[str] = (), local: bool = False, **options: Unpack[Grants]
     ) -> Call[Token]:
         """Replace a token's permissions. Its secret and expiry are kept, and `local` must not change."""
-        granted = _split_grants(options, Roles=_links("roles", roles), Local=local)
+        granted = _split_grants(options, Roles=_names_to_links("roles", roles), Local=local)
         return upsert_call("token", accessor, parser_for(Token), *granted)
 
     @operation
@@ -335,7 +335,7 @@ def delete_call(kind: str, id: str, options: Options) -> Call[None]:
     return call
 
 
-def _links(what: str, names: Sequence[str]) -> list[dict[str, str]]:
+def _names_to_links(what: str, names: Sequence[str]) -> list[dict[str, str]]:
     return [{"ID" if UUID.fullmatch(name) else "Name": name} for name in to_name_list(what, names)]
 
 
@@ -343,7 +343,7 @@ def _split_grants(options: Grants, **fields: Any) -> tuple[Options, dict[str, An
     check_names(options, Grants.__optional_keys__)
     body = omit_empty(
         Description=options.get("description"),
-        Policies=_links("policies", options.get("policies", ())),
+        Policies=_names_to_links("policies", options.get("policies", ())),
         ServiceIdentities=[{"ServiceName": name} for name in to_name_list("services", options.get("services", ()))],
         NodeIdentities=[{"NodeName": name, "Datacenter": dc} for name, dc in options.get("nodes", {}).items()],
         **fields,

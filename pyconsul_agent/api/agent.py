@@ -122,7 +122,7 @@ class LocalAgent(Group[M]):
         self, name: str, check: Check, *, service_id: str = "", **options: Unpack[Options]
     ) -> Call[None]:
         """Add a check to a service, or to the node if `service_id` is omitted. The check ID defaults to `name`."""
-        body = {**_definition(check), "Name": name, **omit_empty(ServiceID=service_id)}
+        body = {**_check_definition(check), "Name": name, **omit_empty(ServiceID=service_id)}
         if "CheckID" in body:
             body["ID"] = body.pop("CheckID")
         return command("PUT", f"{AGENT}/check/register", options, body)
@@ -238,10 +238,10 @@ def check_definitions(checks: Sequence[Check]) -> Mapping[str, Any]:
     """Return the `Checks` field of a registration, or an empty mapping if there are no checks. Raises TypeError."""
     if isinstance(checks, Check | Mapping):
         raise TypeError("checks must be a list of Check, such as [Check.http(url)]")
-    return omit_empty(Checks=[_definition(check) for check in checks])
+    return omit_empty(Checks=[_check_definition(check) for check in checks])
 
 
-def _definition(check: Check) -> Document:
+def _check_definition(check: Check) -> Document:
     if not isinstance(check, Check):
         raise TypeError(
             f"a check must be a Check, such as Check.http(url) or Check({{...}}), not {type(check).__name__}"

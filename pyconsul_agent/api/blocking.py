@@ -209,7 +209,7 @@ class ServiceTLS:
     """Mutual TLS for a service. This is the synchronous version of `pyconsul_agent.ServiceTLS`."""
 
     def __init__(self, twin: connect.ServiceTLS, thread: LoopThread) -> None:
-        self._twin = twin
+        self._async_tls = twin
         self._thread = thread
         self.identity = twin.identity
         self.server_context = twin.server_context
@@ -221,11 +221,11 @@ class ServiceTLS:
 
         Returns the `unix:<path>` address that your server should listen on.
         """
-        return self._thread.run(self._twin.inbound(host, port, alpn=alpn))
+        return self._thread.run(self._async_tls.inbound(host, port, alpn=alpn))
 
     def outbound(self, service: str, *, datacenter: str = "", alpn: Sequence[str] = ()) -> str:
         """Return a `unix:<path>` address that relays connections to passing instances of `service` over mutual TLS."""
-        return self._thread.run(self._twin.outbound(service, datacenter=datacenter, alpn=alpn))
+        return self._thread.run(self._async_tls.outbound(service, datacenter=datacenter, alpn=alpn))
 
 
 @contextmanager

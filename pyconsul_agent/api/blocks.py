@@ -18,9 +18,9 @@ from types import CodeType, FrameType
 from typing import Any
 
 CODES_MAX = 64
-_ENTERING = {"__enter__", "enter_context", "__aenter__", "enter_async_context"}
-_SUSPENDS = inspect.CO_GENERATOR | inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR
-_WRAPPERS = {"async_generator_asend", "async_generator_athrow", "anext_awaitable"}
+_ENTER_METHODS = {"__enter__", "enter_context", "__aenter__", "enter_async_context"}
+_SUSPENDABLE_FLAGS = inspect.CO_GENERATOR | inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR
+_ASYNC_GEN_AWAITABLES = {"async_generator_asend", "async_generator_athrow", "anext_awaitable"}
 """Type names of the awaitables that advance an async generator. They do not expose the generator as an attribute."""
 
 
@@ -33,10 +33,10 @@ def frame_of_block(caller: FrameType | None) -> FrameType | None:
     found = None
     for frame in walk_stack(caller):
         # Python 3.14 and later use LOAD_SPECIAL.
-        if _instruction(frame) == "BEFORE_WITH" or _instruction(frame, -1) == "LOAD_SPECIAL":
+        if _opcode_name(frame) == "BEFORE_WITH" or _opcode_name(frame, -1) == "LOAD_SPECIAL":
             found = frame
         if frame.f_code is ExitStack.enter_context.__code__:
-            owner = _owner(frame.f_locals["self"], frame.f_back)
+            owner = _owner_frame(frame.f_locals["self"], frame.f_back)
             is_wrapped = owner is not None and _is_context_manager(owner)
             return (frame_of_block(owner) if is_wrapped else None) or owner or found
         if not _is_context_manager(frame):
@@ -44,7 +44,7 @@ def frame_of_block(caller: FrameType | None) -> FrameType | None:
     return found
 
 
-def _owner(exits: object, caller: FrameType | None) -> FrameType | None:
+def _owner_frame(exits: object, caller: FrameType | None) -> FrameType | None:
     """Return the outermost frame in the chain of calls that passed the `ExitStack` down to `caller`."""
     owner = caller if caller is not None and "enter_context" in caller.f_code.co_names else None
     for frame in walk_stack(caller):
@@ -80,7 +80,7 @@ def walk_stack(frame: FrameType | None) -> Iterator[FrameType]:
 
 def can_suspend(frame: FrameType) -> bool:
     """Return whether the frame belongs to a generator or coroutine."""
-    return bool(frame.f_code.co_flags & _SUSPENDS)
+    return bool(frame.f_code.co_flags & _SUSPENDABLE_FLAGS)
 
 
 def is_at_checkpoint(frame: FrameType) -> bool:
@@ -89,7 +89,7 @@ def is_at_checkpoint(frame: FrameType) -> bool:
     CPython checks for such exceptions at calls, function starts and jumps. After an operator or a `for` that released
     the GIL, more instructions run before the next check.
     """
-    return any(word in _instruction(frame) for word in ("CALL", "RESUME", "JUMP"))
+    return any(word in _opcode_name(frame) for word in ("CALL", "RESUME", "JUMP"))
 
 
 def may_skip_a_handler(frame: FrameType) -> bool:
@@ -115,13 +115,13 @@ def _unsafe_jumps(code: CodeType) -> frozenset[int]:
     return frozenset(jump.offset for jump in jumps if handler(jump.argval - 2) != handler(jump.argval))
 
 
-def _instruction(frame: FrameType, offset: int = 0) -> str:
+def _opcode_name(frame: FrameType, offset: int = 0) -> str:
     return dis.opname[frame.f_code.co_code[max(frame.f_lasti + 2 * offset, 0)]]
 
 
 def _is_context_manager(frame: FrameType) -> bool:
     """Return whether the frame is an `__enter__`-style method or a generator-based context manager."""
-    if frame.f_code.co_name in _ENTERING:
+    if frame.f_code.co_name in _ENTER_METHODS:
         return True
     parent = frame.f_back
     is_generator = frame.f_code.co_flags & (inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR)
@@ -129,10 +129,14 @@ def _is_context_manager(frame: FrameType) -> bool:
 
 
 def _awaited_by(awaiting: object) -> object:
-    if type(awaiting).__name__ in _WRAPPERS:
+    if type(awaiting).__name__ in _ASYNC_GEN_AWAITABLES:
         inner = gc.get_referents(awaiting)
         return next(
-            (referent for referent in inner if inspect.isasyncgen(referent) or type(referent).__name__ in _WRAPPERS),
+            (
+                referent
+                for referent in inner
+                if inspect.isasyncgen(referent) or type(referent).__name__ in _ASYNC_GEN_AWAITABLES
+            ),
             None,
         )
     return next(

@@ -90,17 +90,17 @@ class Caller:
             if (await self.send_call(call, own, call.timeout_s)).status != HTTPStatus.OK:
                 raise
             return call.read(None)
-        if found and call.path == SERVICE_NAMES and call.query.get("peer") and not await self._has_imports(call):
+        if found and call.path == SERVICE_NAMES and call.query.get("peer") and not await self._has_imported_nodes(call):
             return call.read(None)
         if reply.is_filtered is not False and call.method == "GET" and call.warns_if_hidden:
-            await self._hidden.check(self.send_call, call, reply, found)
+            await self._hidden_results.check(self.send_call, call, reply, found)
         return found
 
     @cached_property
-    def _hidden(self) -> HiddenResults:
+    def _hidden_results(self) -> HiddenResults:
         return HiddenResults()
 
-    async def _has_imports(self, call: Call[Any]) -> bool:
+    async def _has_imported_nodes(self, call: Call[Any]) -> bool:
         """Return whether any nodes were imported from the call's peer. Raises APIError if the agent ignores `peer`."""
         query = {name: call.query.get(name) for name in ("peer", "dc", "stale")}
         nodes = replace(call, path=NODES, query=query, read=peer_reader(NODES, str(query["peer"]), bool))

@@ -30,7 +30,7 @@ WITHOUT_DC = (
     "/v1/operator/raft/transfer-leader",
 )
 """The endpoints on which HashiCorp Consul ignores the `dc` parameter."""
-_OTHER_WORDS = {"datacenter": "dc", "wait": "timeout"}
+_OPTION_SUGGESTIONS = {"datacenter": "dc", "wait": "timeout"}
 
 
 class Options(TypedDict, total=False):
@@ -111,7 +111,7 @@ class Call(Generic[T]):
             raise error_for_response(
                 self.method, self.target(), reply.status, reply.body
             )  # the status has its usual meaning
-        if self._is_foreign(reply):
+        if self._is_foreign_response(reply):
             raise error_for_response(self.method, self.target(), reply.status, reply.body)
         try:
             return self.read(reply.body if self.is_raw else None if reply.status == NOT_FOUND else reply.json())
@@ -120,7 +120,7 @@ class Call(Generic[T]):
         except PARSE_ERRORS as error:
             raise APIError(f"{self.method} {self.path}: unusable response: {error}", reply.status) from None
 
-    def _is_foreign(self, reply: Reply) -> bool:
+    def _is_foreign_response(self, reply: Reply) -> bool:
         """Return whether the response came from an unknown route or from a server that is not Consul.
 
         Such a response could otherwise be mistaken for a missing object or a successful write.
@@ -195,8 +195,10 @@ def check_names(options: Mapping[str, Any], known: Collection[str]) -> None:
         if name not in known:
             from difflib import get_close_matches
 
-            words = [*known, *(word for word, meant in _OTHER_WORDS.items() if meant in known)]
-            hint = "".join(f". Did you mean {_OTHER_WORDS.get(w, w)!r}?" for w in get_close_matches(name, words, 1))
+            words = [*known, *(word for word, meant in _OPTION_SUGGESTIONS.items() if meant in known)]
+            hint = "".join(
+                f". Did you mean {_OPTION_SUGGESTIONS.get(w, w)!r}?" for w in get_close_matches(name, words, 1)
+            )
             raise TypeError(f"unexpected keyword argument {name!r}{hint}")
 
 

@@ -67,7 +67,7 @@ class Catalog(Group[M]):
     @operation
     def node(self, name: str, **options: Unpack[ReadOptions]) -> Call[NodeServices | None]:
         """Return a node and its services, or None if the node does not exist. `filter` applies to the services."""
-        return read_call(f"{CATALOG}/node-services/{quote_name(name)}", _node_services, options, filters=True)
+        return read_call(f"{CATALOG}/node-services/{quote_name(name)}", _parse_node_services, options, filters=True)
 
     @operation
     def services(
@@ -167,7 +167,7 @@ def _external_check(check: Check, number: int, service_id: str) -> Document:
     return {"Name": identity, **row, "CheckID": identity, "ServiceID": service_id, "Definition": definition}
 
 
-def _node_services(value: Any) -> NodeServices | None:
+def _parse_node_services(value: Any) -> NodeServices | None:
     return parser_for(NodeServices)(value) if value and value.get("Node") else None
 
 

@@ -206,7 +206,9 @@ def roll_back_tree(query: Query, options: Options) -> Call[Rollback]:
     """Build a call that rolls back the keys under a prefix. `query` contains the prefix, which may be empty."""
 
     def plan(answer: Any) -> Rollback:
-        steps = (RollbackStep(row["Key"], row["Action"], _value(row), row.get("Flags", 0)) for row in answer["Steps"])
+        steps = (
+            RollbackStep(row["Key"], row["Action"], _decode_value(row), row.get("Flags", 0)) for row in answer["Steps"]
+        )
         names = tuple(answer["Locked"]), tuple(answer["Missing"])
         skipped = tuple((row["Key"], row["Reason"]) for row in answer.get("Skipped", ()))
         rewound = tuple((row["Key"], row["Reason"]) for row in answer.get("Rewound", ()))
@@ -244,38 +246,38 @@ def read_changes(options: ChangeOptions, query: Query) -> Call[Changes]:
     def read(answer: Any) -> Changes:
         if narrowing and "Unattributed" not in answer:
             raise APIError(f"the agent runs an older release, which cannot select changes by {narrowing[0]}")
-        return _changes(answer)
+        return _parse_changes(answer)
 
     call = read_call(PATH, read, cast("ReadOptions", shared), {**cast("Query", selectors), **query})
     call.is_blocking = False  # the index is a cursor, so a generic watch would skip changes
     return call
 
 
-def _changes(answer: Any) -> Changes:
+def _parse_changes(answer: Any) -> Changes:
     since, history = answer["Since"], answer.get("History", "")
-    changes = tuple(_change(row, history) for row in answer["Changes"])
+    changes = tuple(_parse_change(row, history) for row in answer["Changes"])
     reach = since["Index"], datetime.fromisoformat(since["Time"])
     return Changes(answer["Index"], changes, answer["More"], *reach, history, answer.get("Unattributed", False))
 
 
-def _change(row: Any, history: str) -> Change:
+def _parse_change(row: Any, history: str) -> Change:
     head = (row["Index"], datetime.fromisoformat(row["Time"]), row["Kind"], row["Op"])
     fields = (ChangedField(f["Name"], f.get("Old"), f.get("New"), "New" in f) for f in row.get("Fields", ()))
     every = {"actor": row.get("Actor", UNKNOWN), "action": row.get("Action", ""), "history": history}
     was = row.get("Previous")
     if row["Kind"] == "kv":
-        previous = Version(was["Index"], None, _value(was), was["Flags"]) if was else None
+        previous = Version(was["Index"], None, _decode_value(was), was["Flags"]) if was else None
         every["previous_session"] = row.get("PreviousSession", "")
-        return Change(*head, row["Key"], _value(row), row["Flags"], row["Session"], previous, **every)
+        return Change(*head, row["Key"], _decode_value(row), row["Flags"], row["Session"], previous, **every)
     if "Type" in row:
         return Change(
             *head,
             type=row["Type"],
             name=row["Name"],
             id=row.get("ID", ""),
-            entry=_entry(row),
+            entry=_parse_config_entry(row),
             fields=tuple(fields),
-            previous_entry=ConfigVersion(was["Index"], None, _entry(was)) if was else None,
+            previous_entry=ConfigVersion(was["Index"], None, _parse_config_entry(was)) if was else None,
             **every,
         )
     return Change(
@@ -292,11 +294,11 @@ def _change(row: Any, history: str) -> Change:
     )
 
 
-def _entry(row: Any) -> Document | None:
+def _parse_config_entry(row: Any) -> Document | None:
     return parse_document(row["Entry"]) if "Entry" in row else None
 
 
-def _value(row: Any) -> bytes | None:
+def _decode_value(row: Any) -> bytes | None:
     return base64.b64decode(row["Value"]) if "Value" in row else None
 
 
@@ -312,7 +314,7 @@ class Follower:
         self._caller = caller
         self._call = read_changes(options, {})
         self._index, self._history = index, options.get("history", "")
-        self._waiting: deque[Change] = deque()
+        self._pending_changes: deque[Change] = deque()
         if index is None:
             caller.preludes += (self._try_to_begin,)
             self._prefetch()
@@ -352,7 +354,7 @@ class Follower:
         """
         caller, timeout_s = self._caller, self._call.timeout_s
         end, failures = caller.now() + (math.inf if timeout_s is None else timeout_s), 0
-        while not self._waiting:
+        while not self._pending_changes:
             started_at = caller.now()
             try:
                 await self._read(max(min(WAIT_S, end - started_at), 0))
@@ -365,11 +367,13 @@ class Follower:
                 failures += 1
                 continue
             failures = 0
-            if not self._waiting and caller.now() >= end:
+            if not self._pending_changes and caller.now() >= end:
                 raise RequestTimeout(f"nothing changed within {timeout_s:g} s")
-            if not self._waiting and caller.now() - started_at < PAUSE_S:  # a server with too many blocked reads
+            if (
+                not self._pending_changes and caller.now() - started_at < PAUSE_S
+            ):  # a server with too many blocked reads
                 await caller.pause(PAUSE_S)
-        return self._waiting.popleft()
+        return self._pending_changes.popleft()
 
     async def _read(self, wait_s: float) -> None:
         call = self._call
@@ -380,10 +384,10 @@ class Follower:
         self._index, self._history = found.index, found.history
         if found.unattributed:
             LOG.warning("the change watch is skipping changes whose actor is not known, up to index %d", found.index)
-        self._waiting += found.changes
+        self._pending_changes += found.changes
 
 
-async def _newest(caller: Caller, asked: ChangeOptions, limit: int, before: int) -> list[Change]:
+async def _newest_changes(caller: Caller, asked: ChangeOptions, limit: int, before: int) -> list[Change]:
     changes: list[Change] = []
     while len(changes) < limit:
         query = {"newest": True, "limit": min(limit - len(changes), 1000), "before": before or None}
@@ -402,7 +406,7 @@ async def config_versions(
     if not (kind and name):
         raise ValueError("the config entry's kind and name must not be empty")
     asked = cast("ChangeOptions", {**options, "kind": "config", "type": kind, "name": name, "values": True})
-    changes = await _newest(caller, asked, limit, 0)
+    changes = await _newest_changes(caller, asked, limit, 0)
     known = {change.previous_entry.index: change.previous_entry for change in changes if change.previous_entry}
     for change in changes:
         entry = known[change.index].entry if change.index in known else change.entry
@@ -412,7 +416,9 @@ async def config_versions(
 
 async def versions(caller: Caller, key: str, limit: int, before: int, options: ReadOptions) -> list[Version]:
     """Return the latest `limit` versions of a key before the index `before` (0 for no bound), oldest first."""
-    changes = await _newest(caller, cast("ChangeOptions", {**options, "key": key, "values": True}), limit, before)
+    changes = await _newest_changes(
+        caller, cast("ChangeOptions", {**options, "key": key, "values": True}), limit, before
+    )
     known = {change.previous.index: change.previous for change in changes if change.previous}
     for change in changes:  # a value may be known only from the change that replaced it
         value = known[change.index].value if change.index in known else change.value

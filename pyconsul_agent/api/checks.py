@@ -37,7 +37,7 @@ class ProbeOptions(CheckOptions, total=False):
     failures_before_critical: int
 
 
-_FIELDS = {
+_FIELD_BY_OPTION = {
     "id": "CheckID",
     "name": "Name",
     "notes": "Notes",
@@ -49,7 +49,7 @@ _FIELDS = {
     "failures_before_warning": "FailuresBeforeWarning",
     "failures_before_critical": "FailuresBeforeCritical",
 }
-_DURATIONS = {"TTL", "Interval", "Timeout", "DeregisterCriticalServiceAfter"}
+_DURATION_FIELDS = {"TTL", "Interval", "Timeout", "DeregisterCriticalServiceAfter"}
 
 
 @dataclass(frozen=True, slots=True, repr=False)
@@ -63,7 +63,7 @@ class Check:
     definition: Document
 
     def __post_init__(self) -> None:
-        texts = {name: duration_text(value) for name, value in self.definition.items() if name in _DURATIONS}
+        texts = {name: duration_text(value) for name, value in self.definition.items() if name in _DURATION_FIELDS}
         object.__setattr__(self, "definition", frozen({**self.definition, **texts}))
 
     def __repr__(self) -> str:
@@ -75,7 +75,7 @@ class Check:
         """Create a check that becomes critical unless `agent.update_check` is called at least once every `ttl`."""
         if not to_seconds(ttl):
             raise ValueError(f"ttl must be a number of seconds above 0: {ttl!r}")
-        return cls({"TTL": ttl, **_common(options, CheckOptions.__optional_keys__)})
+        return cls({"TTL": ttl, **_common_fields(options, CheckOptions.__optional_keys__)})
 
     @classmethod
     def alias(cls, service: str = "", *, node: str = "", **options: Unpack[CheckOptions]) -> Self:
@@ -83,7 +83,10 @@ class Check:
         if not (service or node):
             raise ValueError("an alias check requires a service or a node")
         return cls(
-            {**omit_empty(AliasService=service, AliasNode=node), **_common(options, CheckOptions.__optional_keys__)}
+            {
+                **omit_empty(AliasService=service, AliasNode=node),
+                **_common_fields(options, CheckOptions.__optional_keys__),
+            }
         )
 
     @classmethod
@@ -110,7 +113,7 @@ class Check:
         """
         expect = omit_empty(Status=list(expect_status), Body=expect_body, JSON=dict(expect_json or {}))
         header = {name: [value] for name, value in (headers or {}).items()}
-        return cls._probe(
+        return cls._periodic_check(
             options,
             HTTP=url,
             Method=method,
@@ -125,12 +128,12 @@ class Check:
     @classmethod
     def tcp(cls, address: str, **options: Unpack[ProbeOptions]) -> Self:
         """Create a check that passes while `host:port` accepts TCP connections."""
-        return cls._probe(options, TCP=address)
+        return cls._periodic_check(options, TCP=address)
 
     @classmethod
     def udp(cls, address: str, **options: Unpack[ProbeOptions]) -> Self:
         """Create a check that passes unless a UDP datagram sent to `host:port` is refused."""
-        return cls._probe(options, UDP=address)
+        return cls._periodic_check(options, UDP=address)
 
     @classmethod
     def grpc(
@@ -143,7 +146,9 @@ class Check:
         **options: Unpack[ProbeOptions],
     ) -> Self:
         """Create a check that uses the gRPC health checking protocol at `host:port` or `host:port/service`."""
-        return cls._probe(options, GRPC=address, GRPCUseTLS=tls, TLSSkipVerify=not verify, TLSServerName=server_name)
+        return cls._periodic_check(
+            options, GRPC=address, GRPCUseTLS=tls, TLSSkipVerify=not verify, TLSServerName=server_name
+        )
 
     @classmethod
     def h2ping(
@@ -156,7 +161,7 @@ class Check:
         **options: Unpack[ProbeOptions],
     ) -> Self:
         """Create a check that passes while `host:port` responds to an HTTP/2 ping."""
-        check = cls._probe(options, H2PING=address, TLSSkipVerify=not verify, TLSServerName=server_name)
+        check = cls._periodic_check(options, H2PING=address, TLSSkipVerify=not verify, TLSServerName=server_name)
         return check if tls else cls({**check.definition, "H2PingUseTLS": False})
 
     @classmethod
@@ -165,25 +170,27 @@ class Check:
 
         Exit code 0 is passing, and 1 is a warning. The agent must have `enable_script_checks` set.
         """
-        return cls._probe(options, Args=to_name_list("arguments", arguments))
+        return cls._periodic_check(options, Args=to_name_list("arguments", arguments))
 
     @classmethod
     def docker(cls, container: str, arguments: Sequence[str], **options: Unpack[ProbeOptions]) -> Self:
         """Create a check that runs a program in a Docker container. Exit code 0 is passing, and 1 is a warning."""
-        return cls._probe(options, DockerContainerID=container, Args=to_name_list("arguments", arguments))
+        return cls._periodic_check(options, DockerContainerID=container, Args=to_name_list("arguments", arguments))
 
     @classmethod
     def os_service(cls, name: str, /, **options: Unpack[ProbeOptions]) -> Self:
         """Create a check that passes while a systemd unit or Windows service is running."""
-        return cls._probe(options, OSService=name)
+        return cls._periodic_check(options, OSService=name)
 
     @classmethod
-    def _probe(cls, options: ProbeOptions, **fields: Any) -> Self:
-        return cls({**omit_empty(**fields), "Interval": INTERVAL, **_common(options, ProbeOptions.__optional_keys__)})
+    def _periodic_check(cls, options: ProbeOptions, **fields: Any) -> Self:
+        return cls(
+            {**omit_empty(**fields), "Interval": INTERVAL, **_common_fields(options, ProbeOptions.__optional_keys__)}
+        )
 
 
-def _common(options: Mapping[str, Any], known: frozenset[str]) -> dict[str, Any]:
+def _common_fields(options: Mapping[str, Any], known: frozenset[str]) -> dict[str, Any]:
     check_names(options, known)
     if "status" in options:
         validate_status(options["status"])
-    return {_FIELDS[name]: value for name, value in options.items()}
+    return {_FIELD_BY_OPTION[name]: value for name, value in options.items()}

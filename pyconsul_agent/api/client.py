@@ -61,7 +61,7 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 LEADER_KEY = "service/{}/leader"
-_GROUPS = {
+_OPERATION_GROUPS = {
     "health": Health,
     "agent": LocalAgent,
     "catalog": Catalog,
@@ -98,7 +98,7 @@ class Calls(Group[M]):
 
     def __init__(self, caller: Caller) -> None:
         super().__init__(caller)
-        for name, kind in _GROUPS.items():
+        for name, kind in _OPERATION_GROUPS.items():
             # Do not overwrite an attribute that a user's subclass defines.
             if isinstance(getattr(type(self), name, None), Group | None):
                 setattr(self, name, self._group(kind))
@@ -156,7 +156,9 @@ class Calls(Group[M]):
     @operation
     def leader(self, service: str, **options: Unpack[ReadOptions]) -> Call[str | None]:
         """Return the current leader's candidate name (see `leading`), or None if there is no leader."""
-        return read_call(KV_PATH + quote_name(LEADER_KEY.format(service)), _candidate, options, accepted=MISSING)
+        return read_call(
+            KV_PATH + quote_name(LEADER_KEY.format(service)), _elected_candidate, options, accepted=MISSING
+        )
 
 
 if TYPE_CHECKING:
@@ -226,7 +228,7 @@ class Client(AwaitedCalls):
         last holder releases it.
         `grace` is how long the block may keep running after SIGTERM.
         """
-        hold = LockHold(self._caller, key, encode_value(value), _terms(key, ttl, timeout, delete_key, grace))
+        hold = LockHold(self._caller, key, encode_value(value), _lock_settings(key, ttl, timeout, delete_key, grace))
         return Lock(self._caller, hold, interrupt=interrupt, on_lost=on_lost)
 
     def semaphore(
@@ -244,7 +246,7 @@ class Client(AwaitedCalls):
     ) -> Lock:
         """Return a semaphore that up to `limit` programs can hold at a time. Its keys are stored under `prefix`."""
         hold = SemaphoreHold(
-            self._caller, prefix, limit, encode_value(value), _terms(prefix, ttl, timeout, delete_key, grace)
+            self._caller, prefix, limit, encode_value(value), _lock_settings(prefix, ttl, timeout, delete_key, grace)
         )
         return Lock(self._caller, hold, interrupt=interrupt, on_lost=on_lost)
 
@@ -364,7 +366,7 @@ class BlockingClient(BlockingCalls, blocking=True):
         passing True. With `delete_key`, the key is deleted when its last holder releases it.
         `grace` is how long the block may keep running after SIGTERM.
         """
-        hold = LockHold(self._caller, key, encode_value(value), _terms(key, ttl, timeout, delete_key, grace))
+        hold = LockHold(self._caller, key, encode_value(value), _lock_settings(key, ttl, timeout, delete_key, grace))
         return BlockingLock(self._caller, hold, interrupt=_interrupt(interrupt), on_lost=on_lost)
 
     def semaphore(
@@ -382,7 +384,7 @@ class BlockingClient(BlockingCalls, blocking=True):
     ) -> BlockingLock:
         """Return a semaphore that up to `limit` programs can hold at a time. Its keys are stored under `prefix`."""
         hold = SemaphoreHold(
-            self._caller, prefix, limit, encode_value(value), _terms(prefix, ttl, timeout, delete_key, grace)
+            self._caller, prefix, limit, encode_value(value), _lock_settings(prefix, ttl, timeout, delete_key, grace)
         )
         return BlockingLock(self._caller, hold, interrupt=_interrupt(interrupt), on_lost=on_lost)
 
@@ -488,7 +490,9 @@ def _interrupt(given: bool | None) -> bool:
     return given
 
 
-def _terms(name: str, ttl: Duration, timeout: Duration | None, deletes_key: bool, grace: Duration) -> LockSettings:
+def _lock_settings(
+    name: str, ttl: Duration, timeout: Duration | None, deletes_key: bool, grace: Duration
+) -> LockSettings:
     timeout_s = None if timeout is None else to_seconds(timeout)
     return LockSettings(
         name,
@@ -501,6 +505,6 @@ def _terms(name: str, ttl: Duration, timeout: Duration | None, deletes_key: bool
     )
 
 
-def _candidate(rows: Any) -> str | None:
+def _elected_candidate(rows: Any) -> str | None:
     entry = first_item_parser(Entry)(rows)
     return entry.text if entry is not None and entry.session else None

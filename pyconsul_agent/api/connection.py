@@ -136,9 +136,9 @@ def from_environment(
         text = f"{'https' if is_tls else 'http'}://{text}"
     token_file = None
     if not token:
-        token = _token(environ)
+        token = _token_from_env(environ)
         if paths := _reloadable_paths(environ, ["CONSUL_HTTP_TOKEN_FILE"]):
-            token_file = ReloadingValue(_token, paths, token.strip())
+            token_file = ReloadingValue(_token_from_env, paths, token.strip())
     text, credentials = _without_credentials(text)
     authorization = _basic_auth_header(credentials or environ.get("CONSUL_HTTP_AUTH", ""))
     if tls is not None and not text.startswith("https://"):
@@ -200,7 +200,7 @@ def _basic_auth_header(credentials: str) -> str:
     return f"Basic {base64.b64encode(pair).decode()}" if credentials else ""
 
 
-def _token(environ: Mapping[str, str]) -> str:
+def _token_from_env(environ: Mapping[str, str]) -> str:
     """Read the token from the environment. A token file takes precedence over CONSUL_HTTP_TOKEN."""
     token, path = environ.get("CONSUL_HTTP_TOKEN", ""), environ.get("CONSUL_HTTP_TOKEN_FILE", "")
     if not path:

@@ -20,18 +20,18 @@ class ContentionBackoff:
 
     def __init__(self) -> None:
         self._losses = 0
-        self._left_s = 0.0
+        self._backoff_left_s = 0.0
         self._free_since: float | None = None
 
     def note_lost_race(self, took_s: float) -> None:
         """Choose a new random delay. `took_s`, the failed attempt's duration, estimates the collision window."""
         self._losses = min(self._losses + 1, LOSSES_MAX)
-        self._left_s = random.uniform(0, min(took_s * GROWTH_FACTOR**self._losses, DELAY_S_MAX))  # noqa: S311
+        self._backoff_left_s = random.uniform(0, min(took_s * GROWTH_FACTOR**self._losses, DELAY_S_MAX))  # noqa: S311
         self._free_since = None
 
     def delay_s(self, now: float, *, is_free: bool) -> float:
         """Return how much longer to wait before the next attempt, given whether the lock is currently free."""
         if self._free_since is not None:
-            self._left_s = max(self._left_s - (now - self._free_since), 0)
+            self._backoff_left_s = max(self._backoff_left_s - (now - self._free_since), 0)
         self._free_since = now if is_free else None
-        return self._left_s if is_free else 0
+        return self._backoff_left_s if is_free else 0

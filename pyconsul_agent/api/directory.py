@@ -55,7 +55,7 @@ class Directory:
         self._tables: dict[Hashable, Table[Any]] = {}
         self._watches: dict[Table[Any], tuple[object, Stoppable]] = {}
         self._owned_by: Hashable = None
-        self._inherited: dict[Hashable, Table[Any]] = {}
+        self._inherited_tables: dict[Hashable, Table[Any]] = {}
         """Tables inherited from the parent process after a fork. Their watches do not run in this process."""
         self.shared_prefix = ""
         """The path prefix of the files through which worker processes share tables, or empty to disable sharing."""
@@ -90,9 +90,9 @@ class Directory:
 
     async def _passing_instances(self, name: ServiceName, via: str, timeout_s: float | None) -> Destinations:
         end = math.inf if timeout_s is None else self._caller.now() + timeout_s
-        node = await self._value(self._table("node", _read_node), end) if name.place == "local" else ""
+        node = await self._table_value(self._table("node", _read_node), end) if name.place == "local" else ""
         table = self._instances(name, via, node)
-        found = await self._value(table, end)
+        found = await self._table_value(table, end)
         if not found and name.place == "nearest":
             found = await self._failover_instances(name, via, end) or found
         if found:
@@ -110,9 +110,11 @@ class Directory:
         Raises ConsulError if none are found and a datacenter failed to respond.
         """
         failure = None
-        for datacenter in (await self._value(self._table("datacenters", _read_datacenters), end))[: 1 + FAILOVERS_MAX]:
+        for datacenter in (await self._table_value(self._table("datacenters", _read_datacenters), end))[
+            : 1 + FAILOVERS_MAX
+        ]:
             try:
-                if found := await self._value(
+                if found := await self._table_value(
                     self._instances(name._replace(datacenter=datacenter, place=""), via), end
                 ):
                     return found
@@ -127,14 +129,14 @@ class Directory:
 
     def _table(self, key: Hashable, read: Callable[[], Call[T]], service: str = "") -> Table[T]:
         if (owner := self._owner()) != self._owned_by:
-            self._inherited = self._tables or self._inherited
+            self._inherited_tables = self._tables or self._inherited_tables
             self._tables, self._watches, self._owned_by = {}, {}, owner
         if (table := self._tables.get(key)) is not None:
             return table
         table = Table(read(), service, self._shared_file(key) if service else None)
         if self._connection is not None:
             table = _SHARED_TABLES.setdefault((connection_key(self._connection), self.shared_prefix, owner, key), table)
-        if (earlier := self._inherited.pop(key, None)) is not None:
+        if (earlier := self._inherited_tables.pop(key, None)) is not None:
             table.start_from(earlier)
         for oldest in list(self._tables)[: max(len(self._tables) + 1 - TABLES_MAX, 0)]:
             self._stop(self._tables.pop(oldest, table))
@@ -146,10 +148,10 @@ class Directory:
         digest = hashlib.sha256(repr((connection_key(self._connection), key)).encode()).hexdigest()
         return LocalCopy(self.shared_prefix + digest[:32])
 
-    async def _value(self, table: Table[T], end: float) -> T:
+    async def _table_value(self, table: Table[T], end: float) -> T:
         value = await table.value(self._caller, end)
         if table.wants_watch():
-            self._watch(table)
+            self._ensure_watch(table)
         return value
 
     def _owner(self) -> Hashable:
@@ -160,7 +162,7 @@ class Directory:
         """Start a watch in the background, or return None if this kind of directory does not run watches."""
         return None
 
-    def _watch(self, table: Table[Any]) -> None:
+    def _ensure_watch(self, table: Table[Any]) -> None:
         async def follow(caller: Caller) -> None:
             try:
                 with suppress(ConsulError):  # the client has been closed

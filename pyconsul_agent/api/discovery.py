@@ -109,7 +109,7 @@ class Destinations:
 
         Instances are never excluded, so a request always has a destination.
         """
-        self._timeouts: dict[Destination, int] = {}
+        self._timeout_counts: dict[Destination, int] = {}
 
     def __len__(self) -> int:
         return len(self._all)
@@ -149,16 +149,16 @@ class Destinations:
 
     def note_timeout(self, destination: Destination) -> None:
         """Record a timed-out request, and deprioritize the instance if it appears to be hung."""
-        now, count = boot_clock.now(), self._timeouts.get(destination, 0) + 1
+        now, count = boot_clock.now(), self._timeout_counts.get(destination, 0) + 1
         if count > TIMEOUTS_MAX and now < self._avoided_until.get(destination, 0):
             return  # it was sent before the instance was avoided, or as a last resort
-        self._timeouts[destination] = count
+        self._timeout_counts[destination] = count
         if count >= TIMEOUTS_MAX:
             self._avoided_until[destination] = now + backoff_s(count - TIMEOUTS_MAX, HANGING_S, HANGING_S_MAX)
 
     def note_response(self, destination: Destination) -> None:
         """Reset an instance's timeout count after it responds."""
-        if self._timeouts.pop(destination, 0):
+        if self._timeout_counts.pop(destination, 0):
             self._avoided_until.pop(destination, None)
 
     def inherit(self, earlier: Destinations) -> None:
@@ -166,8 +166,8 @@ class Destinations:
 
         The records are shared rather than copied, because in-flight requests still report to the earlier object.
         """
-        self._avoided_until, self._timeouts = earlier._avoided_until, earlier._timeouts
-        for record in (self._avoided_until, self._timeouts):
+        self._avoided_until, self._timeout_counts = earlier._avoided_until, earlier._timeout_counts
+        for record in (self._avoided_until, self._timeout_counts):
             for gone in record.copy().keys() - self._weights.keys():
                 record.pop(gone, None)
 

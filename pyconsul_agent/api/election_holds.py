@@ -57,7 +57,7 @@ class ElectionHold(LockHold):
         super().__init__(caller, key, value, terms)
         delay_s = math.ceil(super()._lock_delay_s())
         self.flags = MARK << 40 | delay_s << 32 | int.from_bytes(os.urandom(4))
-        self._abandoned = (0, math.inf)
+        self._abandoned_mark = (0, math.inf)
         """The key's index and the time when the key was first seen with a mark but no session."""
         self._marked_entry: Entry | None = None
         """The key's entry from the last read, if its flags contained an election mark."""
@@ -77,17 +77,17 @@ class ElectionHold(LockHold):
         before, entry = self._marked_entry, next(iter(entries), None)
         if before is not None and (entry is None or entry.index < before.index):
             if before.flags not in self._own_marks:
-                self._rewound_until = max(self._rewound_until, caller.now() + _delay_s(before))
-            if entry is not None and entry.session and _delay_s(entry) and entry.flags != before.flags:
+                self._rewound_until = max(self._rewound_until, caller.now() + _marked_lock_delay_s(before))
+            if entry is not None and entry.session and _marked_lock_delay_s(entry) and entry.flags != before.flags:
                 self._revived_entry = entry
-        self._marked_entry = entry if entry is not None and _delay_s(entry) else None
+        self._marked_entry = entry if entry is not None and _marked_lock_delay_s(entry) else None
         return entries
 
     def _lock_delay_s(self) -> float:
         return NO_LOCK_DELAY_S
 
     def _is_own_kind(self, entry: Entry) -> bool:
-        return entry.flags == LOCK_FLAGS or _delay_s(entry) > 0
+        return entry.flags == LOCK_FLAGS or _marked_lock_delay_s(entry) > 0
 
     def _has_room(self, entries: list[Entry]) -> bool:
         entry = self._own_key(entries)
@@ -97,13 +97,13 @@ class ElectionHold(LockHold):
 
     def _delay_left_s(self, entry: Entry) -> float:
         """Return how much longer a leader whose session was invalidated may still be working."""
-        if entry.flags in self._own_marks or not _delay_s(entry):
+        if entry.flags in self._own_marks or not _marked_lock_delay_s(entry):
             return 0
-        index, since = self._abandoned
+        index, since = self._abandoned_mark
         if index != entry.index:
             since = self._caller.now()
-            self._abandoned = (entry.index, since)
-        return since + _delay_s(entry) - self._caller.now()
+            self._abandoned_mark = (entry.index, since)
+        return since + _marked_lock_delay_s(entry) - self._caller.now()
 
     async def _try_acquire(self, entries: list[Entry]) -> bool:
         entry = self._own_key(entries)
@@ -131,7 +131,7 @@ class ElectionHold(LockHold):
 
     async def _transact(self, steps: list[dict[str, Any]]) -> str:
         """Run a transaction and return its error messages. Raises PermissionDenied."""
-        call = write_call("PUT", TXN, _failure, {"timeout": self._limit_s()}, steps)
+        call = write_call("PUT", TXN, _transaction_errors, {"timeout": self._limit_s()}, steps)
         failure = await self._caller.perform(replace(call, accepted=(HTTPStatus.CONFLICT,)))
         if find_code(failure, ErrorCode.PERMISSION_DENIED):
             raise PermissionDenied(failure, HTTPStatus.FORBIDDEN)
@@ -154,11 +154,11 @@ class ElectionHold(LockHold):
                 await perform_idempotent(self._caller, call)
 
 
-def _delay_s(entry: Entry) -> int:
+def _marked_lock_delay_s(entry: Entry) -> int:
     """Return the lock delay encoded in the key's flags, or 0 if they contain no election mark."""
     return entry.flags >> 32 & 0xFF if entry.flags >> 40 == MARK else 0
 
 
-def _failure(response: Any) -> str:
+def _transaction_errors(response: Any) -> str:
     """Return a transaction's error messages, or "" if it succeeded."""
     return "; ".join(error["What"] for error in response["Errors"] or ())

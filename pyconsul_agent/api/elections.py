@@ -31,7 +31,7 @@ RETRY_S = 2.0
 """How long to pause after a rejected request or a failed `on_elected`, so that other candidates can take over."""
 
 
-class _Election:
+class _ElectionBase:
     """The campaign logic shared by the async and blocking elections."""
 
     def __init__(
@@ -47,7 +47,7 @@ class _Election:
         self.key = key
         self._caller = caller
         self._candidate = candidate
-        self._terms = LockSettings(
+        self._lock_settings = LockSettings(
             key, to_seconds(ttl), marks_session=True, retries_release=True, grace_s=to_seconds(grace)
         )
         self._on_elected = check_callback("on_elected", on_elected, caller)
@@ -58,7 +58,7 @@ class _Election:
         self._transition_lock = threading.Lock()
         """Prevents a term from starting while the election is stopping."""
         self._is_in_term = self._is_stopping = False
-        self._term: ElectionHold | None = None
+        self._term_hold: ElectionHold | None = None
         """The current term's lock, or None while the program must not act as leader."""
 
     def __repr__(self) -> str:
@@ -72,14 +72,14 @@ class _Election:
     @property
     def fencing_token(self) -> int:
         """A number that increases with each term, across all processes. It is 0 if this process is not the leader."""
-        term = self._term
+        term = self._term_hold
         if term is None or term.lost or self._is_stopping or self._pid != os.getpid():
             return 0
         return term.fencing_token
 
     def _new_hold(self, caller: Caller, previous: ElectionHold | None) -> ElectionHold:
         candidate = self._candidate or f"{socket.gethostname()}:{os.getpid()}"
-        return ElectionHold(caller, self.key, encode_value(candidate), self._terms, previous)
+        return ElectionHold(caller, self.key, encode_value(candidate), self._lock_settings, previous)
 
     def _start(self) -> None:
         if self._pid:
@@ -125,17 +125,17 @@ class _Election:
         keeper = Job(f"election {self.key}: renewal", self._caller, keep)
         try:
             LOG.info("elected leader for %s", self.key)
-            self._term = hold
+            self._term_hold = hold
             has_worked = await call_back(caller, self._on_elected, f"the on_elected callback for election {self.key}")
             is_starting = False
             while has_worked and not hold.lost and not self._is_stopping:
                 await caller.pause(POLL_S)
-            self._term = None
+            self._term_hold = None
             if hold.lost:
                 LOG.warning("the leadership of %s was lost: %s", self.key, hold.lost)
             await call_back(caller, self._on_lost, f"the on_lost callback for election {self.key}")
         finally:
-            self._term = None
+            self._term_hold = None
             keeper.stop()
             await keeper.join(0)
         await hold.give_up()
@@ -170,7 +170,7 @@ class _Election:
         return True
 
 
-class Election(_Election):
+class Election(_ElectionBase):
     """A leader election. Use as `async with consul.election("reports") as election`.
 
     A background task campaigns for leadership until the block exits.
@@ -196,7 +196,7 @@ class Election(_Election):
         return await self._wait_until(False, timeout)
 
 
-class BlockingElection(_Election):
+class BlockingElection(_ElectionBase):
     """A leader election. Use as `with consul.election("reports") as election`.
 
     A background thread campaigns for leadership until the block exits.

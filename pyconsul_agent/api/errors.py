@@ -151,7 +151,7 @@ def _is_write(method: str) -> bool:
 
 # --- refusals ------------------------------------------------------------------------------------------------------
 
-_BY_STATUS: dict[int, type[APIError]] = {
+_ERROR_BY_STATUS: dict[int, type[APIError]] = {
     301: BadRequest,
     400: BadRequest,
     403: PermissionDenied,
@@ -162,7 +162,7 @@ _BY_STATUS: dict[int, type[APIError]] = {
     429: RateLimited,
     431: TooLarge,
 }
-_BY_CODE: dict[ErrorCode, type[APIError]] = {
+_ERROR_BY_CODE: dict[ErrorCode, type[APIError]] = {
     ErrorCode.ACLS_DISABLED: ACLDisabled,
     ErrorCode.DATACENTER_UNREACHABLE: UnknownDatacenter,
     ErrorCode.RATE_LIMITED: RateLimited,
@@ -181,7 +181,7 @@ _GO_TYPES = (
     ("", "a mapping"),
 )
 _JSON_TYPES = {"array": "a list", "object": "a mapping", "bool": "a boolean"}
-_REWORDED: tuple[tuple[str, str | Callable[[re.Match[str]], str]], ...] = (
+_MESSAGE_REWRITES: tuple[tuple[str, str | Callable[[re.Match[str]], str]], ...] = (
     (
         r"^(?:rpc error making call: |(?:Bad request: )?Request decod(?:e|ing) failed: "
         r"|json: |(?:raft )?apply failed: )+",
@@ -214,7 +214,9 @@ def error_for_response(method: str, target: str, status: int, body: bytes) -> AP
         gone.method, gone.target, gone.body = method, target, body
         return gone
     text = _error_message(method, unquote(target.partition("?")[0]), status, body)
-    kind = _BY_STATUS.get(status) or next((kind for code, kind in _BY_CODE.items() if find_code(text, code)), APIError)
+    kind = _ERROR_BY_STATUS.get(status) or next(
+        (kind for code, kind in _ERROR_BY_CODE.items() if find_code(text, code)), APIError
+    )
     said = body[: 4 * TEXT_CHARACTERS_MAX].decode("utf-8", "replace").strip()
     had_no_effect = find_code(said, ErrorCode.LEADER_NOT_REACHED)
     if status >= 500 and (had_no_effect or find_code(said, ErrorCode.LEADER_LOST_DURING_CALL)):
@@ -260,7 +262,7 @@ def _error_message(method: str, path: str, status: int, body: bytes) -> str:
         given, field, wanted = mismatch.groups()
         wanted = _python_type(wanted)
         return f"{field or 'the body'} must be {wanted}, not {_JSON_TYPES.get(given, f'this {given}')}"
-    for pattern, replacement in _REWORDED:
+    for pattern, replacement in _MESSAGE_REWRITES:
         text = re.sub(pattern, replacement, text)
     return one_line(text)[:TEXT_CHARACTERS_MAX] or f"{method} {path}: status {status}"
 

@@ -30,18 +30,18 @@ FAILOVER_TIMEOUT_S = 3.0
 FAILOVER_TIMEOUT_S_MIN = 0.5
 """The lower limit for that time when a short timeout is divided among the agents."""
 
-_PINNED: ContextVar[int | None] = ContextVar("pinned_agent", default=None)
+_PINNED_AGENT: ContextVar[int | None] = ContextVar("pinned_agent", default=None)
 
 
 @contextmanager
 def pin_to_agent(position: int) -> Iterator[None]:
     """Within the block, send requests only to the address at `position`."""
-    outer = _PINNED.set(position)
+    outer = _PINNED_AGENT.set(position)
     try:
         yield
     finally:
         with suppress(ValueError):  # garbage collection closes abandoned coroutines in another context
-            _PINNED.reset(outer)
+            _PINNED_AGENT.reset(outer)
 
 
 def knows_leader(reply: Reply) -> bool:
@@ -55,24 +55,24 @@ class Agents:
     def __init__(self, connection: Connection) -> None:
         self.connections = (connection, *connection.fallbacks)
         self.active = HOME_POSITION
-        self._probe_at = 0.0
-        self._failed: set[int] = set()
+        self._next_probe_at = 0.0
+        self._failed_agents: set[int] = set()
         """The addresses that have failed since the last response. Retrying them during an outage is not logged."""
-        self._logged = HOME_POSITION
+        self._logged_position = HOME_POSITION
 
     def note_failure(self, position: int, reason: object) -> None:
         """Fail over from the address at `position`, unless another request has already done so."""
         if self.active == position:
-            self._probe_at = boot_clock.now() + PROBE_INTERVAL_S
-            self._failed.add(position)
+            self._next_probe_at = boot_clock.now() + PROBE_INTERVAL_S
+            self._failed_agents.add(position)
             self.active = (position + 1) % len(self.connections)
-            if self.active not in self._failed:
+            if self.active not in self._failed_agents:
                 self._log_switch(reason)
 
     def note_response(self, position: int) -> None:
         """Record that the address at `position` has served a request, which ends an outage if it is in use."""
         if self.active == position:
-            self._failed.clear()
+            self._failed_agents.clear()
             self._log_switch("it is available again")
 
     def use(self, position: int, reason: object) -> None:
@@ -81,15 +81,15 @@ class Agents:
         self._log_switch(reason)
 
     def _log_switch(self, reason: object) -> None:
-        if self._logged != self.active:
-            self._logged = self.active
-            LOG.info("switching to the agent at %s: %s", self.connections[self._logged].url, reason)
+        if self._logged_position != self.active:
+            self._logged_position = self.active
+            LOG.info("switching to the agent at %s: %s", self.connections[self._logged_position].url, reason)
 
     def claim_probe(self) -> bool:
         """Return whether the caller should probe the home agent now. At worst, two threads both do."""
-        if self.active == HOME_POSITION or boot_clock.now() < self._probe_at:
+        if self.active == HOME_POSITION or boot_clock.now() < self._next_probe_at:
             return False
-        self._probe_at = boot_clock.now() + PROBE_INTERVAL_S
+        self._next_probe_at = boot_clock.now() + PROBE_INTERVAL_S
         return True
 
 
@@ -106,54 +106,56 @@ class Route:
         self.patience_s: float | None = None
         """How long the agent may be silent before the attempt is abandoned, or None for the transport's own limits."""
         self.is_probe = False
-        count, pinned = len(agents.connections), _PINNED.get()
+        count, pinned = len(agents.connections), _PINNED_AGENT.get()
         self.position = (pinned or HOME_POSITION) % count
-        self._is_fixed = count == 1 or pinned is not None or _concerns_the_agent(target)
-        if self._is_fixed:
+        self._is_agent_fixed = count == 1 or pinned is not None or _concerns_the_agent(target)
+        if self._is_agent_fixed:
             return
         self._started_at = boot_clock.now()
-        self._limit_s = math.inf if timeout is None else to_seconds(timeout)
-        self._untried: list[int] = []
+        self._timeout_s = math.inf if timeout is None else to_seconds(timeout)
+        self._untried_agents: list[int] = []
         self._slow_agent: int | None = None
         """The first agent that was abandoned for its silence. It gets the remaining time if all others fail."""
         if agents.claim_probe():
             self.is_probe, self.method, self.target = True, "GET", LEADER_PATH
-            self.timeout = min(PROBE_S, self._limit_s / 4)
+            self.timeout = min(PROBE_S, self._timeout_s / 4)
         else:
             self._start(elapsed_s=0)
 
     def _start(self, elapsed_s: float) -> None:
         first, count = self._agents.active, len(self._agents.connections)
-        self._untried = [(first + step) % count for step in range(1, count)]
+        self._untried_agents = [(first + step) % count for step in range(1, count)]
         self._select_agent(first, elapsed_s)
 
     def _select_agent(self, position: int, elapsed_s: float) -> None:
-        left_s = max(self._limit_s - elapsed_s, 0)
+        left_s = max(self._timeout_s - elapsed_s, 0)
         self.is_probe, self.position = False, position
         self.method, self.target = self._method, with_remaining_wait(self._target, elapsed_s)
         self.timeout = None if left_s == math.inf else left_s
-        share_s = (left_s - blocked_s(self.target)) / (len(self._untried) + 1)
-        self.patience_s = min(max(share_s, FAILOVER_TIMEOUT_S_MIN), FAILOVER_TIMEOUT_S) if self._untried else None
+        share_s = (left_s - blocked_s(self.target)) / (len(self._untried_agents) + 1)
+        self.patience_s = (
+            min(max(share_s, FAILOVER_TIMEOUT_S_MIN), FAILOVER_TIMEOUT_S) if self._untried_agents else None
+        )
 
     def advance(self, error: NoAnswer) -> bool:
         """Set up the next attempt after one that got no response.
 
         Returns False if the addresses or the time have run out, or if a write may already have been applied.
         """
-        if self._is_fixed:
+        if self._is_agent_fixed:
             return False
         elapsed_s = boot_clock.now() - self._started_at
         if self.is_probe:
             self._start(elapsed_s)
             return True
         self._agents.note_failure(self.position, error)
-        if error.outcome_unknown or elapsed_s >= self._limit_s:
+        if error.outcome_unknown or elapsed_s >= self._timeout_s:
             return False
         is_late = isinstance(error, RequestTimeout)
-        if self._untried:
+        if self._untried_agents:
             if is_late and self._slow_agent is None:
                 self._slow_agent = self.position
-            self._select_agent(self._untried.pop(0), elapsed_s)
+            self._select_agent(self._untried_agents.pop(0), elapsed_s)
             return True
         slow, self._slow_agent = self._slow_agent, None
         if slow is None or is_late:
@@ -163,7 +165,7 @@ class Route:
 
     def is_final(self, reply: Reply) -> bool:
         """Return whether the response is the request's result. If it is not, set up the next attempt."""
-        if self._is_fixed:
+        if self._is_agent_fixed:
             return True
         elapsed_s = boot_clock.now() - self._started_at
         if self.is_probe:
@@ -178,7 +180,7 @@ class Route:
         elif reply.status == HTTPStatus.FORBIDDEN and self.position != HOME_POSITION and _creates_session(self._target):
             # A session belongs to the node of the agent that creates it, and the token may be limited to its own node.
             # The denied request had no effect. The home agent decides, so that a lock waits for it instead of failing.
-            self._untried, self._slow_agent = [], None
+            self._untried_agents, self._slow_agent = [], None
             self._select_agent(HOME_POSITION, elapsed_s)
             return False
         else:

@@ -54,7 +54,7 @@ class ServiceTransport(httpx.BaseTransport):
         pool = self._pools.of(request.url.scheme, host)
         if not is_service(host):
             return pool.handle_request(request)
-        attempts = run_blocking(_attempts(self._directory, host, request))
+        attempts = run_blocking(_plan_attempts(self._directory, host, request))
         while True:
             try:
                 with _track_outcome(attempts, host):
@@ -82,7 +82,7 @@ class AsyncServiceTransport(httpx.AsyncBaseTransport):
         pool = self._pools.of(request.url.scheme, host)
         if not is_service(host):
             return await pool.handle_async_request(request)
-        attempts = await _attempts(self._directory, host, request)
+        attempts = await _plan_attempts(self._directory, host, request)
         while True:
             try:
                 with _track_outcome(attempts, host):
@@ -115,7 +115,7 @@ def _track_outcome(attempts: Attempts, host: str) -> Iterator[None]:
     attempts.note_response()
 
 
-async def _attempts(directory: Directory, host: str, request: httpx.Request) -> Attempts:
+async def _plan_attempts(directory: Directory, host: str, request: httpx.Request) -> Attempts:
     try:
         found = await directory.destinations(host, timeout_s=request.extensions.get("timeout", {}).get("connect"))
         return Attempts(found, request.method, is_replayable=isinstance(request.stream, httpx.ByteStream))

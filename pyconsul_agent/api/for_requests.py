@@ -27,7 +27,7 @@ TRANSPORT_ERRORS = (
 """Errors that may lead to trying another instance. The last two occur if an instance has an invalid address."""
 
 
-class _Addressed(requests.PreparedRequest):
+class _InstanceRequest(requests.PreparedRequest):
     """A copy of a request for one instance. It keeps the URL, on which cookies and redirects depend."""
 
     def __init__(self, request: requests.PreparedRequest, destination: Destination) -> None:
@@ -59,10 +59,10 @@ class ServiceAdapter(HTTPAdapter):
         host = urlsplit(request.url or "").hostname or ""
         if not is_service(host):
             return super().send(request, stream, timeout, verify, cert, proxies)
-        attempts, retries = self._attempts(host, request, timeout), _Retries(self.max_retries, request)
-        sender = self._sending_once()
+        attempts, retries = self._plan_attempts(host, request, timeout), _Retries(self.max_retries, request)
+        sender = self._single_send_adapter()
         while True:
-            addressed = _Addressed(request, attempts.destination)
+            addressed = _InstanceRequest(request, attempts.destination)
             try:
                 response = HTTPAdapter.send(sender, addressed, stream, timeout, verify, cert, {})
             except TRANSPORT_ERRORS as error:
@@ -77,7 +77,7 @@ class ServiceAdapter(HTTPAdapter):
                 if not retries.after_answer(response, attempts):
                     return response
 
-    def _sending_once(self) -> HTTPAdapter:
+    def _single_send_adapter(self) -> HTTPAdapter:
         """Return a copy of the adapter in which urllib3 retries only connection attempts.
 
         The copy shares this adapter's pools. `_Retries` handles all other retries.
@@ -89,7 +89,7 @@ class ServiceAdapter(HTTPAdapter):
         )
         return sender
 
-    def _attempts(self, host: str, request: requests.PreparedRequest, timeout: Any) -> Attempts:
+    def _plan_attempts(self, host: str, request: requests.PreparedRequest, timeout: Any) -> Attempts:
         connect = timeout[0] if isinstance(timeout, tuple) else getattr(timeout, "connect_timeout", timeout)
         try:
             lookup = self._directory.destinations(host, timeout_s=connect if isinstance(connect, int | float) else None)
@@ -105,7 +105,7 @@ class ServiceAdapter(HTTPAdapter):
         place: Any
         options: Any
         place, options = super().build_connection_pool_key_attributes(request, verify, cert)
-        if isinstance(request, _Addressed):
+        if isinstance(request, _InstanceRequest):
             if place["scheme"] == "https":
                 options["server_hostname"] = place["host"].rstrip(".")
             address, port = request.destination
@@ -123,7 +123,7 @@ class _Retries:
         """Return whether to retry the request after a transport error."""
         reason = error.args[0] if error.args else error
         reason = reason.reason if isinstance(reason, failures.MaxRetryError) else reason
-        if not isinstance(error, requests.ConnectionError | requests.ReadTimeout) or _is_unconnected(reason):
+        if not isinstance(error, requests.ConnectionError | requests.ReadTimeout) or _is_connect_failure(reason):
             return attempts.advance(was_connected=False)
         methods = self._left.allowed_methods
         is_wanted = (not methods or self._method in methods) and self._consume_retry(error=reason)
@@ -163,7 +163,7 @@ def _is_timeout(error: Exception) -> bool:
     return isinstance(error, requests.ReadTimeout) or any(isinstance(cause, TimeoutError) for cause in causes)
 
 
-def _is_unconnected(reason: Any) -> bool:
+def _is_connect_failure(reason: Any) -> bool:
     """Return whether the failure happened before the request was sent.
 
     This inspects the traceback, because urllib3 reports a failed TLS handshake like a failed read.

@@ -79,14 +79,14 @@ class SettingsKeys(Generic[S]):
         each key that has disappeared since the `earlier` listing.
         """
         if is_filtered and _has_free_keys(self._model):
-            raise self._partly_hidden()
+            raise self._hidden_keys_error()
         present = {entry.key for entry in entries}
         listed = {entry.key.lower() for entry in entries if entry.value or not entry.key.endswith("/")}
         vanished = [key for key in earlier if key not in present and is_url_safe_key(key)]
         missing = _missing_keys(self._model, self.folder, listed, is_thorough=bool(is_filtered))
         keys = list(dict.fromkeys([*missing, *vanished]))
         if is_filtered and len(keys) > PROBES_MAX:
-            raise self._partly_hidden()
+            raise self._hidden_keys_error()
         for key in keys[:PROBES_MAX]:
             try:
                 await caller.perform(read_key(key, options))
@@ -95,7 +95,7 @@ class SettingsKeys(Generic[S]):
             except PermissionDenied as error:
                 raise PermissionDenied(f"the token may not read the setting {key}", error.status) from None
 
-    def _partly_hidden(self) -> PermissionDenied:
+    def _hidden_keys_error(self) -> PermissionDenied:
         return PermissionDenied(f"the token may not read all keys below {self.folder}", HTTPStatus.FORBIDDEN)
 
 
@@ -124,7 +124,7 @@ def _missing_keys(
                     yield f"{key}/"
             if is_listed and not is_thorough:
                 continue
-            for kind in filter(_is_model, _alternatives(field.annotation)):
+            for kind in filter(_is_model, _union_members(field.annotation)):
                 if is_folder or kind not in (*parents, model):  # a recursive model has no last key
                     yield from _missing_keys(kind, f"{key}/", listed, (*parents, model), is_thorough=is_thorough)
 
@@ -136,12 +136,12 @@ def _aliases(field: FieldInfo) -> list[str]:
     return [str(choice.path[0]) if isinstance(choice, AliasPath) else choice for choice in choices if choice]
 
 
-def _alternatives(annotation: Any) -> list[Any]:
+def _union_members(annotation: Any) -> list[Any]:
     """Return the members of a union, or the type itself, without `Annotated`."""
     if get_origin(annotation) is Annotated:
-        return _alternatives(get_args(annotation)[0])
+        return _union_members(get_args(annotation)[0])
     if get_origin(annotation) in (Union, UnionType):
-        return [kind for member in get_args(annotation) for kind in _alternatives(member)]
+        return [kind for member in get_args(annotation) for kind in _union_members(member)]
     return [annotation]
 
 
@@ -157,7 +157,7 @@ def _takes_any_key(kind: Any) -> bool:
 
 def _has_free_keys(model: type[BaseModel], parents: tuple[type[BaseModel], ...] = ()) -> bool:
     """Return whether the keys that the model could read cannot be listed, as for a dict or a recursive model."""
-    kinds = [kind for field in model.model_fields.values() for kind in _alternatives(field.annotation)]
+    kinds = [kind for field in model.model_fields.values() for kind in _union_members(field.annotation)]
     return model in parents or any(
         _takes_any_key(kind) or (_is_model(kind) and _has_free_keys(kind, (*parents, model))) for kind in kinds
     )
@@ -179,7 +179,7 @@ def _matches_a_field(model: type[BaseModel], name: str, fold: Callable[[str], st
             if field.validation_alias is not None and not isinstance(field.validation_alias, str):
                 return True  # an alias path can lead into nested keys, whatever the field's type
             rest = name.removeprefix(f"{key}/")
-            for kind in _alternatives(field.annotation):
+            for kind in _union_members(field.annotation):
                 if _takes_any_key(kind) or (_is_model(kind) and _matches_a_field(kind, rest, fold)):
                     return True
     return False
@@ -230,10 +230,10 @@ class KVSettingsSource(EnvSettingsSource):
 
     def __call__(self) -> dict[str, object]:
         """Return the field values, converting the `env_parse_none_str` string to None."""
-        return {name: _with_none(value, self.env_parse_none_str) for name, value in super().__call__().items()}
+        return {name: _parse_none(value, self.env_parse_none_str) for name, value in super().__call__().items()}
 
 
-def _with_none(value: object, none: str | None) -> object:
+def _parse_none(value: object, none: str | None) -> object:
     if isinstance(value, dict):
-        return {name: _with_none(inner, none) for name, inner in value.items()}
+        return {name: _parse_none(inner, none) for name, inner in value.items()}
     return None if value == none else value

@@ -92,7 +92,7 @@ class Instance:
 
 
 @dataclass(frozen=True, slots=True)
-class _Row:
+class _InstanceRow:
     node: Node
     service: ServiceInfo
     checks: tuple[HealthCheck, ...]
@@ -148,7 +148,7 @@ def read_instances(service: str, query: Query, options: ReadOptions, via: str = 
 
 def parse_instances(rows: Any) -> list[Instance]:
     """Parse instances from JSON objects with `Node`, `Service` and `Checks` fields."""
-    return [build_instance(row.node, row.service, row.checks) for row in list_parser(_Row)(rows)]
+    return [build_instance(row.node, row.service, row.checks) for row in list_parser(_InstanceRow)(rows)]
 
 
 def build_instance(node: Node, service: ServiceInfo, checks: tuple[HealthCheck, ...]) -> Instance:

@@ -20,8 +20,8 @@ if TYPE_CHECKING:
 
 PATHS_MAX = 1024
 PROBE_S = 1.0
-_SERVICE_LISTS = ("/v1/health/service/", "/v1/health/connect/", "/v1/health/checks/", "/v1/catalog/service/")
-_RESOURCES = {
+_SERVICE_LIST_PATHS = ("/v1/health/service/", "/v1/health/connect/", "/v1/health/checks/", "/v1/catalog/service/")
+_RESOURCE_BY_PATH = {
     "/v1/catalog/services": "service",
     "/v1/catalog/nodes": "node",
     "/v1/agent/services": "service",
@@ -37,7 +37,7 @@ class HiddenResults:
     """Logs one warning for each path whose result is incomplete, and another if that result becomes empty."""
 
     def __init__(self) -> None:
-        self._checked: dict[str, tuple[bool, bool]] = {}
+        self._checked_paths: dict[str, tuple[bool, bool]] = {}
         """For each path, whether its last result was empty, and whether Consul reported hidden items."""
 
     async def check(self, send: Send, call: Call[Any], reply: Reply, found: object) -> None:
@@ -45,11 +45,11 @@ class HiddenResults:
         if not isinstance(found, list | Mapping):
             return
         state = (not found, bool(reply.is_filtered))
-        if self._checked.get(call.path) == state:
+        if self._checked_paths.get(call.path) == state:
             return
-        if len(self._checked) >= PATHS_MAX:
-            self._checked.clear()
-        self._checked[call.path] = state
+        if len(self._checked_paths) >= PATHS_MAX:
+            self._checked_paths.clear()
+        self._checked_paths[call.path] = state
         if reply.is_filtered:
             problem = "is incomplete: ACLs hide some items from the token"
         elif not found and await _lacks_permission(send, call):
@@ -82,6 +82,6 @@ def _required_permissions(path: str) -> list[tuple[str, str, str]]:
     """Return the permissions needed to see any item of a list. A name with a NUL matches only prefix rules."""
     if path.startswith("/v1/kv/"):
         return [("key", path.removeprefix("/v1/kv/") + "\0", "read")]
-    if path.startswith(_SERVICE_LISTS):
+    if path.startswith(_SERVICE_LIST_PATHS):
         return [("service", path.split("/", 4)[4], "read"), ("node", "\0", "read")]
-    return [(resource, "\0", "read") for start, resource in _RESOURCES.items() if path.startswith(start)]
+    return [(resource, "\0", "read") for start, resource in _RESOURCE_BY_PATH.items() if path.startswith(start)]

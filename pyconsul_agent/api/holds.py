@@ -112,9 +112,9 @@ class Hold(ABC):
         self._caller = caller
         self._value = value
         self._terms = terms
-        self._certain_s = min(terms.ttl_s, LOCK_DELAY_S_MAX)
+        self._guaranteed_s = min(terms.ttl_s, LOCK_DELAY_S_MAX)
         """How long after sending a renewal the lock is guaranteed not to pass to another client."""
-        self._valid_s = self._certain_s - terms.margin_s
+        self._valid_s = self._guaranteed_s - terms.margin_s
         self._name = terms.session_name
         self._unanswered_creates = 0
         """The number of session create requests that may have succeeded without returning a session ID."""
@@ -138,7 +138,7 @@ class Hold(ABC):
     @property
     def deadline(self) -> float:
         """The time, on the caller's clock, at which another client could get the lock unless the session is renewed."""
-        return self._renewed_at + self._certain_s
+        return self._renewed_at + self._guaranteed_s
 
     @property
     def grace_s(self) -> float:
@@ -162,13 +162,13 @@ class Hold(ABC):
         if terms.marks_session:
             self._name = f"{terms.session_name} ({os.urandom(8).hex()})"
         try:
-            await self._wait()
+            await self._wait_to_acquire()
         except BaseException:
             await shielded(self._caller, self.give_up(LATE_S))
             raise
         self._loss_reason = ""
 
-    async def _wait(self) -> None:
+    async def _wait_to_acquire(self) -> None:
         caller, wait_s, errors = self._caller, 0.0, 0
         while True:
             failure = None
@@ -288,7 +288,7 @@ class Hold(ABC):
         errors = 0
         while not self.lost:
             try:
-                await self._confirm(caller)
+                await self._confirm_held(caller)
                 errors = 0
             except RequestTimeout:
                 await caller.pause(0)
@@ -304,7 +304,7 @@ class Hold(ABC):
                 self._mark_lost(str(error))
                 return
 
-    async def _confirm(self, caller: Caller) -> None:
+    async def _confirm_held(self, caller: Caller) -> None:
         if caller.now() >= self._renew_at:
             left_s = self._renewed_at + self._valid_s - caller.now()
             if not await self._renew(caller, min(max(left_s / 2, DELAYED_S), REQUEST_S)):  # leave time for a retry
@@ -366,7 +366,7 @@ class Hold(ABC):
         if had_session and self._terms.deletes_key:
             await self.clean_up(limit_s)
         if self._unanswered_creates and self._terms.marks_session:
-            await self._destroy_strays(limit_s)
+            await self._destroy_stray_sessions(limit_s)
 
     def blocks(self, entries: list[Entry]) -> bool:
         """Return whether this session still holds any of the given keys."""
@@ -389,7 +389,7 @@ class Hold(ABC):
         destroy = command("PUT", f"/v1/session/destroy/{quote_name(session)}", {"timeout": limit_s})
         await perform_idempotent(self._caller, destroy)
 
-    async def _destroy_strays(self, limit_s: float) -> None:
+    async def _destroy_stray_sessions(self, limit_s: float) -> None:
         """Destroy sessions whose create responses were lost. These sessions hold no keys."""
 
         def strays(rows: list[dict[str, str]] | None) -> list[str]:

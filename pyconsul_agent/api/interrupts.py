@@ -44,7 +44,7 @@ Python 3.13 and later raise the exception at a loop's backward jump, which may n
 exception would then leave the function without running `finally` or `__exit__` (CPython issues 130279 and 139622).
 """
 
-_UNINTERRUPTED: set[CodeType] = set()
+_UNINTERRUPTIBLE_CODE: set[CodeType] = set()
 
 
 class LockInterrupt(BaseException):
@@ -56,7 +56,7 @@ class LockInterrupt(BaseException):
 
 def uninterrupted(function: F) -> F:
     """Mark a cleanup function, so that no interrupt is sent to a thread while it is running the function."""
-    _UNINTERRUPTED.add(function.__code__)
+    _UNINTERRUPTIBLE_CODE.add(function.__code__)
     return function
 
 
@@ -67,7 +67,7 @@ class TaskBlock:
         """Record which task or generator runs the block. `caller` is the frame that awaits `__aenter__`."""
         self._generator = blocks.generator_of_block(caller)
         self._task = asyncio.current_task()
-        self._before = 0 if self._task is None else self._task.cancelling()
+        self._initial_cancel_count = 0 if self._task is None else self._task.cancelling()
         self._cancelled: Counter[asyncio.Task[Any]] = Counter()
 
     def stop(self) -> float:
@@ -85,7 +85,7 @@ class TaskBlock:
         for cancelled in self._cancelled.elements():
             cancelled.uncancel()
         self._cancelled.clear()
-        before = self._before if task is self._task else 0
+        before = self._initial_cancel_count if task is self._task else 0
         return is_cancelled and kind is asyncio.CancelledError and task is not None and task.cancelling() <= before
 
 
@@ -102,13 +102,13 @@ class ThreadBlock:
         self._has_warned = False
         self._frame = blocks.frame_of_block(caller)
         self._transition_lock = threading.Lock()
-        self._spared = 0
+        self._deferred_polls = 0
         self._exception_class: type[LockInterrupt] | None = None
         """The exception class for this block.
 
         Only a class can be sent to a thread, so each block has its own class, which nested blocks let propagate.
         """
-        self._raised: deque[LockInterrupt] = deque(maxlen=1)
+        self._last_interrupt: deque[LockInterrupt] = deque(maxlen=1)
         """The most recent interrupt, kept until its traceback shows where it was raised."""
 
     def stop(self) -> float:
@@ -120,9 +120,9 @@ class ThreadBlock:
             if not CAN_INTERRUPT:
                 self._warn("this version of Python")
                 return TICK_S
-            kind = self._exception_class = self._exception_class or _interrupt_class(self._raised)
+            kind = self._exception_class = self._exception_class or _interrupt_class(self._last_interrupt)
             send = _sender()
-            thread, frames = _thread_running(self._frame)
+            thread, frames = _find_block_thread(self._frame)
             place = (frames[0], frames[0].f_lasti) if frames else None
             if not frames or _is_cleaning_up(thread, frames):
                 return TICK_S
@@ -131,10 +131,12 @@ class ThreadBlock:
             if blocks.may_skip_a_handler(frames[0]):
                 self._warn(f"a loop in {frames[0].f_code.co_qualname}")
                 return TICK_S
-            if _is_fragile(frames) and self._spared < DEFERRED_POLLS_MAX:
-                self._spared += 1
+            if _is_in_fragile_code(frames) and self._deferred_polls < DEFERRED_POLLS_MAX:
+                self._deferred_polls += 1
                 return SOON_S
-            if _thread_position(thread) != place or self._has_arrived():  # the thread ran while we were inspecting it
+            if (
+                _thread_position(thread) != place or self._is_interrupt_delivered()
+            ):  # the thread ran while we were inspecting it
                 return SOON_S
             send(thread, kind)
         return TICK_S
@@ -159,8 +161,8 @@ class ThreadBlock:
                 culprit,
             )
 
-    def _has_arrived(self) -> bool:
-        return bool(self._raised) and self._raised[0].__traceback__ is not None
+    def _is_interrupt_delivered(self) -> bool:
+        return bool(self._last_interrupt) and self._last_interrupt[0].__traceback__ is not None
 
     def _complete_exit(self) -> None:
         """Call `__exit__` again if an interrupt hit it before its first statement, where no `try` can catch it.
@@ -168,11 +170,11 @@ class ThreadBlock:
         This happens when a block ends with something other than a call that releases the GIL, such as a NumPy operator.
         """
         with self._transition_lock:
-            if not self._has_arrived():
+            if not self._is_interrupt_delivered():
                 return
-            *_, (frame, line) = traceback.walk_tb(self._raised.pop().__traceback__)
+            *_, (frame, line) = traceback.walk_tb(self._last_interrupt.pop().__traceback__)
         code = frame.f_code
-        if code in _UNINTERRUPTED and (code.co_name, code.co_firstlineno) == ("__exit__", line):
+        if code in _UNINTERRUPTIBLE_CODE and (code.co_name, code.co_firstlineno) == ("__exit__", line):
             with suppress(LockLost):
                 frame.f_locals["self"].__exit__(None, None, None)
 
@@ -200,7 +202,7 @@ def _sender() -> Callable[[int, type[BaseException]], object]:
     return lambda thread, kind: set_exception(ctypes.c_ulong(thread), ctypes.py_object(kind))
 
 
-def _thread_running(block: FrameType) -> tuple[int, list[FrameType]]:
+def _find_block_thread(block: FrameType) -> tuple[int, list[FrameType]]:
     """Return the thread that is running the `block` frame, and its stack from the innermost frame up to `block`.
 
     The stack is empty if no thread is running the frame.
@@ -219,7 +221,9 @@ def _thread_position(thread: int) -> tuple[FrameType, int] | None:
 
 def _is_cleaning_up(thread: int, frames: list[FrameType]) -> bool:
     """Return whether the thread is in `__del__`, `__exit__` or other cleanup code, or is handling an interrupt."""
-    if any(frame.f_code in _UNINTERRUPTED or frame.f_code.co_name in ("__del__", "__exit__") for frame in frames):
+    if any(
+        frame.f_code in _UNINTERRUPTIBLE_CODE or frame.f_code.co_name in ("__del__", "__exit__") for frame in frames
+    ):
         return True
     handled = _of_all_threads(sys._current_exceptions).get(thread)
     error = handled[1] if isinstance(handled, tuple) else handled  # a tuple before Python 3.12
@@ -236,15 +240,15 @@ def _of_all_threads(ask: Callable[[], dict[int, Any]]) -> dict[int, Any]:
         return ask()
 
 
-def _is_fragile(frames: list[FrameType]) -> bool:
+def _is_in_fragile_code(frames: list[FrameType]) -> bool:
     """Return whether the thread is partway through code from a FRAGILE package.
 
     A function that was only just entered has changed nothing yet, and is ignored.
     """
     code = frames[0].f_code
     has_begun = frames[0].f_lineno != code.co_firstlineno or code.co_name in ("__exit__", "release")
-    return _package(frames[0 if has_begun or len(frames) == 1 else 1]) in UNINTERRUPTIBLE_MODULES
+    return _frame_package(frames[0 if has_begun or len(frames) == 1 else 1]) in UNINTERRUPTIBLE_MODULES
 
 
-def _package(frame: FrameType) -> str:
+def _frame_package(frame: FrameType) -> str:
     return str(frame.f_globals.get("__name__", "")).partition(".")[0]

@@ -115,21 +115,21 @@ class LatestValueQueue(Generic[T]):
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._waiting: list[T] = []
+        self._pending_values: list[T] = []
         self.has_worker = False
 
     def put(self, value: T) -> bool:
         """Replace the waiting value. Return True if the caller must start a worker that iterates over this object."""
         with self._lock:
             needs_worker = not self.has_worker
-            self._waiting, self.has_worker = [value], True
+            self._pending_values, self.has_worker = [value], True
         return needs_worker
 
     def __iter__(self) -> Iterator[T]:
         while True:
             with self._lock:
-                if not self._waiting:
+                if not self._pending_values:
                     self.has_worker = False
                     return
-                value = self._waiting.pop()
+                value = self._pending_values.pop()
             yield value

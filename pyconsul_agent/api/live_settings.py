@@ -35,7 +35,7 @@ SAVE_S = 1.0
 SAVE_POLL_S = 0.005
 
 
-class _LiveSettings(Generic[S]):
+class _LiveSettingsBase(Generic[S]):
     """The loading logic shared by the async and blocking live settings."""
 
     def __init__(
@@ -50,7 +50,7 @@ class _LiveSettings(Generic[S]):
 
         self._caller = caller
         self._keys = SettingsKeys(model, prefix)
-        self._copy = None if local_copy is None else LocalCopy(local_copy, is_durable=True)
+        self._local_copy = None if local_copy is None else LocalCopy(local_copy, is_durable=True)
         self._on_change = check_callback("on_change", on_change, caller)
         self._value: S | None = None
         self._used_keys: list[str] = []
@@ -58,12 +58,12 @@ class _LiveSettings(Generic[S]):
         self._error: ConsulError | None = None
         self._watch: Watch[list[Entry]] | None = None
         self._has_warned_of_defaults = False
-        self._saved: dict[str, str] | None = None
+        self._saved_keys: dict[str, str] | None = None
         self._job: Job | None = None
         self._is_closed = False
-        self._reporter: Job | None = None
-        self._unreported: LatestValueQueue[S] = LatestValueQueue()
-        self._unsaved: LatestValueQueue[tuple[dict[str, str], bool]] = LatestValueQueue()
+        self._on_change_job: Job | None = None
+        self._report_queue: LatestValueQueue[S] = LatestValueQueue()
+        self._save_queue: LatestValueQueue[tuple[dict[str, str], bool]] = LatestValueQueue()
 
     def __repr__(self) -> str:
         return f"<LiveSettings {self._keys.folder!r}>"
@@ -130,17 +130,17 @@ class _LiveSettings(Generic[S]):
             LOG.info("the settings under %s are up to date again", self._keys.folder)
         self._error = None
         texts = {entry.key: entry.value.decode(errors="surrogateescape") for entry in entries}
-        if self._copy is not None and texts != self._saved:
-            self._saved = texts
-            await self._save(caller, self._copy, texts, replaces=bool(used_keys))
+        if self._local_copy is not None and texts != self._saved_keys:
+            self._saved_keys = texts
+            await self._save_copy(caller, self._local_copy, texts, replaces=bool(used_keys))
         return has_changed
 
-    async def _save(self, caller: Caller, copy: LocalCopy, texts: dict[str, str], *, replaces: bool) -> None:
+    async def _save_copy(self, caller: Caller, copy: LocalCopy, texts: dict[str, str], *, replaces: bool) -> None:
         """Write the local copy in a thread, so that a hung disk stops neither the reloads nor the event loop.
 
         Without `replaces`, an existing file is kept. It may have settings that only another process has seen.
         """
-        unsaved = self._unsaved
+        unsaved = self._save_queue
 
         def save_all() -> None:
             for keys, may_replace in unsaved:
@@ -158,8 +158,8 @@ class _LiveSettings(Generic[S]):
             await caller.pause(SAVE_POLL_S)
 
     def _load_copy(self) -> bool:
-        saved = None if self._copy is None else self._copy.load()
-        if self._copy is None or saved is None:
+        saved = None if self._local_copy is None else self._local_copy.load()
+        if self._local_copy is None or saved is None:
             return False
         document, _ = saved
         try:
@@ -168,7 +168,7 @@ class _LiveSettings(Generic[S]):
             entries = [Entry(key, text.encode(errors="surrogateescape"), 0) for key, text in document["keys"].items()]
             self._value, self._used_keys = self._keys.validated(entries), self._keys.used(entries)
         except (ConfigError, *PARSE_ERRORS) as error:
-            LOG.warning("cannot use the local copy %s: %s", self._copy.path, error)
+            LOG.warning("cannot use the local copy %s: %s", self._local_copy.path, error)
             return False
         return True
 
@@ -198,7 +198,7 @@ class _LiveSettings(Generic[S]):
 
     def _report_change(self) -> None:
         """Call `on_change` in a separate job, so that a slow callback does not block reloading."""
-        what, unreported = f"the on_change callback for the settings under {self._keys.folder}", self._unreported
+        what, unreported = f"the on_change callback for the settings under {self._keys.folder}", self._report_queue
 
         async def report_all(caller: Caller) -> None:
             for value in unreported:
@@ -206,22 +206,22 @@ class _LiveSettings(Generic[S]):
                     await call_back(caller, self._on_change, what, value)
 
         if self._on_change is not None and self._value is not None and unreported.put(self._value):
-            self._reporter = Job(what, self._caller, report_all)
+            self._on_change_job = Job(what, self._caller, report_all)
 
     def _start(self, work: Callable[[Caller], Any]) -> None:
         self._job = Job(f"settings {self._keys.folder}", self._caller, work)
 
     async def _stop(self) -> None:
         self._is_closed = True
-        jobs = [job for job in (self._job, self._reporter) if job is not None]
-        self._job = self._reporter = None
+        jobs = [job for job in (self._job, self._on_change_job) if job is not None]
+        self._job = self._on_change_job = None
         for job in jobs:
             job.stop()
         for job in jobs:
             await job.join(0)
 
 
-class LiveSettings(_LiveSettings[S]):
+class LiveSettings(_LiveSettingsBase[S]):
     """Settings that reload automatically. Use as `async with consul.live_settings(Settings, "shop") as settings`.
 
     A background task reloads them until the block exits.
@@ -230,7 +230,7 @@ class LiveSettings(_LiveSettings[S]):
     async def __aenter__(self) -> Self:
         if self._job is not None:
             raise RuntimeError(f"the settings under {self._keys.folder} are already in use")
-        self._is_closed, self._unreported = False, LatestValueQueue()
+        self._is_closed, self._report_queue = False, LatestValueQueue()
         await self._load()
         self._start(self._watch_changes)
         return self
@@ -239,7 +239,7 @@ class LiveSettings(_LiveSettings[S]):
         await shielded(self._caller, self._stop())
 
 
-class BlockingLiveSettings(_LiveSettings[S]):
+class BlockingLiveSettings(_LiveSettingsBase[S]):
     """Settings that reload automatically. Create them with `settings = consul.live_settings(Settings, "shop")`.
 
     A background thread reloads them until you close the settings or their client.
@@ -254,7 +254,7 @@ class BlockingLiveSettings(_LiveSettings[S]):
         on_change: Callable[[S], object] | None,
     ) -> None:
         super().__init__(caller, model, prefix, local_copy, on_change)
-        self._followers: dict[int, object] = {os.getpid(): self}
+        self._started_pids: dict[int, object] = {os.getpid(): self}
         """Records, by process ID, that reloading has started.
 
         `setdefault` ensures without a lock that only one thread starts it.
@@ -265,15 +265,15 @@ class BlockingLiveSettings(_LiveSettings[S]):
     @property
     def value(self) -> S:
         """The latest valid settings. In a forked child, the first access reloads them and starts a new thread."""
-        if os.getpid() not in self._followers and not self._is_closed:
+        if os.getpid() not in self._started_pids and not self._is_closed:
             claim = object()
-            if self._followers.setdefault(os.getpid(), claim) is claim:
-                self._followers = {os.getpid(): claim}  # a descendant may get the ID of a process that has exited
+            if self._started_pids.setdefault(os.getpid(), claim) is claim:
+                self._started_pids = {os.getpid(): claim}  # a descendant may get the ID of a process that has exited
                 self._resume_after_fork()
         return super().value
 
     def _resume_after_fork(self) -> None:
-        self._unreported, self._unsaved = (
+        self._report_queue, self._save_queue = (
             LatestValueQueue(),
             LatestValueQueue(),
         )  # their threads did not survive the fork
@@ -294,7 +294,7 @@ class BlockingLiveSettings(_LiveSettings[S]):
     def close(self) -> None:
         """Stop reloading. `value` keeps returning the last settings."""
         self._is_closed = True
-        if os.getpid() in self._followers:
+        if os.getpid() in self._started_pids:
             run_blocking(self._stop())
 
     def __enter__(self) -> Self:

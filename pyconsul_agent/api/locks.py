@@ -27,7 +27,7 @@ JOIN_S = 1.0
 OnLost = Callable[[], object]
 
 
-class _Lock:
+class _LockBase:
     """The logic shared by the async and blocking locks."""
 
     def __init__(self, caller: Caller, hold: Hold, *, interrupt: bool = True, on_lost: OnLost | None = None) -> None:
@@ -40,7 +40,7 @@ class _Lock:
         self._interrupt = interrupt
         self._on_lost = on_lost
         self._in_use = threading.Lock()
-        self._reported = threading.Lock()
+        self._loss_reported = threading.Lock()
         """Ensures that a loss is reported at most once, and never after a normal release."""
         self._pid = 0
 
@@ -69,7 +69,7 @@ class _Lock:
         if not self._in_use.acquire(blocking=False):
             raise RuntimeError(f"the lock {self.key} is in use: each task or thread needs its own `consul.lock(...)`")
         try:
-            self._hold, self._reported = copy.copy(self._hold_template), threading.Lock()
+            self._hold, self._loss_reported = copy.copy(self._hold_template), threading.Lock()
             await self._hold.acquire()
         except BaseException:
             self._in_use.release()
@@ -85,7 +85,7 @@ class _Lock:
             await self._caller.pause(min(left_s, TICK_S))
         return True
 
-    def _report(self, lost: str, reported: threading.Lock) -> None:
+    def _report_loss(self, lost: str, reported: threading.Lock) -> None:
         """Log the loss and call `on_lost`, at most once per acquisition. An empty `lost` suppresses later reports."""
         if not reported.acquire(blocking=False) or not lost:
             return
@@ -105,7 +105,7 @@ class _Lock:
             raise LockLost(f"the lock {self.key} was lost: {lost}") from None
 
 
-class Lock(_Lock):
+class Lock(_LockBase):
     """A distributed lock. `async with consul.lock("service/jobs/leader")` waits until the lock is acquired.
 
     If the lock is lost inside the block, the block is cancelled unless `interrupt` is False. LockLost is raised when
@@ -122,7 +122,7 @@ class Lock(_Lock):
         """
         await self._acquire()
         keeper = asyncio.create_task(self._hold.keep(self._caller), name=f"lock {self.key}")
-        self._tasks = (keeper, asyncio.create_task(self._guard(keeper), name=f"lock {self.key}: guard"))
+        self._tasks = (keeper, asyncio.create_task(self._monitor_loss(keeper), name=f"lock {self.key}: guard"))
 
     async def release(self) -> None:
         """Release the lock, even if the calling task is cancelled.
@@ -154,13 +154,13 @@ class Lock(_Lock):
             AT_SIGTERM.leave(self)
         self._raise_if_lost(lost if is_stopped or kind in (None, GeneratorExit) else "")
 
-    async def _guard(self, keeper: asyncio.Task[None]) -> None:
+    async def _monitor_loss(self, keeper: asyncio.Task[None]) -> None:
         while not self._hold.lost:
             if keeper.done():
                 await sleep(TICK_S)
             else:
                 await asyncio.wait([keeper], timeout=TICK_S)
-        self._report(self._hold.lost, self._reported)
+        self._report_loss(self._hold.lost, self._loss_reported)
         while self._block is not None:
             await sleep(self._block.stop())
 
@@ -178,14 +178,14 @@ class Lock(_Lock):
 
         self._pid = 0
         try:
-            self._report(lost, self._reported)
+            self._report_loss(lost, self._loss_reported)
             await shielded(self._caller, release())
         finally:
             self._in_use.release()
         return lost
 
 
-class BlockingLock(_Lock):
+class BlockingLock(_LockBase):
     """A distributed lock. `with consul.lock("service/jobs/leader")` waits until the lock is acquired.
 
     Background threads renew and monitor the lock. If it is lost inside the block, the block is interrupted, much like
@@ -198,7 +198,7 @@ class BlockingLock(_Lock):
     def __init__(self, caller: Caller, hold: Hold, *, interrupt: bool = True, on_lost: OnLost | None = None) -> None:
         super().__init__(caller, hold, interrupt=interrupt, on_lost=on_lost)
         self._block: ThreadBlock | None = None
-        self._threads: list[BackgroundThread | _Guard] = []
+        self._threads: list[BackgroundThread | _LockLossMonitor] = []
         self._release_lock = threading.Lock()
         """Serializes releases, because `on_lost` and the holder may both release the lock at the same time."""
 
@@ -207,7 +207,7 @@ class BlockingLock(_Lock):
 
         Unlike `with`, this interrupts nothing if the lock is lost, so check `held` or use `wait_lost`.
         """
-        self._begin(None)
+        self._start_holding(None)
 
     @uninterrupted
     def release(self) -> None:
@@ -220,7 +220,7 @@ class BlockingLock(_Lock):
         return run_blocking(self._wait_lost(timeout))
 
     def __enter__(self) -> Self:
-        self._begin(ThreadBlock(sys._getframe().f_back, self.key) if self._interrupt else None)
+        self._start_holding(ThreadBlock(sys._getframe().f_back, self.key) if self._interrupt else None)
         AT_SIGTERM.enter(self, self._caller, lambda: self._hold)
         return self
 
@@ -241,12 +241,12 @@ class BlockingLock(_Lock):
                 AT_SIGTERM.leave(self)
         self._raise_if_lost(lost if is_stopped or kind in (None, GeneratorExit) else "")
 
-    def _begin(self, block: ThreadBlock | None) -> None:
+    def _start_holding(self, block: ThreadBlock | None) -> None:
         assert isinstance(self._caller, BlockingCaller), "a blocking lock requires a blocking client"
         run_blocking(self._acquire())
         try:
-            hold, reported, self._block = self._hold, self._reported, block
-            guard = _Guard(hold, block, lambda: self._report(hold.lost, reported))
+            hold, reported, self._block = self._hold, self._loss_reported, block
+            guard = _LockLossMonitor(hold, block, lambda: self._report_loss(hold.lost, reported))
             self._threads = [BackgroundThread(f"lock {self.key}", self._caller, hold.keep), guard]
             guard.start()
         except BaseException:
@@ -275,7 +275,7 @@ class BlockingLock(_Lock):
         def give_back(limit_s: float) -> None:
             for thread in threads:
                 thread.stop()
-            self._report(lost, self._reported)
+            self._report_loss(lost, self._loss_reported)
             hold.session = session  # an interrupted release has cleared the session ID
             run_blocking(hold.give_up(limit_s))
 
@@ -288,7 +288,7 @@ class BlockingLock(_Lock):
         return lost
 
 
-class _Guard:
+class _LockLossMonitor:
     """A thread that waits until a blocking lock is lost, and then reports the loss and interrupts the `with` block."""
 
     def __init__(self, hold: Hold, block: ThreadBlock | None, report: Callable[[], None]) -> None:
@@ -296,14 +296,14 @@ class _Guard:
         self._block = block
         self._stopped = threading.Event()
         self._thread = threading.Thread(target=self._run, name=f"lock {hold.key}: guard", daemon=True)
-        self._reporter = threading.Thread(target=report, name=f"lock {hold.key}: on_lost", daemon=True)
+        self._on_lost_thread = threading.Thread(target=report, name=f"lock {hold.key}: on_lost", daemon=True)
         """A separate thread for `on_lost`, so that a slow callback does not delay the interrupt."""
         self.start = self._thread.start
 
     def stop(self, wait_s: float = 0.0) -> None:
         """Stop the guard, waiting up to `wait_s` for each of its threads. This is safe to call from `on_lost`."""
         self._stopped.set()
-        for thread in (self._thread, self._reporter):
+        for thread in (self._thread, self._on_lost_thread):
             if thread.is_alive() and thread is not threading.current_thread():
                 thread.join(wait_s)
 
@@ -313,6 +313,6 @@ class _Guard:
                 return
         if self._stopped.is_set():  # not lost, but released
             return
-        self._reporter.start()
+        self._on_lost_thread.start()
         while self._block is not None and not self._stopped.wait(self._block.stop()):
             pass

@@ -161,7 +161,9 @@ class ConfigEntries(Group[M]):
     @operation
     def get(self, kind: str, name: str, **options: Unpack[ReadOptions]) -> Call[Document | None]:
         """Return the config entry with the given kind and name, or None if it does not exist."""
-        return read_call(f"{CONFIG}/{quote_name(kind)}/{quote_name(name)}", _entry, options, accepted=MISSING)
+        return read_call(
+            f"{CONFIG}/{quote_name(kind)}/{quote_name(name)}", _parse_config_entry, options, accepted=MISSING
+        )
 
     @operation
     def all(self, kind: str, **options: Unpack[ReadOptions]) -> Call[list[Document]]:
@@ -187,7 +189,7 @@ class ConfigEntries(Group[M]):
         Returns False if the entry is modified concurrently. Raises NotFound if the journal does not have that version.
         """
         reads, path = cast("ReadOptions", options), f"{CONFIG}/{quote_name(kind)}/{quote_name(name)}"
-        present = await self._caller.perform(read_call(path, _entry, reads, accepted=MISSING))
+        present = await self._caller.perform(read_call(path, _parse_config_entry, reads, accepted=MISSING))
         cas = {"cas": 0 if present is None else present["ModifyIndex"]}
         known = await config_versions(self._caller, kind, name, VERSIONS_MAX, reads)
         version = next((version for version in known if version.index == index), None)
@@ -235,5 +237,5 @@ class CA(Group[M]):
         return command("PUT", f"{CA_PATH}/configuration", options, configuration)
 
 
-def _entry(value: Any) -> Document | None:
+def _parse_config_entry(value: Any) -> Document | None:
     return None if value is None else parse_document(value)

@@ -54,11 +54,11 @@ class Group(Generic[M]):
 
     def _group(self, kind: Any) -> Any:
         """Create another group that shares this group's caller and its async or blocking mode."""
-        return (_blocking_form(kind) if isinstance(self._caller, BlockingCaller) else kind)(self._caller)
+        return (_blocking_class(kind) if isinstance(self._caller, BlockingCaller) else kind)(self._caller)
 
 
 @functools.cache
-def _blocking_form(kind: Any) -> type[Group[Any]]:
+def _blocking_class(kind: Any) -> type[Group[Any]]:
     """Return the runtime class for `kind[Blocking]`."""
     return type(kind.__name__, (kind,), {"__doc__": kind.__doc__, "__module__": kind.__module__}, blocking=True)
 

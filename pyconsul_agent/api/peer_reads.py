@@ -18,7 +18,7 @@ T = TypeVar("T")
 SERVICE_NAMES = "/v1/catalog/services"
 """The only endpoint whose response does not include the peer name. `Caller.result` verifies it by reading `NODES`."""
 NODES = "/v1/catalog/nodes"
-_WITH_ROWS = ("/v1/health/", NODES, "/v1/catalog/service/", "/v1/catalog/connect/", "/v1/catalog/node-services/")
+_PATHS_WITH_ROWS = ("/v1/health/", NODES, "/v1/catalog/service/", "/v1/catalog/connect/", "/v1/catalog/node-services/")
 
 
 def peer_reader(path: str, peer: str, read: Callable[[Any], T]) -> Callable[[Any], T]:
@@ -27,7 +27,7 @@ def peer_reader(path: str, peer: str, read: Callable[[Any], T]) -> Callable[[Any
         raise TypeError(f"peer must be the name of a peering, not {type(peer).__name__}")
     if path == SERVICE_NAMES:
         return read
-    if not path.startswith(_WITH_ROWS):
+    if not path.startswith(_PATHS_WITH_ROWS):
         raise ValueError(
             f"Consul does not support peer= on {path}: only nodes, services and checks are imported from a peer"
         )

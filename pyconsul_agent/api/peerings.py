@@ -77,14 +77,14 @@ class Peerings(Group[M]):
     @operation
     def get(self, name: str, **options: Unpack[ReadOptions]) -> Call[Peering | None]:
         """Return the peering with the given name, or None if it does not exist."""
-        call = read_call(f"{PEERING}/{quote_name(name)}", _optional_peering, options, accepted=MISSING)
+        call = read_call(f"{PEERING}/{quote_name(name)}", _parse_optional_peering, options, accepted=MISSING)
         call.is_blocking = False  # a blocking query does not end when the state changes
         return call
 
     @operation
     def all(self, **options: Unpack[ReadOptions]) -> Call[list[Peering]]:
         """Return every peering."""
-        call = read_call("/v1/peerings", lambda rows: [_peering(row) for row in parse_documents(rows)], options)
+        call = read_call("/v1/peerings", lambda rows: [_parse_peering(row) for row in parse_documents(rows)], options)
         call.is_blocking = False
         return call
 
@@ -94,12 +94,12 @@ class Peerings(Group[M]):
         return command("DELETE", f"{PEERING}/{quote_name(name)}", options)
 
 
-def _peering(row: Mapping[str, Any]) -> Peering:
+def _parse_peering(row: Mapping[str, Any]) -> Peering:
     status = row.get("StreamStatus") or {}
     # Consul's order changes from response to response, which a watch would report.
     services = {name: sorted(status.get(name) or ()) for name in ("ImportedServices", "ExportedServices")}
     return parser_for(Peering)({**row, **status, **services})
 
 
-def _optional_peering(row: Mapping[str, Any] | None) -> Peering | None:
-    return None if row is None else _peering(row)
+def _parse_optional_peering(row: Mapping[str, Any] | None) -> Peering | None:
+    return None if row is None else _parse_peering(row)

@@ -35,7 +35,7 @@ class Placement:
         """The position, in the client's address list, of the agent that has the service."""
         self.has_moved = False
         """Whether the service has changed agents since the last attempt to remove a copy."""
-        self._copies = list(range(1, self._count))
+        self._agents_with_copy = list(range(1, self._count))
         """The agents other than home that may have the service. An earlier process may have left it at any of them."""
 
     async def register(self, caller: Caller, body: Mapping[str, Any], timeout_s: float | None) -> None:
@@ -58,15 +58,15 @@ class Placement:
         """Register with one agent. Returns False if it is not home and another instance has the same ID there."""
         with pin_to_agent(position):
             if position != HOME_POSITION:
-                if await self._is_own(caller, timeout_s) is False:
+                if await self._is_own_instance(caller, timeout_s) is False:
                     return False
-                self._copies = [position, *(other for other in self._copies if other != position)]
+                self._agents_with_copy = [position, *(other for other in self._agents_with_copy if other != position)]
             await caller.perform(register_call({"timeout": timeout_s}, body))
         if position != self.agent:
             self.agent, self.has_moved = position, True
         return True
 
-    async def _is_own(self, caller: Caller, timeout_s: float | None) -> bool | None:
+    async def _is_own_instance(self, caller: Caller, timeout_s: float | None) -> bool | None:
         """Return whether the agent's service with this ID is this instance, or None if it has no such service."""
 
         def compare(service: Mapping[str, Any] | None) -> bool | None:
@@ -97,17 +97,17 @@ class Placement:
     async def remove_a_copy(self, caller: Caller, timeout_s: float) -> None:
         """Remove the service from one of the other agents. Only one is tried, so that heartbeats stay on time."""
         self.has_moved = False
-        position = next((position for position in self._copies if position != self.agent), None)
+        position = next((position for position in self._agents_with_copy if position != self.agent), None)
         if position is not None:
             is_removed = await self._remove_copy(caller, position, timeout_s)
-            others = [other for other in self._copies if other != position]
-            self._copies = others if is_removed else [*others, position]
+            others = [other for other in self._agents_with_copy if other != position]
+            self._agents_with_copy = others if is_removed else [*others, position]
 
     async def _remove_copy(self, caller: Caller, position: int, timeout_s: float) -> bool:
         timeout_s = min(timeout_s, PROBE_S)
         try:
             with pin_to_agent(position):
-                if position == HOME_POSITION or await self._is_own(caller, timeout_s):
+                if position == HOME_POSITION or await self._is_own_instance(caller, timeout_s):
                     await caller.perform(deregister_call("service", self._id, {"timeout": timeout_s}))
         except RequestFailed as error:
             LOG.debug("a copy of %s may remain at another agent: %r", self._id, error)
@@ -123,7 +123,7 @@ class Placement:
                 await perform_idempotent(caller, deregister_call("service", self._id, {"timeout": timeout_s}))
         except RequestFailed as error:
             failure = error
-        for position in (HOME_POSITION, *self._copies):
+        for position in (HOME_POSITION, *self._agents_with_copy):
             if position != current:
                 await self._remove_copy(caller, position, timeout_s)
         if failure is not None:

@@ -76,12 +76,12 @@ class Queries(Group[M]):
     @operation
     def create(self, name: str, service: str, **options: Unpack[QueryOptions]) -> Call[str]:
         """Create a query and return its ID. DNS serves it as `<name>.query.consul`."""
-        return write_call("POST", QUERY, parse_id, *_definition(name, service, options))
+        return write_call("POST", QUERY, parse_id, *_build_definition(name, service, options))
 
     @operation
     def update(self, id: str, name: str, service: str, **options: Unpack[QueryOptions]) -> Call[None]:
         """Replace a query."""
-        return command("PUT", f"{QUERY}/{quote_name(id)}", *_definition(name, service, options))
+        return command("PUT", f"{QUERY}/{quote_name(id)}", *_build_definition(name, service, options))
 
     @operation
     def delete(self, id: str, **options: Unpack[Options]) -> Call[None]:
@@ -104,9 +104,9 @@ class Queries(Group[M]):
     ) -> Call[QueryResult]:
         """Run a query by its ID or name. Instances come in random order unless `near` is set. Raises NotFound."""
         call = read_call(
-            f"{QUERY}/{quote_name(query)}/execute", _result, options, {"near": near, "limit": limit or None}
+            f"{QUERY}/{quote_name(query)}/execute", _parse_result, options, {"near": near, "limit": limit or None}
         )
-        call.is_blocking, call.essence = False, _unordered
+        call.is_blocking, call.essence = False, _comparison_key
         return call
 
     @operation
@@ -119,7 +119,7 @@ class Queries(Group[M]):
         return call
 
 
-def _definition(name: str, service: str, options: QueryOptions) -> tuple[Options, dict[str, Any]]:
+def _build_definition(name: str, service: str, options: QueryOptions) -> tuple[Options, dict[str, Any]]:
     check_names(options, QueryOptions.__optional_keys__)
     extra = options.get("extra", {})
     failover = omit_empty(
@@ -137,11 +137,11 @@ def _definition(name: str, service: str, options: QueryOptions) -> tuple[Options
     return common_options(options), body
 
 
-def _result(value: Any) -> QueryResult:
+def _parse_result(value: Any) -> QueryResult:
     found = tuple(parse_instances(value.get("Nodes")))
     peer = value.get("PeerName", "")
     return QueryResult(value.get("Service", ""), value.get("Datacenter", ""), value.get("Failovers", 0), found, peer)
 
 
-def _unordered(result: QueryResult) -> object:
+def _comparison_key(result: QueryResult) -> object:
     return result.service, result.datacenter, frozenset(result.instances)

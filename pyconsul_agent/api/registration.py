@@ -42,7 +42,7 @@ FORGOTTEN_AFTER = "10m"
 """How long the instance of a crashed program stays critical before it is deregistered. Consul's minimum is a minute."""
 
 
-class _Registered:
+class _RegistrationBase:
     """The logic shared by the async and blocking registrations."""
 
     def __init__(self, caller: Caller, definition: Mapping[str, Any], ttl: Duration) -> None:
@@ -56,7 +56,7 @@ class _Registered:
         self._workers: Workers | None = None
         self._is_withdrawn = self._is_handed_over = self._is_failing = False
         self._placement = Placement(caller, definition)
-        self._registered_with: object = None
+        self._last_credentials: object = None
         """The credentials of the last successful registration."""
         self._pid = 0
         """The ID of the process that maintains the registration, or 0 outside the `with` block."""
@@ -85,7 +85,7 @@ class _Registered:
         run_blocking(self._deregister(caller, timeout_s))
 
     @property
-    def _is_kept(self) -> bool:
+    def _is_maintained(self) -> bool:
         return bool(self._pid) and not self._is_withdrawn
 
     async def _enter(self) -> None:
@@ -143,10 +143,10 @@ class _Registered:
     async def _register(self, caller: Caller, timeout_s: float | None = None) -> None:
         """Register with the current agent, failing over to the client's other agents if it does not respond."""
         credentials = self._credentials()
-        await self._placement.register(caller, self._body(), timeout_s)
-        self._registered_with = credentials
+        await self._placement.register(caller, self._registration_body(), timeout_s)
+        self._last_credentials = credentials
 
-    def _body(self) -> dict[str, Any]:
+    def _registration_body(self) -> dict[str, Any]:
         return {**self._definition, "Check": {**self._check, "Status": self._status.get()[0]}}
 
     def _credentials(self) -> object:
@@ -159,7 +159,7 @@ class _Registered:
         If it changed during the request, send it again, because this update may have overwritten the newer one.
         """
         for _ in range(UPDATES_MAX):
-            if not self._is_kept:
+            if not self._is_maintained:
                 return
             status = self._status.get()
             update = check_update(self._check["CheckID"], *status, {"timeout": timeout_s})
@@ -175,10 +175,10 @@ class _Registered:
                 return
 
     async def _register_again(self, caller: Caller, timeout_s: float | None) -> None:
-        if not self._is_kept:
+        if not self._is_maintained:
             return
         await self._register(caller, timeout_s)
-        if not self._is_kept:  # the deregistration may have arrived first
+        if not self._is_maintained:  # the deregistration may have arrived first
             await self._deregister(self._caller)
 
     async def _keep_registered(self, caller: Caller) -> None:
@@ -187,7 +187,7 @@ class _Registered:
             await self._wait_for_renewal(caller)
             try:
                 # The agent writes the entry to the catalog with the token of its registration, which may expire.
-                if self._is_failing or self._registered_with != self._credentials():
+                if self._is_failing or self._last_credentials != self._credentials():
                     await shielded(caller, self._register_again(caller, timeout_s), IN_FLIGHT_S)
                 await self._renew(caller, timeout_s)
                 await self._consolidate_at_home(caller, timeout_s)
@@ -207,14 +207,14 @@ class _Registered:
         """
         await self._placement.remove_a_copy(caller, timeout_s)
         if await self._placement.can_return(caller, timeout_s):
-            await shielded(caller, self._return_home(caller, timeout_s), IN_FLIGHT_S)
+            await shielded(caller, self._return_to_home_agent(caller, timeout_s), IN_FLIGHT_S)
             await self._renew(caller, timeout_s)  # a restarted agent has restored the check with its old status
 
-    async def _return_home(self, caller: Caller, timeout_s: float) -> None:
-        if not self._is_kept:
+    async def _return_to_home_agent(self, caller: Caller, timeout_s: float) -> None:
+        if not self._is_maintained:
             return
-        await self._placement.return_home(caller, self._body(), timeout_s)
-        if not self._is_kept:  # the deregistration may have arrived first
+        await self._placement.return_home(caller, self._registration_body(), timeout_s)
+        if not self._is_maintained:  # the deregistration may have arrived first
             await self._deregister(self._caller)
 
     async def _wait_for_renewal(self, caller: Caller) -> None:
@@ -222,7 +222,7 @@ class _Registered:
         polls = max(math.ceil(self._interval_s / POLL_S), 1)
         for _ in range(polls):
             await caller.pause(self._interval_s / polls)
-            if self._is_failing or self._registered_with != self._credentials():
+            if self._is_failing or self._last_credentials != self._credentials():
                 return
             if self._placement.agent != HOME_POSITION or self._placement.has_moved:
                 return
@@ -234,7 +234,7 @@ class _Registered:
 
     async def _set_status(self, status: Status, output: str) -> None:
         self._status.set(status, output)
-        if self._pid == os.getpid() and self._registered_with != self._credentials():
+        if self._pid == os.getpid() and self._last_credentials != self._credentials():
             # Otherwise the agent would write the status to the catalog with the old token. If that token has been
             # deleted, Consul does not try again until its next full sync, a minute or more later.
             await shielded(self._caller, self._register_again(self._caller, None), IN_FLIGHT_S)
@@ -255,7 +255,7 @@ class _Registered:
         return nullcontext(True) if self._workers is None else self._workers.leaving()
 
 
-class Registration(_Registered):
+class Registration(_RegistrationBase):
     """A service registration for the running program. Use as `async with consul.registered("web", port=80)`.
 
     A background task sends heartbeats, and registers the service again if the agent loses it.
@@ -289,7 +289,7 @@ class Registration(_Registered):
         await self._set_status(status, output)
 
 
-class BlockingRegistration(_Registered):
+class BlockingRegistration(_RegistrationBase):
     """A service registration for the running program. Use as `with consul.registered("web", port=80)`.
 
     A background thread sends heartbeats. After a fork, the parent process remains responsible for the registration.

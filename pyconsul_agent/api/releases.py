@@ -36,7 +36,7 @@ class UnreleasedLock(Protocol):
         """Release the lock, using `limit_s` as the timeout for each request. Raises ConsulError."""
 
 
-_UNRELEASED: dict[str, UnreleasedLock] = {}
+_UNRELEASED_LOCKS: dict[str, UnreleasedLock] = {}
 """Unreleased locks by session ID.
 
 This is process-wide, because the client that created a session may already be closed when another client waits for the
@@ -46,20 +46,20 @@ lock.
 
 def record_unreleased(hold: UnreleasedLock) -> None:
     """Record a failed release so that any waiter in this process can complete it."""
-    _UNRELEASED[hold.session] = hold
-    for oldest in list(_UNRELEASED)[:-UNRELEASED_MAX]:
-        _UNRELEASED.pop(oldest, None)
+    _UNRELEASED_LOCKS[hold.session] = hold
+    for oldest in list(_UNRELEASED_LOCKS)[:-UNRELEASED_MAX]:
+        _UNRELEASED_LOCKS.pop(oldest, None)
 
 
 def blocking_locks(key: str, entries: list[Entry]) -> Sequence[UnreleasedLock]:
     """Return this process's unreleased locks that are blocking a waiter for `key`."""
-    return [hold for hold in list(_UNRELEASED.values()) if hold.key == key and hold.blocks(entries)]
+    return [hold for hold in list(_UNRELEASED_LOCKS.values()) if hold.key == key and hold.blocks(entries)]
 
 
 async def complete_release(hold: UnreleasedLock, caller: Caller, limit_s: float) -> None:
     """Release a lock and remove it from the unreleased locks. Raises ConsulError."""
     await hold.release_through(caller, limit_s)
-    _UNRELEASED.pop(hold.session, None)
+    _UNRELEASED_LOCKS.pop(hold.session, None)
 
 
 class ReleaseRetrier:
@@ -86,7 +86,7 @@ class ReleaseRetrier:
 
 async def _retry_release(hold: UnreleasedLock, caller: Caller) -> None:
     end = caller.now() + RETRY_S_MAX
-    while hold.session in _UNRELEASED and caller.now() < end:
+    while hold.session in _UNRELEASED_LOCKS and caller.now() < end:
         await caller.pause(PAUSE_S)
         try:
             await complete_release(hold, caller, REQUEST_S)

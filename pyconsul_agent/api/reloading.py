@@ -25,7 +25,7 @@ class ReloadingValue(Generic[T]):
         self._load = load
         self._variables = variables
         self.first = self._value = value
-        self._version: object = None
+        self._files_fingerprint: object = None
         self.paths = tuple(path for path in variables.values() if os.path.isabs(path))
 
     def current(self) -> T:
@@ -34,15 +34,15 @@ class ReloadingValue(Generic[T]):
         If a file is missing or invalid, log a warning and keep the previous value. This can happen partway through a
         rotation, when the certificate is new but the key is still old.
         """
-        version = _version(self.paths)
-        if version != self._version:
+        version = _files_fingerprint(self.paths)
+        if version != self._files_fingerprint:
             try:
                 self._value = self._load(self._variables)
             except ConfigError as error:
                 from pyconsul_agent.api.log import LOG  # keeps `logging` out of CLI startup
 
                 LOG.warning("cannot reload the credentials for Consul, so the previous ones stay in use: %s", error)
-            self._version = version
+            self._files_fingerprint = version
         return self._value
 
 
@@ -51,13 +51,13 @@ def can_reload(path: str) -> bool:
     return os.path.isfile(path) or os.path.isdir(path)
 
 
-def _version(paths: Sequence[str]) -> list[object]:
+def _files_fingerprint(paths: Sequence[str]) -> list[object]:
     """Return a value that changes whenever the files do. Timestamps are too coarse to detect a quick rewrite."""
     found: list[object] = []
     for path in paths:
         try:
             if os.path.isdir(path):
-                found.append(_listing(path))
+                found.append(_list_directory(path))
             else:
                 with open(path, "rb", buffering=0) as file:
                     found.append(file.read(min(os.fstat(file.fileno()).st_size, FILE_BYTES_MAX)))
@@ -66,7 +66,7 @@ def _version(paths: Sequence[str]) -> list[object]:
     return found
 
 
-def _listing(directory: str) -> dict[str, tuple[int, int, int]]:
+def _list_directory(directory: str) -> dict[str, tuple[int, int, int]]:
     found = {}
     for inside, _, names in os.walk(directory):
         for path in (os.path.join(inside, name) for name in names):

@@ -35,18 +35,18 @@ from pyconsul_agent.env import boot_clock
 from pyconsul_agent.env.timeouts import timeout as time_limit
 from pyconsul_agent.errors import ConsulError
 
-_Offer = tuple[Destinations, Destination, ResolveResult]
+_ResolvedInstance = tuple[Destinations, Destination, ResolveResult]
 
 STALLED_S = 1.0
 """A connection attempt that is abandoned after this long is treated as a failure of the instance."""
 RESPONSE_CLASSES_MAX = 16
-_OFFERED: contextvars.ContextVar[list[_Offer] | OSError] = contextvars.ContextVar("offered")
+_CURRENT_LOOKUP: contextvars.ContextVar[list[_ResolvedInstance] | OSError] = contextvars.ContextVar("offered")
 """The result of the lookup that the connector has already made for the current request."""
-_REACHED: WeakKeyDictionary[object, _Offer] = WeakKeyDictionary()
+_INSTANCE_BY_CONNECTION: WeakKeyDictionary[object, _ResolvedInstance] = WeakKeyDictionary()
 """The instance at the other end of each connection, keyed by the connection's protocol object."""
 
 
-class _Task:
+class _StoppableTask:
     """Adapts an asyncio task to the `directory.Stoppable` protocol."""
 
     def __init__(self, task: asyncio.Task[None]) -> None:
@@ -64,7 +64,7 @@ class AsyncDirectory(Directory):
 
     def _start(self, work: Work) -> Stoppable:
         empty = contextvars.Context()  # the watch must not inherit the context of the request that starts it
-        return _Task(asyncio.create_task(work(self._caller), name="watch of a service", context=empty))
+        return _StoppableTask(asyncio.create_task(work(self._caller), name="watch of a service", context=empty))
 
     async def close(self) -> None:
         """Stop the watches."""
@@ -77,7 +77,7 @@ class ServiceConnector(aiohttp.TCPConnector):
 
     def __init__(self, resolver: ServiceResolver, **options: Any) -> None:
         super().__init__(resolver=resolver, use_dns_cache=False, **options)
-        self._services = resolver
+        self._service_resolver = resolver
 
     async def connect(self, req: aiohttp.ClientRequest, traces: Any, timeout: aiohttp.ClientTimeout) -> Any:
         """Pick an instance for the request and return a connection to it.
@@ -88,29 +88,31 @@ class ServiceConnector(aiohttp.TCPConnector):
         retried if the instance were just closing a pooled one.
         """
         host = req.url.raw_host or ""
-        if req.proxy or not self._services._is_consul_name(host):
+        if req.proxy or not self._service_resolver._is_consul_name(host):
             return await super().connect(req, traces, timeout)
-        offered: list[_Offer] | OSError
+        offered: list[_ResolvedInstance] | OSError
         async with time_limit(timeout.connect or None):
             try:
-                offered = await self._services._offers(host, req.url.port or 0, socket.AddressFamily(self.family))
+                offered = await self._service_resolver._resolve_instances(
+                    host, req.url.port or 0, socket.AddressFamily(self.family)
+                )
             except OSError as error:  # `resolve` raises it inside aiohttp, which converts it to its own kind
                 offered = error
         picked = None
         if isinstance(offered, list) and req.method in IDEMPOTENT_METHODS:
-            picked = _peer(offered[0])
+            picked = _peer_address(offered[0])
         req.proxy_headers = CIMultiDict(instance=str(picked))
         connection = await self._connect_to(offered, req, traces, timeout)
         peer = connection.transport and connection.transport.get_extra_info("peername")
         if not peer or peer[:2] != picked:
             connection.protocol.force_close()
         if peer and isinstance(offered, list) and (reached := _avoid_passed_over(offered, peer[:2])):
-            _REACHED[connection.protocol] = reached
+            _INSTANCE_BY_CONNECTION[connection.protocol] = reached
             req.response_class = _tracking_response_class(cast("Hashable", req.response_class))
         return connection
 
-    async def _connect_to(self, offered: list[_Offer] | OSError, *arguments: Any) -> Any:
-        outer, started_at = _OFFERED.set(offered), boot_clock.now()
+    async def _connect_to(self, offered: list[_ResolvedInstance] | OSError, *arguments: Any) -> Any:
+        outer, started_at = _CURRENT_LOOKUP.set(offered), boot_clock.now()
         try:
             return await super().connect(*arguments)
         except (TimeoutError, asyncio.CancelledError):  # a `total` timeout shows up as a cancellation
@@ -120,7 +122,7 @@ class ServiceConnector(aiohttp.TCPConnector):
             raise
         finally:
             with suppress(ValueError):  # garbage collection closes abandoned coroutines in another context
-                _OFFERED.reset(outer)
+                _CURRENT_LOOKUP.reset(outer)
 
 
 @functools.lru_cache(RESPONSE_CLASSES_MAX)
@@ -129,7 +131,7 @@ def _tracking_response_class(base: Any) -> Any:
 
     class Observed(base):  # type: ignore[misc]
         async def start(self, connection: Any) -> Any:
-            found, destination, result = _REACHED[connection.protocol]
+            found, destination, result = _INSTANCE_BY_CONNECTION[connection.protocol]
             started_at = boot_clock.now()
             try:
                 started = await super().start(connection)
@@ -148,12 +150,12 @@ def _tracking_response_class(base: Any) -> Any:
     return Observed
 
 
-def _peer(offer: _Offer) -> tuple[str, int]:
+def _peer_address(offer: _ResolvedInstance) -> tuple[str, int]:
     _, _, result = offer
     return result["host"], result["port"]
 
 
-def _avoid_passed_over(offered: list[_Offer], peer: tuple[str, int]) -> _Offer | None:
+def _avoid_passed_over(offered: list[_ResolvedInstance], peer: tuple[str, int]) -> _ResolvedInstance | None:
     """Return the instance that was reached, and deprioritize those that were tried before it.
 
     Note that aiohttp preserves the order only within an address family.
@@ -182,7 +184,7 @@ class ServiceResolver(AbstractResolver):
         directory: Directory | None = None,
     ) -> None:
         """Create a resolver. With `connect`, it returns the mutual TLS ports of proxies and Connect-native services."""
-        self._via = "connect" if connect else "service"
+        self._lookup_kind = "connect" if connect else "service"
         self._dns = dns
         self._directory = directory or Directory(caller)
         self._fallback_resolver = ThreadedResolver()
@@ -193,7 +195,7 @@ class ServiceResolver(AbstractResolver):
         """Return the addresses of the passing instances in weighted random order. Raises OSError if there are none."""
         if not self._is_consul_name(host):
             return await self._fallback_resolver.resolve(host, port, family)
-        offered = _OFFERED.get(None) or await self._offers(host, port, family)
+        offered = _CURRENT_LOOKUP.get(None) or await self._resolve_instances(host, port, family)
         if isinstance(offered, OSError):
             raise offered
         return [result for _, _, result in offered]
@@ -202,18 +204,18 @@ class ServiceResolver(AbstractResolver):
         """Return whether Consul resolves this name."""
         return is_service(host) or (self._dns is not None and host.lower().rstrip(".").endswith(".consul"))
 
-    async def _offers(self, host: str, port: int, family: socket.AddressFamily) -> list[_Offer]:
+    async def _resolve_instances(self, host: str, port: int, family: socket.AddressFamily) -> list[_ResolvedInstance]:
         """Return the addresses for one request, in order and with their instances. Raises OSError."""
         try:
             found = await self._instances(host)
         except ConsulError as error:
             code = socket.EAI_NONAME if isinstance(error, NoInstance) else socket.EAI_AGAIN
             raise socket.gaierror(code, f"{host}: {error}") from error
-        offered: list[_Offer] = []
+        offered: list[_ResolvedInstance] = []
         reason = NONE_PASSING
         for address, own_port in found:  # an address may be a host name; the port defaults to the URL's port
             try:
-                results = await self._addresses(address, own_port or port, family)
+                results = await self._resolve_address(address, own_port or port, family)
                 offered += [(found, (address, own_port), {**result, "hostname": host}) for result in results]
             except (OSError, UnicodeError) as error:  # one bad address must not hide the good ones
                 reason = f"{address}: {error}"
@@ -221,7 +223,7 @@ class ServiceResolver(AbstractResolver):
             raise socket.gaierror(socket.EAI_NONAME, f"{host}: {reason}")
         return offered
 
-    async def _addresses(self, address: str, port: int, family: socket.AddressFamily) -> list[ResolveResult]:
+    async def _resolve_address(self, address: str, port: int, family: socket.AddressFamily) -> list[ResolveResult]:
         """Resolve an instance's address.
 
         IP addresses skip the lookup, which needs a thread and fails on hosts that have only a loopback interface.
@@ -238,7 +240,7 @@ class ServiceResolver(AbstractResolver):
     async def _instances(self, host: str) -> Destinations:
         if self._dns is not None:
             return Destinations(await targets(self._dns, host), is_ordered=is_nearest(host))
-        return await self._directory.destinations(host, via=self._via)
+        return await self._directory.destinations(host, via=self._lookup_kind)
 
     async def close(self) -> None:
         """Release the resolver's resources."""

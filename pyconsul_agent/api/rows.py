@@ -72,7 +72,7 @@ def optional_parser(kind: type[T]) -> Reader[T | None]:
 
 def list_parser(kind: type[T]) -> Reader[list[T]]:
     """Return a parser for a list of values of the given type."""
-    return lambda values: list(map(_reader(kind), _expect(list, values)))
+    return lambda values: list(map(_reader(kind), _require_type(list, values)))
 
 
 def first_item_parser(kind: type[T]) -> Reader[T | None]:
@@ -82,18 +82,18 @@ def first_item_parser(kind: type[T]) -> Reader[T | None]:
 
 def mapping_parser(kind: type[T]) -> Reader[Mapping[str, T]]:
     """Return a parser for a JSON object whose values have the given type."""
-    return lambda values: FrozenDict({key: _reader(kind)(value) for key, value in _expect(dict, values).items()})
+    return lambda values: FrozenDict({key: _reader(kind)(value) for key, value in _require_type(dict, values).items()})
 
 
 def parse_document(value: Any) -> Document:
     """Parse a JSON object into a read-only mapping."""
-    found: Document = frozen(_expect(dict, value))
+    found: Document = frozen(_require_type(dict, value))
     return found
 
 
 def parse_documents(values: Any) -> list[Document]:
     """Parse a list of JSON objects into read-only mappings."""
-    return [parse_document(value) for value in _expect(list, values)]
+    return [parse_document(value) for value in _require_type(list, values)]
 
 
 def parse_id(value: Any) -> str:
@@ -101,7 +101,7 @@ def parse_id(value: Any) -> str:
     return str(value["ID"])
 
 
-def _expect(kind: type[Any], value: Any) -> Any:
+def _require_type(kind: type[Any], value: Any) -> Any:
     if value is None:
         return kind()
     if not isinstance(value, kind):
@@ -109,25 +109,25 @@ def _expect(kind: type[Any], value: Any) -> Any:
     return value
 
 
-def _duration(value: int | str | None) -> timedelta:
+def _parse_duration(value: int | str | None) -> timedelta:
     return timedelta(seconds=to_seconds(value or 0) if isinstance(value, str) else (value or 0) / 1e9)
 
 
-_READERS: dict[Any, Reader[Any]] = {
+_READER_CACHE: dict[Any, Reader[Any]] = {
     Any: frozen,
-    str: functools.partial(_expect, str),
-    int: functools.partial(_expect, int),
-    bool: functools.partial(_expect, bool),
+    str: functools.partial(_require_type, str),
+    int: functools.partial(_require_type, int),
+    bool: functools.partial(_require_type, bool),
     float: lambda value: float(value or 0),
     bytes: lambda value: base64.b64decode(value or ""),
-    timedelta: _duration,
+    timedelta: _parse_duration,
 }
 
 
 def _reader(kind: Any) -> Reader[Any]:
-    if kind not in _READERS:
-        _READERS[kind] = _compile_reader(kind)
-    return _READERS[kind]
+    if kind not in _READER_CACHE:
+        _READER_CACHE[kind] = _compile_reader(kind)
+    return _READER_CACHE[kind]
 
 
 def _compile_reader(kind: Any) -> Reader[Any]:
@@ -146,7 +146,7 @@ def _compile_reader(kind: Any) -> Reader[Any]:
     plan = [(_go_name(field), _reader(hints[field.name])) for field in dataclasses.fields(kind)]
 
     def read_row(value: Any) -> Any:
-        get = _expect(dict, value).get
+        get = _require_type(dict, value).get
         return kind(*[read(get(name)) for name, read in plan])
 
     return read_row

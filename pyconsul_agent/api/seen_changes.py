@@ -16,11 +16,11 @@ from pyconsul_agent.api.transport import Reply, query_parameter
 
 READS_MAX = 64
 CHECKS_MAX = 1024
-_READS = tuple(
+_READ_PATHS = tuple(
     f"/v1/{route}/"
     for route in ("health/service", "health/connect", "health/checks", "catalog/service", "catalog/connect")
 )
-_WRITES = ("/v1/agent/service/", "/v1/agent/check/", "/v1/agent/maintenance", "/v1/catalog/", "/v1/snapshot")
+_WRITE_PATHS = ("/v1/agent/service/", "/v1/agent/check/", "/v1/agent/maintenance", "/v1/catalog/", "/v1/snapshot")
 _CHECK_UPDATE = r"/v1/agent/check/(update|pass|warn|fail)/([^?]*)"
 
 
@@ -29,15 +29,15 @@ class SeenChanges:
 
     def __init__(self) -> None:
         self.latest = self._written = 0
-        self._numbers = itertools.count(1)
+        self._event_counter = itertools.count(1)
         self._reads: deque[tuple[int, tuple[str, str, str], int]] = deque(maxlen=READS_MAX)
-        self._statuses: dict[str, object] = {}
+        self._check_statuses: dict[str, object] = {}
 
     def note(self, method: str, target: str, body: bytes, reply: Reply) -> Reply:
         """Record any change revealed by a request to an agent, and return `reply`."""
-        if reply.status == 200 and method == "GET" and target.startswith(_READS):
+        if reply.status == 200 and method == "GET" and target.startswith(_READ_PATHS):
             service = unquote(target.partition("?")[0].split("/", 4)[4]).lower()
-            number = next(self._numbers)
+            number = next(self._event_counter)
             subject = (service, query_parameter(target, "dc").lower(), query_parameter(target, "peer").lower())
             self._reads.append((number, subject, reply.index))
             self.latest = number
@@ -47,7 +47,7 @@ class SeenChanges:
 
     def note_change(self) -> None:
         """Record a write that may have changed any service."""
-        self._written = self.latest = next(self._numbers)
+        self._written = self.latest = next(self._event_counter)
 
     def outdates(self, known: int, service: str, datacenter: str, index: int, peer: str = "") -> bool:
         """Return whether a read of a service at `index` may be missing an event newer than event number `known`."""
@@ -58,15 +58,15 @@ class SeenChanges:
 
     def _may_change_health(self, target: str, body: bytes) -> bool:
         """Return whether a write may affect service health. Renewing a TTL check with the same status does not."""
-        if not target.startswith(_WRITES):
+        if not target.startswith(_WRITE_PATHS):
             return target.startswith("/v1/txn") and re.search(rb'"(Node|Service|Check)"\s*:', body) is not None
         update = re.match(_CHECK_UPDATE, target)
-        if update is None or len(self._statuses) >= CHECKS_MAX:
-            self._statuses = {}
+        if update is None or len(self._check_statuses) >= CHECKS_MAX:
+            self._check_statuses = {}
         if update is None:
             return True
         status = (update[1], re.findall(rb'(?i)"status"\s*:\s*"(\w+)"', body))
-        before, self._statuses[update[2]] = self._statuses.get(update[2]), status
+        before, self._check_statuses[update[2]] = self._check_statuses.get(update[2]), status
         return status != before
 
 

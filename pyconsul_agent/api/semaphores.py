@@ -51,7 +51,7 @@ class SemaphoreHold(Hold):
             raise LockConflict(f"semaphore limit conflict (lock: {limit}, local: {self._limit})")
         return holders
 
-    def _contender(self, entries: list[Entry]) -> Entry | None:
+    def _contender_entry(self, entries: list[Entry]) -> Entry | None:
         key = self._prefix + self.session
         return next((entry for entry in entries if entry.key == key and entry.session == self.session), None)
 
@@ -61,11 +61,15 @@ class SemaphoreHold(Hold):
         The index of the contender's own key would only show when it started waiting.
         """
         entry = self._own_key(entries)
-        is_held = self.session in self._holders(entry) and self._contender(entries) is not None
+        is_held = self.session in self._holders(entry) and self._contender_entry(entries) is not None
         return entry.index if is_held and entry is not None else 0
 
     def _describe_loss(self, entries: list[Entry]) -> str:
-        return "its session was removed from the list of holders" if self._contender(entries) else "its key was deleted"
+        return (
+            "its session was removed from the list of holders"
+            if self._contender_entry(entries)
+            else "its key was deleted"
+        )
 
     def _is_unused(self, entry: Entry) -> bool:
         return not self._holders(entry)
@@ -75,12 +79,14 @@ class SemaphoreHold(Hold):
 
     async def _try_acquire(self, entries: list[Entry]) -> bool:
         options: Options = {"timeout": self._limit_s()}
-        if self._contender(entries) is None and not await self._claim(self.session, options):
+        if self._contender_entry(entries) is None and not await self._claim_key(self.session, options):
             return True
         for _ in range(CONFLICTS_MAX):
             entry, alive = self._own_key(entries), {entry.session for entry in entries}
             listed = [holder for holder in self._holders(entry) if holder != self.session]
-            holders = [holder for holder in listed if holder in alive or not await self._has_stopped(holder, options)]
+            holders = [
+                holder for holder in listed if holder in alive or not await self._has_holder_stopped(holder, options)
+            ]
             if len(holders) >= self._limit:
                 return not alive.issuperset(holders)
             started_at = self._caller.now()
@@ -92,15 +98,15 @@ class SemaphoreHold(Hold):
             entries = await self._read_keys(self._caller, 0, self._limit_s())
         return True
 
-    async def _claim(self, name: str, options: Options) -> bool:
+    async def _claim_key(self, name: str, options: Options) -> bool:
         call = write_key(self._prefix + name, self._value, self.flags, options, acquire=self.session)
         return await self._caller.perform(call)
 
-    async def _has_stopped(self, holder: str, options: Options) -> bool:
+    async def _has_holder_stopped(self, holder: str, options: Options) -> bool:
         """Return whether a holder that lost its session has had time to stop, meaning that its lock delay is over."""
-        return await self._claim(holder, options) and await self._remove(holder, options)
+        return await self._claim_key(holder, options) and await self._delete_key(holder, options)
 
-    async def _remove(self, name: str, options: Options) -> bool:
+    async def _delete_key(self, name: str, options: Options) -> bool:
         return await perform_idempotent(self._caller, delete_key(self._prefix + name, None, options))
 
     async def _write(self, entry: Entry | None, holders: list[str], options: Options) -> bool:
@@ -118,4 +124,4 @@ class SemaphoreHold(Hold):
             others = [holder for holder in holders if holder != self.session]
             if others == holders or await self._write(entry, others, options):
                 break
-        await self._remove(self.session, options)
+        await self._delete_key(self.session, options)

@@ -29,17 +29,17 @@ class Service:
         return f"<Service {self.name} id={self.id!r} on {self.node}>"
 
     @property
-    def _check(self) -> str:
+    def _check_id(self) -> str:
         return f"service:{self.id}"
 
     async def set_status(self, status: Status, output: str = "") -> None:
         """Set the instance's health, renew its TTL, and wait until the catalog shows the new status."""
-        await self._caller.perform(check_update(self._check, status, output, {}))
+        await self._caller.perform(check_update(self._check_id, status, output, {}))
         await self.until(status)
 
     async def status(self) -> str | None:
         """Return the instance's health according to the catalog, or None if it is not in the catalog."""
-        return self._status(await self._caller.perform(read_instances(self.name, {}, {})))
+        return self._check_status(await self._caller.perform(read_instances(self.name, {}, {})))
 
     async def until(self, *accepted: Status | None) -> None:
         """Wait until the instance has one of the given statuses. None means that it is not in the catalog."""
@@ -48,7 +48,7 @@ class Service:
         call, index = read_instances(self.name, {}, {}), 0
         while True:
             reply = await self._caller.send("GET", call.target(index=index, wait=WAIT))
-            if self._status(call.result(reply)) in accepted:
+            if self._check_status(call.result(reply)) in accepted:
                 return
             index = reply.index
 
@@ -57,11 +57,11 @@ class Service:
         await self._caller.perform(deregister_call("service", self.id, {}))
         await self.until(None)
 
-    def _status(self, instances: list[Instance]) -> str | None:
+    def _check_status(self, instances: list[Instance]) -> str | None:
         checks = (
             check for found in instances if (found.node, found.id) == (self.node, self.id) for check in found.checks
         )
-        return next((check.status for check in checks if check.id == self._check), None)
+        return next((check.status for check in checks if check.id == self._check_id), None)
 
 
 async def register(

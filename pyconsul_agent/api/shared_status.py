@@ -43,14 +43,14 @@ class SharedStatus:
 
     def __init__(self) -> None:
         self._record: Record = InheritedRecord()
-        self._known: tuple[Status, str] = ("passing", "")
+        self._last_known_status: tuple[Status, str] = ("passing", "")
         self._is_set = False
 
     def move_to(self, record: Record) -> None:
         """Switch to another record. If this process has set a status, copy it over; otherwise adopt the record's."""
         self._record = record
         if self._is_set:
-            self.set(*self._known)
+            self.set(*self._last_known_status)
 
     def get(self) -> tuple[Status, str]:
         """Return the status and output most recently set by any process."""
@@ -59,11 +59,11 @@ class SharedStatus:
         text = data[_HEADER.size : _HEADER.size + length]
         if text and zlib.crc32(text) == checksum:
             status, _, output = text.decode(errors="ignore").partition("\n")
-            self._known = (cast("Status", status), output)
-        return self._known
+            self._last_known_status = (cast("Status", status), output)
+        return self._last_known_status
 
     def set(self, status: Status, output: str) -> None:
         """Publish a new status and output. Raises ValueError if the status is invalid."""
-        self._known, self._is_set = (validate_status(status), output or ""), True
+        self._last_known_status, self._is_set = (validate_status(status), output or ""), True
         text = f"{status}\n{output or ''}".encode(errors="replace")[: RECORD_BYTES_MAX - _HEADER.size]
         self._record.write(_HEADER.pack(len(text), zlib.crc32(text)) + text)

@@ -22,9 +22,9 @@ class StopSignals:
     def __init__(self, step: Callable[[], None], *, with_quit: bool = False) -> None:
         """Choose the signals to handle. `with_quit` adds SIGQUIT, which gunicorn uses to stop its workers quickly."""
         self._signals = [signal.SIGTERM, signal.SIGINT, *([signal.SIGQUIT] if with_quit and os.name == "posix" else [])]
-        self._step: Callable[[], None] | None = step
+        self._on_stop: Callable[[], None] | None = step
         self._pid = os.getpid()
-        self._installed: dict[int, tuple[Any, Any]] = {}
+        self._installed_handlers: dict[int, tuple[Any, Any]] = {}
         """The installed handler and the previous handler for each signal."""
 
     def __enter__(self) -> Self:
@@ -32,21 +32,25 @@ class StopSignals:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._step = None
+        self._on_stop = None
         if threading.current_thread() is threading.main_thread():
-            for number, (own, previous) in self._installed.items():
+            for number, (own, previous) in self._installed_handlers.items():
                 if signal.getsignal(number) is own:
                     signal.signal(number, previous)
 
     def install(self) -> None:
         """Install handlers that chain to the current ones. Call this again if the server has replaced them."""
-        if self._step is None or self._pid != os.getpid() or threading.current_thread() is not threading.main_thread():
+        if (
+            self._on_stop is None
+            or self._pid != os.getpid()
+            or threading.current_thread() is not threading.main_thread()
+        ):
             return
         for number in self._signals:
             previous = signal.getsignal(number)
-            if previous not in (None, signal.SIG_IGN, self._installed.get(number, (None, None))[0]):
+            if previous not in (None, signal.SIG_IGN, self._installed_handlers.get(number, (None, None))[0]):
                 own = self._chain_handler(previous)
-                self._installed[number] = (own, previous)
+                self._installed_handlers[number] = (own, previous)
                 signal.signal(number, own)
 
     def _chain_handler(self, previous: Any) -> Callable[[int, FrameType | None], None]:
@@ -55,7 +59,7 @@ class StopSignals:
             if gevent is not None and isinstance(gevent.getcurrent(), gevent.hub.Hub):  # gevent's hub must not block
                 gevent.spawn(handle, number, frame)
                 return
-            step, self._step = self._step, None
+            step, self._on_stop = self._on_stop, None
             try:
                 if step is not None and self._pid == os.getpid():
                     step()

@@ -42,15 +42,15 @@ class Table(Generic[T]):
         self._call, self._service, self._shared = call, service, shared
         self._value: T | None = None
         self.is_filtered: bool | None = False
-        self._watcher: dict[str, object] = {}
+        self._watch_owner: dict[str, object] = {}
         """Identifies the owner of the watch. It is a dict so that `setdefault` lets only one thread claim it."""
-        self._is_followed = False
+        self._is_watch_healthy = False
         """Whether the watch is working and would report a change."""
-        self._failure: RequestFailed | None = None
+        self._last_error: RequestFailed | None = None
         """The error from the last read, or None if it succeeded."""
         self._index = self._stores = self._refreshes = self._seen = self._empty_reads = self._empty_second = 0
         self._confirmed_at = self._used_at = self._reading_until = -math.inf
-        self._is_warned = False
+        self._has_warned = False
 
     def start_from(self, earlier: Table[T]) -> None:
         """Use the parent process's cached result as a fallback in case Consul does not respond."""
@@ -71,26 +71,26 @@ class Table(Generic[T]):
             refreshes = self._refreshes
             while (now := caller.now()) < min(self._reading_until, end):
                 await caller.pause(POLL_INTERVAL_S)
-            is_settled = self._refreshes != refreshes and (self._seen >= seen or self._failure is not None)
+            is_settled = self._refreshes != refreshes and (self._seen >= seen or self._last_error is not None)
             if now < end and not is_settled:
                 await self._refresh(caller, end)
         if (
             self._value is None
             or now - self._confirmed_at >= OUTAGE_S
-            or (self._failure is not None and not self._value)
+            or (self._last_error is not None and not self._value)
         ):
             raise self._error()
         return self._value
 
     def _is_in_doubt(self, now: float, seen: int) -> bool:
-        if self._value is None or not self._watcher or now - self._confirmed_at >= OUTAGE_S:
+        if self._value is None or not self._watch_owner or now - self._confirmed_at >= OUTAGE_S:
             return True
         if self._seen != seen:
             datacenter, peer = (str(self._call.query.get(name) or "") for name in ("dc", "peer"))
             if SEEN_CHANGES.outdates(self._seen, self._service, datacenter, self._index, peer):
                 return True
             self._seen = seen
-        if self._failure is None and (not self._is_followed or now - self._confirmed_at > ANSWER_S):
+        if self._last_error is None and (not self._is_watch_healthy or now - self._confirmed_at > ANSWER_S):
             return True  # a response can be overdue if the process was suspended
         if self._value:
             return False  # during an outage, leave it to the watch to detect recovery
@@ -102,7 +102,7 @@ class Table(Generic[T]):
     async def _refresh(self, caller: Caller, end: float) -> None:
         """Refresh the result from the leader, which has every acknowledged write, or failing that from any server."""
         now, seen = caller.now(), SEEN_CHANGES.latest
-        if not self._index and self._failure is None:
+        if not self._index and self._last_error is None:
             self._load_shared(now)
         if self._value is not None and now - self._confirmed_at < OUTAGE_S:
             end = min(end, now + 2 * BRIEF_S)
@@ -115,14 +115,14 @@ class Table(Generic[T]):
                     raise
                 await self._read(caller, None if end == math.inf else max(end - caller.now(), 0), stale=True)
         except RequestFailed as error:
-            self._fail(error)
+            self._record_failure(error)
         finally:
             self._reading_until = -math.inf
         self._seen, self._refreshes = seen, self._refreshes + 1
 
     def _error(self) -> RequestFailed:
         """Return a copy of the last error, because raising the same exception repeatedly accumulates tracebacks."""
-        failure = self._failure or RequestTimeout(f"Consul did not respond to {self._call.path} in time")
+        failure = self._last_error or RequestTimeout(f"Consul did not respond to {self._call.path} in time")
         error: RequestFailed = type(failure)(*failure.args)
         vars(error).update(vars(failure))
         error.__cause__ = failure.__cause__
@@ -132,39 +132,39 @@ class Table(Generic[T]):
 
     def wants_watch(self) -> bool:
         """Return whether the table has a result but no watch to keep it up to date."""
-        return not self._watcher and self._value is not None
+        return not self._watch_owner and self._value is not None
 
     def claim(self, claim: object) -> bool:
         """Claim the right to run `follow`. Returns False if the table already has a watcher."""
-        if self._watcher.setdefault("claim", claim) is not claim:
+        if self._watch_owner.setdefault("claim", claim) is not claim:
             return False
-        self._is_followed = self._failure is None
+        self._is_watch_healthy = self._last_error is None
         return True
 
     def release(self, claim: object) -> None:
         """Give up the claim, so that the table's next user starts a watch. This is idempotent."""
-        if self._watcher.get("claim") is claim:
-            self._watcher.clear()
+        if self._watch_owner.get("claim") is claim:
+            self._watch_owner.clear()
 
     async def follow(self, caller: Caller) -> None:
         """Keep the table up to date until it is no longer used or the token is denied.
 
         Raises ConsulError if the client is closed.
         """
-        failures, index = 0, self._index if self._is_followed else 0
+        failures, index = 0, self._index if self._is_watch_healthy else 0
         wait_s = longest_wait_s(caller)
         while (started_at := caller.now()) - self._used_at < UNUSED_S:
             try:
                 found = await self._read(caller, CONNECT_S + (wait_s * JITTER if index else 0), index=index, stale=True)
             except RequestFailed as error:
-                self._is_followed = False
-                self._fail(error)
+                self._is_watch_healthy = False
+                self._record_failure(error)
                 if self._value is None:
                     return
                 await caller.pause(backoff_s(failures, PAUSE_S, PAUSE_S_MAX) * random.uniform(0.5, 1))  # noqa: S311
                 failures, index = failures + 1, 0  # Consul may come back with a lower index
                 continue
-            self._is_followed, waited_s = True, caller.now() - started_at
+            self._is_watch_healthy, waited_s = True, caller.now() - started_at
             if index or not found:  # with streaming, plain reads can succeed while every blocking query fails
                 failures = 0
                 self._note_recovery()
@@ -184,7 +184,7 @@ class Table(Generic[T]):
         reply = await caller.send("GET", target, b"", limit_s)
         value = self._call.result(reply)
         if self._stores != stores and reply.index <= max(self._index, index):
-            self._confirm(caller.now())  # a concurrent read stored the same or a newer result
+            self._mark_fresh(caller.now())  # a concurrent read stored the same or a newer result
         elif stale and reply.index < self._index:  # the server is lagging or the index was reset; ask the leader
             return await self._read(
                 caller, min(CONNECT_S, max(started_at + (limit_s or math.inf) - caller.now(), BRIEF_S))
@@ -196,7 +196,7 @@ class Table(Generic[T]):
     def _store(self, value: Any, reply: Reply, now: float) -> None:
         if isinstance(self._value, Destinations):
             value.inherit(self._value)
-        self._confirm(now)
+        self._mark_fresh(now)
         self._value, self._index, self.is_filtered = value, reply.index, reply.is_filtered
         self._stores += 1
         if self._shared is not None and isinstance(value, Destinations):
@@ -217,20 +217,20 @@ class Table(Generic[T]):
             found: Any = Destinations(weighted, is_ordered=bool(self._call.query.get("near")))
             self._value, self._confirmed_at = found, now - age_s
 
-    def _confirm(self, now: float) -> None:
-        self._confirmed_at, self._failure = now, None
+    def _mark_fresh(self, now: float) -> None:
+        self._confirmed_at, self._last_error = now, None
 
     def _note_recovery(self) -> None:
-        if self._is_warned:
-            self._is_warned = False
+        if self._has_warned:
+            self._has_warned = False
             LOG.info("the watch of %s has recovered", self._call.path)
 
-    def _fail(self, error: RequestFailed) -> None:
-        self._failure = error
+    def _record_failure(self, error: RequestFailed) -> None:
+        self._last_error = error
         if isinstance(error, PermissionDenied):  # not an outage: the token has been deleted
             self._value, self._index = None, 0
-        elif self._value and not self._is_warned:
-            self._is_warned = True
+        elif self._value and not self._has_warned:
+            self._has_warned = True
             LOG.warning(
                 "using the last known result of %s for up to %d minutes: %s", self._call.path, OUTAGE_S // 60, error
             )

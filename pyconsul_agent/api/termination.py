@@ -36,7 +36,7 @@ RELEASE_S = 3.0
 
 
 @dataclass(frozen=True, slots=True)
-class _Block:
+class _WithBlock:
     """A `with` block of a lock, an election or a registration. `task` is set for `async with`."""
 
     caller: Caller
@@ -45,11 +45,11 @@ class _Block:
     task: asyncio.Task[Any] | None
 
 
-class _Blocks:
+class _ActiveBlocks:
     """Tracks the blocks that the main thread is in."""
 
     def __init__(self) -> None:
-        self._blocks: dict[object, _Block] = {}
+        self._blocks: dict[object, _WithBlock] = {}
         self._pid = 0
         self._is_terminating = False
 
@@ -61,9 +61,9 @@ class _Blocks:
             return
         if self._pid != os.getpid():
             self._blocks, self._pid, self._is_terminating = {}, os.getpid(), False
-        if not self._is_terminating and signal.getsignal(signal.SIGTERM) in (signal.SIG_DFL, self._handle):
-            self._blocks[block] = _Block(caller, hold, task)
-            signal.signal(signal.SIGTERM, self._handle)
+        if not self._is_terminating and signal.getsignal(signal.SIGTERM) in (signal.SIG_DFL, self._handle_signal):
+            self._blocks[block] = _WithBlock(caller, hold, task)
+            signal.signal(signal.SIGTERM, self._handle_signal)
 
     def leave(self, block: object) -> None:
         """Record that a block has finished its clean-up. After SIGTERM, the last block to exit kills the process."""
@@ -74,10 +74,13 @@ class _Blocks:
             return
         if self._is_terminating:
             os.kill(self._pid, signal.SIGTERM)
-        elif threading.current_thread() is threading.main_thread() and signal.getsignal(signal.SIGTERM) == self._handle:
+        elif (
+            threading.current_thread() is threading.main_thread()
+            and signal.getsignal(signal.SIGTERM) == self._handle_signal
+        ):
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
 
-    def _handle(self, number: int, frame: FrameType | None) -> None:
+    def _handle_signal(self, number: int, frame: FrameType | None) -> None:
         signal.signal(number, signal.SIG_DFL)
         tasks = {block.task for block in self._blocks.values()}
         if self._pid != os.getpid() or not tasks:
@@ -126,4 +129,4 @@ def _kill_after(seconds: float) -> NoReturn:
     os._exit(128 + signal.SIGTERM)  # the first process of a container ignores a signal that has no handler
 
 
-AT_SIGTERM = _Blocks()
+AT_SIGTERM = _ActiveBlocks()

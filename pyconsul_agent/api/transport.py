@@ -24,7 +24,7 @@ BLOCKING_S = 300.0
 JITTER = 17 / 16
 """The factor by which Consul's jitter can extend a blocking query's wait time."""
 CLOSED = "this Consul client has been closed"
-_UNSAFE = patterns.pattern(r"[^!-\"$-~]+")
+_UNSAFE_CHARACTERS = patterns.pattern(r"[^!-\"$-~]+")
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,7 +92,7 @@ def validate_request(target: str, body: bytes) -> str:
         raise ValueError(f"{target} is an endless stream: read it with an HTTP client")
     if not isinstance(body, bytes):
         raise TypeError(f"a body must be bytes, not {type(body).__name__}")
-    return _UNSAFE.sub(lambda found: quote(found[0]), target)
+    return _UNSAFE_CHARACTERS.sub(lambda found: quote(found[0]), target)
 
 
 def query_parameter(target: str, name: str) -> str:

@@ -23,7 +23,7 @@ from pyconsul_agent.api.health import HealthCheck, Node, ServiceInfo
 from pyconsul_agent.api.kv_calls import TXN, Entry
 from pyconsul_agent.api.rows import Document, frozen, list_parser, parser_for
 
-_RESULTS: dict[str, type] = {"KV": Entry, "Node": Node, "Service": ServiceInfo, "Check": HealthCheck}
+_RESULT_TYPES: dict[str, type] = {"KV": Entry, "Node": Node, "Service": ServiceInfo, "Check": HealthCheck}
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,53 +44,53 @@ class Txn:
 
         If the token may not read the key, it is omitted from the result.
         """
-        return cls._kv("get", key)
+        return cls._kv_operation("get", key)
 
     @classmethod
     def entries(cls, prefix: str) -> Self:
         """Read every key that begins with `prefix`."""
-        return cls._kv("get-tree", prefix)
+        return cls._kv_operation("get-tree", prefix)
 
     @classmethod
     def put(cls, key: str, value: str | bytes, *, cas: int | None = None, flags: int = 0) -> Self:
         """Set a key. With `cas`, fail the transaction unless the key's index equals `cas` (0 for a missing key)."""
-        return cls._kv("set" if cas is None else "cas", key, value, Index=validate_index(cas), flags=flags)
+        return cls._kv_operation("set" if cas is None else "cas", key, value, Index=validate_index(cas), flags=flags)
 
     @classmethod
     def delete(cls, key: str, *, cas: int | None = None) -> Self:
         """Remove a key."""
-        return cls._kv("delete" if cas is None else "delete-cas", key, Index=validate_index(cas))
+        return cls._kv_operation("delete" if cas is None else "delete-cas", key, Index=validate_index(cas))
 
     @classmethod
     def clear(cls, prefix: str) -> Self:
         """Remove every key that begins with `prefix`."""
-        return cls._kv("delete-tree", prefix)
+        return cls._kv_operation("delete-tree", prefix)
 
     @classmethod
     def check(cls, key: str, *, index: int) -> Self:
         """Fail the transaction unless the key's index equals `index`. Use 0 to require that the key does not exist."""
         index = validate_unsigned("index", index)
-        return cls._kv("check-not-exists" if index == 0 else "check-index", key, Index=index)
+        return cls._kv_operation("check-not-exists" if index == 0 else "check-index", key, Index=index)
 
     @classmethod
     def check_session(cls, key: str, session: str) -> Self:
         """Fail the transaction unless the session has locked the key. Use this to write only while holding a lock."""
         if not session:  # with an empty session, the check would pass for an unlocked key
             raise ValueError("the session ID must not be empty")
-        return cls._kv("check-session", key, Session=session)
+        return cls._kv_operation("check-session", key, Session=session)
 
     @classmethod
     def acquire(cls, key: str, session: str, value: str | bytes = b"", *, flags: int = 0) -> Self:
         """Set a key and lock it for a session."""
-        return cls._kv("lock", key, value, Session=session, flags=flags)
+        return cls._kv_operation("lock", key, value, Session=session, flags=flags)
 
     @classmethod
     def release(cls, key: str, session: str, value: str | bytes = b"", *, flags: int = 0) -> Self:
         """Set a key and unlock it."""
-        return cls._kv("unlock", key, value, Session=session, flags=flags)
+        return cls._kv_operation("unlock", key, value, Session=session, flags=flags)
 
     @classmethod
-    def _kv(cls, verb: str, key: str, value: str | bytes = b"", *, flags: int = 0, **fields: Any) -> Self:
+    def _kv_operation(cls, verb: str, key: str, value: str | bytes = b"", *, flags: int = 0, **fields: Any) -> Self:
         if not isinstance(key, str):  # null would be treated as a prefix that matches every key
             raise TypeError(f"a key must be a str, not {type(key).__name__}")
         stored = omit_empty(
@@ -114,7 +114,7 @@ def transaction(operations: Iterable[Txn], options: Options) -> Call[TxnResult]:
     steps = [operations] if isinstance(operations, Txn) else list(operations)
     if not all(isinstance(step, Txn) for step in steps):
         raise TypeError("a transaction must be a list of Txn, such as [Txn.put(key, value)]")
-    call = write_call("PUT", TXN, _result, options, [step.operation for step in steps])
+    call = write_call("PUT", TXN, _parse_result, options, [step.operation for step in steps])
     call.accepted, call.is_raw = (HTTPStatus.CONFLICT,), True
     return call
 
@@ -125,7 +125,7 @@ class _Failure:
     what: str
 
 
-def _result(body: bytes) -> TxnResult:
+def _parse_result(body: bytes) -> TxnResult:
     answer = json.loads(body)
     if failures := list_parser(_Failure)(answer.get("Errors")):
         text = "; ".join(f"operation {failure.op_index}: {failure.what}" for failure in failures)
@@ -135,7 +135,7 @@ def _result(body: bytes) -> TxnResult:
         raise error
     rows = answer.get("Results") or ()
     found: list[Any] = [
-        tuple(parser_for(kind)(row[name]) for row in rows if row.get(name)) for name, kind in _RESULTS.items()
+        tuple(parser_for(kind)(row[name]) for row in rows if row.get(name)) for name, kind in _RESULT_TYPES.items()
     ]
     return TxnResult(*found)
 

@@ -23,7 +23,7 @@ PAUSE_S = 0.1
 PAUSE_S_MAX = 10.0
 POLL_S = 1.0
 """The polling interval for endpoints that do not support blocking queries."""
-_NOTHING = object()
+_NO_VALUE = object()
 
 
 def wait_text(seconds: float) -> str:
@@ -45,7 +45,7 @@ class Watch(Generic[T]):
         self._caller = caller
         self._call = call
         self._wait_s = longest_wait_s(caller)
-        self._last: object = _NOTHING
+        self._last_value: object = _NO_VALUE
         self.is_filtered: bool | None = False
         """Whether ACLs filtered out part of the last response."""
         self.failure: RequestFailed | None = None
@@ -75,8 +75,8 @@ class Watch(Generic[T]):
             else:
                 self.failure = None
                 essence = value if call.essence is None else call.essence(value)
-                if essence != self._last:
-                    self._last = essence
+                if essence != self._last_value:
+                    self._last_value = essence
                     return value
                 if caller.now() >= end:
                     raise RequestTimeout(f"{call.path} did not change within {call.timeout_s:g} s")

@@ -41,7 +41,7 @@ ASGI = Callable[[Any, Any, Any], Awaitable[None]]
 
 WITHDRAWAL_S = 2.0
 """How long deregistration may delay a stop signal if the agent does not respond."""
-_REPLACING = threading.Lock()
+_CLIENT_SWAP_LOCK = threading.Lock()
 
 
 class WebService(Generic[C, R]):
@@ -87,9 +87,9 @@ class WebService(Generic[C, R]):
             "connect": connect,
             "checks": checks,
         }
-        self._running: tuple[Any, Any] | None = None
-        self._under_wsgi: tuple[Any, Any] | None = None
-        self._unstarted: tuple[Connection, blocking.Consul] | None = None
+        self._lifespan_state: tuple[Any, Any] | None = None
+        self._wsgi_state: tuple[Any, Any] | None = None
+        self._fallback_client: tuple[Connection, blocking.Consul] | None = None
         self._open = ExitStack()
         """The resources that `close` releases."""
 
@@ -101,7 +101,7 @@ class WebService(Generic[C, R]):
         `sync.Consul` configured from the current environment. In an event loop, accessing it before startup raises
         ConsulError.
         """
-        started = self._running or self._under_wsgi
+        started = self._lifespan_state or self._wsgi_state
         consul: Any = self._client_without_start() if started is None else started[0]
         found: C = consul
         return found
@@ -109,7 +109,7 @@ class WebService(Generic[C, R]):
     @property
     def sync_consul(self) -> blocking.Consul:
         """A `sync.Consul` client, regardless of the framework. Use it in WSGI handlers and FastAPI `def` handlers."""
-        started = self._running or self._under_wsgi
+        started = self._lifespan_state or self._wsgi_state
         if started is not None and isinstance(started[0], blocking.Consul):
             return started[0]
         return self._blocking_client()
@@ -121,7 +121,7 @@ class WebService(Generic[C, R]):
         Before the service has started, this logs a warning and returns an inactive registration, or raises ConsulError
         in an event loop.
         """
-        started = self._running or self._under_wsgi
+        started = self._lifespan_state or self._wsgi_state
         registration: Any
         if started is None:
             registration = self._client_without_start().registered(self.name, **self._definition)
@@ -138,18 +138,18 @@ class WebService(Generic[C, R]):
 
     def _blocking_client(self) -> blocking.Consul:
         """Return a blocking client that uses the running lifespan's connection settings, or else the environment's."""
-        running, known = self._running, self._unstarted
+        running, known = self._lifespan_state, self._fallback_client
         connection = self._connection() if running is None else running[0]._connection
         if known is None or connection_key(known[0]) != connection_key(connection):
-            with _REPLACING:
-                if self._unstarted is known:
-                    self._close_unstarted()
-                    self._unstarted = (
+            with _CLIENT_SWAP_LOCK:
+                if self._fallback_client is known:
+                    self._close_fallback_client()
+                    self._fallback_client = (
                         connection,
                         blocking.Consul.of(connection, timeout=self._timeout, limits=self._limits),
                     )
                     self._close_at_exit()
-                known = self._unstarted
+                known = self._fallback_client
         assert known is not None, "the client must have been created by now"
         if running is not None:
             known[1]._directory.shared_prefix = running[0]._directory.shared_prefix
@@ -166,7 +166,7 @@ class WebService(Generic[C, R]):
         """
         from pyconsul_agent.api.consul import Consul  # WSGI applications should not import aiohttp
 
-        if self._running is not None:
+        if self._lifespan_state is not None:
             raise ConsulError(f"{self.name} has already been started")
         connection = self._connection()
         async with Consul.of(connection, timeout=self._timeout, limits=self._limits) as consul:
@@ -175,13 +175,13 @@ class WebService(Generic[C, R]):
             registration.share(workers)
             async with registration:
                 consul._directory.shared_prefix = workers.tables_prefix
-                self._running = (consul, registration)
+                self._lifespan_state = (consul, registration)
                 try:
                     with _deregister_on_signal(connection, registration, workers):
                         yield
                     registration.hand_over()
                 finally:
-                    self._running = None
+                    self._lifespan_state = None
 
     async def cleanup_ctx(self, application: object) -> AsyncIterator[None]:
         """Register the service while an aiohttp application runs.
@@ -225,7 +225,7 @@ class WebService(Generic[C, R]):
             util.Finalize(None, self._exit, exitpriority=0)  # its children, such as granian's workers, skip `atexit`
         if hasattr(os, "register_at_fork"):  # a master that preloads sets its handlers between now and its first fork
             os.register_at_fork(after_in_parent=signals.install)
-        self._under_wsgi = (consul, registration)
+        self._wsgi_state = (consul, registration)
         return application
 
     @contextmanager
@@ -234,20 +234,20 @@ class WebService(Generic[C, R]):
 
         This is the synchronous version of `lifespan`, intended for Django and Flask test clients.
         """
-        if self._running is not None:
+        if self._lifespan_state is not None:
             raise ConsulError(f"{self.name} has already been started")
         with self._registered() as (consul, registration, _):
-            self._running = (consul, registration)
+            self._lifespan_state = (consul, registration)
             try:
                 yield
             finally:
-                self._running = None
+                self._lifespan_state = None
 
     def close(self) -> None:
         """Stop the registration started by `wsgi` and close the clients. This is idempotent, and also runs at exit."""
         atexit.unregister(self._exit)
-        self._under_wsgi = None
-        self._close_unstarted()
+        self._wsgi_state = None
+        self._close_fallback_client()
         self._open.close()
 
     def _close_at_exit(self) -> None:
@@ -255,13 +255,13 @@ class WebService(Generic[C, R]):
         atexit.register(self._exit)
 
     def _exit(self) -> None:
-        if self._under_wsgi is not None:
-            _, registration = self._under_wsgi
+        if self._wsgi_state is not None:
+            _, registration = self._wsgi_state
             registration.hand_over()
         self.close()
 
-    def _close_unstarted(self) -> None:
-        known, self._unstarted = self._unstarted, None
+    def _close_fallback_client(self) -> None:
+        known, self._fallback_client = self._fallback_client, None
         if known is not None:
             known[1].close()
 

@@ -40,14 +40,14 @@ class Workers:
     """
 
     def __init__(self, url: str, service_id: str) -> None:
-        self._id = service_id
+        self._service_id = service_id
         self._digest = hashlib.sha256(repr((url, service_id, _network_namespace())).encode()).hexdigest()[:32]
         self._path = ""
         self._held: int | None = None
         self._file: os.stat_result | None = None
         self.is_first = True
         """Whether no other worker was running when this one joined."""
-        self._parent = os.getppid()
+        self._parent_pid = os.getppid()
         modules = (str(frame.f_globals.get("__name__")) for frame in walk_stack(sys._getframe()))
         self.is_supervised = any(name.startswith(SUPERVISORS) for name in modules)
         """Whether gunicorn or uvicorn runs this process as a worker."""
@@ -55,7 +55,7 @@ class Workers:
     @property
     def has_successor(self) -> bool:
         """Whether a server will start another worker if this one exits without a stop signal."""
-        return self.is_supervised and os.getppid() == self._parent
+        return self.is_supervised and os.getppid() == self._parent_pid
 
     @property
     def tables_prefix(self) -> str:
@@ -82,7 +82,9 @@ class Workers:
         except OSError as error:
             self._path = ""
             LOG.warning(
-                "%s cannot detect other workers, so it will be deregistered when this one stops: %s", self._id, error
+                "%s cannot detect other workers, so it will be deregistered when this one stops: %s",
+                self._service_id,
+                error,
             )
             return False
 
@@ -94,7 +96,7 @@ class Workers:
             try:
                 os.ftruncate(alone, 0)
             finally:
-                _release(alone)
+                _release_lock_file(alone)
 
     def read(self) -> bytes:
         """Read the shared status record. Returns empty bytes if this process has not joined the group."""
@@ -102,7 +104,7 @@ class Workers:
             held = self._checked_descriptor()
             return b"" if held is None else os.pread(held, RECORD_BYTES_MAX, 0)
         except OSError as error:
-            LOG.warning("%s cannot read the status of other workers: %s", self._id, error)
+            LOG.warning("%s cannot read the status of other workers: %s", self._service_id, error)
             return b""
 
     def write(self, data: bytes) -> None:
@@ -112,7 +114,9 @@ class Workers:
             if held is not None:
                 os.pwrite(held, data, 0)
         except OSError as error:
-            LOG.warning("%s cannot share its status with other workers, and they may undo it: %s", self._id, error)
+            LOG.warning(
+                "%s cannot share its status with other workers, and they may undo it: %s", self._service_id, error
+            )
 
     def _checked_descriptor(self) -> int | None:
         """Return the lock file's descriptor.
@@ -128,7 +132,7 @@ class Workers:
         """Leave the group without deleting the shared files."""
         held, self._held = self._held, None
         if held is not None:
-            _release(held)
+            _release_lock_file(held)
 
     @contextmanager
     def leaving(self) -> Iterator[bool]:
@@ -141,7 +145,9 @@ class Workers:
             alone = self._open_locked(fcntl.LOCK_EX)
         except OSError as error:
             LOG.warning(
-                "%s is left to expire with its TTL, because other workers may still serve it: %s", self._id, error
+                "%s is left to expire with its TTL, because other workers may still serve it: %s",
+                self._service_id,
+                error,
             )
             alone = None
         try:
@@ -151,7 +157,7 @@ class Workers:
                 for path in (*glob.glob(f"{glob.escape(self.tables_prefix)}*"), self._path):
                     with suppress(FileNotFoundError, PermissionError):  # the file may belong to another user
                         os.unlink(path)
-                _release(alone)
+                _release_lock_file(alone)
 
     def _open_locked(self, kind: int) -> int | None:
         """Open and lock the file, and return its descriptor.
@@ -173,7 +179,7 @@ class Workers:
         return descriptor if is_locked else None
 
 
-def _release(descriptor: int) -> None:
+def _release_lock_file(descriptor: int) -> None:
     fcntl.flock(descriptor, fcntl.LOCK_UN)  # closing is not enough: forked children have it too
     os.close(descriptor)
 

@@ -394,7 +394,7 @@ MUTANTS = (
     Mutant("peer_adds_a_root_to_another_domain", "xds/peers.py", "set.intersection(", "set.union(", "gateways"),
     Mutant("every_peer_may_call_every_service", "server/endpoints/peering.py", " if row.text(NAME).lower() in peers]", "]", "gateways"),
     # --- the Python client's locks and elections ----------------------------------------------------------------
-    Mutant("holder_has_no_time_to_stop", "api/holds.py", "self._certain_s - terms.margin_s", "self._certain_s", "candidates"),
+    Mutant("holder_has_no_time_to_stop", "api/holds.py", "self._guaranteed_s - terms.margin_s", "self._guaranteed_s", "candidates"),
     Mutant("candidate_ignores_the_lock_delay", "api/election_holds.py", "(entry.session or self._delay_left_s(entry) > 0)", "entry.session", "candidates"),
     Mutant("candidate_misses_a_whole_term", "api/election_holds.py", "for step in (unchanged, lock)]", "for step in (lock,)]", "candidates"),
     Mutant("restore_elects_a_second_leader", "api/election_holds.py", "(entry is None or entry.index < before.index)", "entry is None", "candidates"),

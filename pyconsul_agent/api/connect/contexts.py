@@ -59,9 +59,9 @@ class ServiceContext(ssl.SSLContext):
         self.verify_mode = ssl.CERT_REQUIRED
         self._credentials = credentials
         self._server_side = server_side
-        self._expected = expected
+        self._expected_identity = expected
         self._alpn: tuple[str, ...] = ()
-        self._inner: _InnerContext | None = None
+        self._inner_context: _InnerContext | None = None
 
     def set_alpn_protocols(self, alpn_protocols: Iterable[str]) -> None:
         self._alpn = tuple(alpn_protocols)
@@ -74,14 +74,14 @@ class ServiceContext(ssl.SSLContext):
         server_hostname: str | bytes | None = None,
         session: ssl.SSLSession | None = None,
     ) -> ssl.SSLObject:
-        return self.wrap_for(self._peer(server_side, server_hostname), incoming, outgoing)
+        return self.wrap_for(self._expected_peer(server_side, server_hostname), incoming, outgoing)
 
     def wrap_for(self, expected: Identity | None, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO) -> ssl.SSLObject:
         """Wrap memory BIOs as a client that connects to the `expected` service, or as a server if it is None."""
-        inner = self._current()
+        inner = self._current_context()
         wrapped = inner.wrap_bio(incoming, outgoing, server_side=expected is None)
         assert isinstance(wrapped, CheckedObject)
-        wrapped.check = self._check(inner.made_of[0], expected)
+        wrapped.check = self._make_peer_check(inner.made_of[0], expected)
         return wrapped
 
     def wrap_socket(
@@ -93,8 +93,8 @@ class ServiceContext(ssl.SSLContext):
         server_hostname: str | bytes | None = None,
         session: ssl.SSLSession | None = None,
     ) -> ssl.SSLSocket:
-        inner = self._current()
-        check = self._check(inner.made_of[0], self._peer(server_side, server_hostname))
+        inner = self._current_context()
+        check = self._make_peer_check(inner.made_of[0], self._expected_peer(server_side, server_hostname))
         wrapped = inner.wrap_socket(sock, server_side, False, suppress_ragged_eofs)
         assert isinstance(wrapped, _CheckedSocket)
         wrapped.check, wrapped.outer, wrapped.do_handshake_on_connect = check, self, do_handshake_on_connect
@@ -102,18 +102,18 @@ class ServiceContext(ssl.SSLContext):
             handshake_if_connected(wrapped)
         return wrapped
 
-    def _peer(self, server_side: bool, host: str | bytes | None) -> Identity | None:
+    def _expected_peer(self, server_side: bool, host: str | bytes | None) -> Identity | None:
         if server_side != self._server_side:
             raise ValueError("use `server_context()` for servers and `client_context()` for clients")
-        if server_side or self._expected is not None:
-            return self._expected
+        if server_side or self._expected_identity is not None:
+            return self._expected_identity
         named = NAME_PATTERN.fullmatch(host.decode() if isinstance(host, bytes) else host or "")
         if named is None:
             raise PeerRefused(f"the host {host!r} is not a service name such as db.service.consul")
         own = self._credentials.leaf.value.identity
         return Identity(own.trust_domain, named["dc"] or own.datacenter, named["service"])
 
-    def _check(self, roots: Roots, expected: Identity | None) -> Check:
+    def _make_peer_check(self, roots: Roots, expected: Identity | None) -> Check:
         def check(connection: ssl.SSLObject | ssl.SSLSocket) -> None:
             certificate: Any = connection.getpeercert()
             try:
@@ -132,8 +132,8 @@ class ServiceContext(ssl.SSLContext):
 
         return check
 
-    def _current(self) -> _InnerContext:
-        roots, leaf, inner = self._credentials.roots.value, self._credentials.leaf.value, self._inner
+    def _current_context(self) -> _InnerContext:
+        roots, leaf, inner = self._credentials.roots.value, self._credentials.leaf.value, self._inner_context
         made_of = (roots, leaf, self._alpn, self.minimum_version)
         if inner is None or inner.made_of != made_of:
             inner = _InnerContext(self.protocol)
@@ -150,5 +150,5 @@ class ServiceContext(ssl.SSLContext):
             if roots.certificates:
                 inner.load_verify_locations(cadata=b"".join(roots.certificates))
             load_pair(inner, leaf.chain, leaf.key)
-            self._inner = inner
+            self._inner_context = inner
         return inner

@@ -57,17 +57,17 @@ class Credentials:
     def __init__(self, caller: Caller, service: str) -> None:
         self._caller = caller
         self._service = service
-        self.roots = WatchedValue(caller, "/v1/agent/connect/ca/roots", {"wait": "10s"}, _roots)
+        self.roots = WatchedValue(caller, "/v1/agent/connect/ca/roots", {"wait": "10s"}, _parse_roots)
         self.leaf = WatchedValue(caller, f"/v1/agent/connect/ca/leaf/{quote_name(service)}", {"wait": "60s"}, _leaf)
         query = {"by": "destination", "name": service, "wait": "30s"}
-        self._decisions = WatchedValue(caller, "/v1/connect/intentions/match", query, self._read_decisions)
+        self._intention_decisions = WatchedValue(caller, "/v1/connect/intentions/match", query, self._read_decisions)
         self._tasks: list[asyncio.Task[None]] = []
 
     async def start(self) -> None:
         """Load the credentials and start watching them for changes. Raises ConsulError."""
         if self._tasks:
             raise ConsulError(f"the TLS context manager for {self._service} is already open")
-        watches = (self.roots, self.leaf, self._decisions)
+        watches = (self.roots, self.leaf, self._intention_decisions)
         try:
             for watch in watches:
                 await watch.load()
@@ -105,9 +105,9 @@ class Credentials:
 
     def authorize(self, peer: Identity) -> None:
         """Raise PeerRefused unless the intentions allow this peer to connect."""
-        if failure := self._decisions.failure:
+        if failure := self._intention_decisions.failure:
             raise PeerRefused(f"the intentions are unavailable: {failure}")
-        decisions = self._decisions.value
+        decisions = self._intention_decisions.value
         decision = decisions.get(peer.name, decisions[ANY])
         if not decision.allowed:
             raise PeerRefused(
@@ -135,7 +135,7 @@ def peer_identity(certificate: Any) -> Identity:
     return identity
 
 
-async def _roots(document: Any) -> Roots:
+async def _parse_roots(document: Any) -> Roots:
     found = frozenset(der for root in document["Roots"] or () for der in certificates(root["RootCert"]))
     return Roots(document["TrustDomain"].lower(), found)
 

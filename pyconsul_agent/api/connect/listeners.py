@@ -28,21 +28,21 @@ class Listeners:
         self.routes: dict[Address, Inbound | Outbound] = {}
         """The route for each listening address. A route may be replaced at any time."""
         self._sockets: dict[Address, socket.socket] = {}
-        self._connecting: dict[asyncio.Task[None], socket.socket] = {}
+        self._connect_tasks: dict[asyncio.Task[None], socket.socket] = {}
         self._relays: set[Relay] = set()
         self._slot_freed = asyncio.Event()
 
     @property
     def connections(self) -> int:
         """The number of open connections, including those that are still in the handshake."""
-        return len(self._connecting) + len(self._relays)
+        return len(self._connect_tasks) + len(self._relays)
 
     async def add(self, address: Address, route: Inbound | Outbound, mode: int | None = None) -> None:
         """Listen on `address` and send its connections to `route`. Raises NetError."""
         if not isinstance(address, str) and not address[1]:
             raise NetError(f"listen tcp {format_address(address)}: a port is missing")
         self._sockets[address], self.routes[address] = await listen(address, mode), route
-        self._resume(address)
+        self._resume_accepting(address)
 
     def remove(self, address: Address) -> None:
         """Stop accepting connections on `address`."""
@@ -66,13 +66,13 @@ class Listeners:
     async def close(self) -> None:
         """Close all listeners and connections."""
         self.remove_all()
-        for task in self._connecting:
+        for task in self._connect_tasks:
             task.cancel()
         for relay in list(self._relays):
             relay.close()
         await self.drained()
 
-    def _resume(self, address: Address) -> None:
+    def _resume_accepting(self, address: Address) -> None:
         if address in self._sockets:
             asyncio.get_running_loop().add_reader(self._sockets[address].fileno(), self._accept, address)
 
@@ -86,11 +86,11 @@ class Listeners:
         except OSError as error:
             LOG.error("cannot accept on %s: %s", format_address(address), describe(error))
             loop.remove_reader(listener.fileno())
-            loop.call_later(ACCEPT_PAUSE_S, self._resume, address)
+            loop.call_later(ACCEPT_PAUSE_S, self._resume_accepting, address)
             return
         accepted.setblocking(False)
         task = loop.create_task(self._connect(self.routes[address], accepted))
-        self._connecting[task] = accepted
+        self._connect_tasks[task] = accepted
         task.add_done_callback(partial(self._on_connected, peer or "a local process", address))
 
     async def _connect(self, route: Inbound | Outbound, accepted: socket.socket) -> None:
@@ -99,7 +99,7 @@ class Listeners:
         relay.start()
 
     def _on_connected(self, peer: Address, address: Address, task: asyncio.Task[None]) -> None:
-        accepted = self._connecting.pop(task)
+        accepted = self._connect_tasks.pop(task)
         self._slot_freed.set()
         if task.cancelled():
             accepted.close()

@@ -136,7 +136,7 @@ class _Direction:
     Draining the socket is necessary because uvloop reports a reset socket only once, however much is left to read.
     """
 
-    __slots__ = ("_convert", "_is_last", "_next_read", "_relay", "_sink", "_source", "_unsent")
+    __slots__ = ("_convert", "_is_last_chunk", "_next_read", "_relay", "_sink", "_source", "_unsent")
 
     def __init__(
         self, relay: Relay, source: socket.socket, sink: socket.socket, convert: Callable[[memoryview], Converted]
@@ -146,7 +146,7 @@ class _Direction:
         self._sink = sink
         self._convert = convert
         self._unsent: memoryview | None = None
-        self._is_last = False
+        self._is_last_chunk = False
         self._next_read: asyncio.Handle | None = None
         relay.loop.add_reader(source.fileno(), self._on_readable)
 
@@ -172,7 +172,7 @@ class _Direction:
         except OSError as error:
             self._relay.close(error)
             return
-        self._is_last = is_last or ended
+        self._is_last_chunk = is_last or ended
         sent = self._send(data)
         if sent == len(data):
             self._next_read = self._relay.loop.call_soon(self._on_readable)
@@ -195,7 +195,7 @@ class _Direction:
         failure = None
         try:
             sent = self._sink.send(data) if data else 0
-            if not self._is_last or sent < len(data):
+            if not self._is_last_chunk or sent < len(data):
                 return sent
             self._sink.shutdown(socket.SHUT_WR)
         except BlockingIOError:
@@ -204,26 +204,26 @@ class _Direction:
             failure = error
         self._relay.loop.remove_reader(self._source.fileno())
         self._relay.loop.remove_writer(self._sink.fileno())
-        self._relay.direction_ended(None if self._is_last else failure)
+        self._relay.direction_ended(None if self._is_last_chunk else failure)
         return None
 
 
 class Relay:
     """A two-way relay. It owns both sockets once started, and calls `closed` when it has closed them."""
 
-    __slots__ = ("_closed", "_half_closed", "_linger", "_plain", "_secured", "loop")
+    __slots__ = ("_closed", "_half_closed", "_linger_timer", "_plain_socket", "_tls_session", "loop")
 
     def __init__(self, plain: socket.socket, secured: TLSSession, closed: Callable[[Relay], None]) -> None:
         self.loop = asyncio.get_running_loop()
-        self._plain = plain
-        self._secured = secured
+        self._plain_socket = plain
+        self._tls_session = secured
         self._closed = closed
         self._half_closed = False
-        self._linger: asyncio.TimerHandle | None = None
+        self._linger_timer: asyncio.TimerHandle | None = None
 
     def start(self) -> None:
         """Start relaying, beginning with any data that arrived with the end of the handshake."""
-        plain, secured = self._plain, self._secured
+        plain, secured = self._plain_socket, self._tls_session
         unread, secured.unread = secured.unread, b""
         _Direction(self, plain, secured.sock, secured.encrypt)
         _Direction(self, secured.sock, plain, secured.decrypt).forward(memoryview(unread), is_last=False)
@@ -233,16 +233,16 @@ class Relay:
         if self._half_closed:
             self.close(error)
         elif error is not None:
-            self._linger = self.loop.call_later(LINGER_S, self.close, error)
+            self._linger_timer = self.loop.call_later(LINGER_S, self.close, error)
         self._half_closed = True
 
     def close(self, error: OSError | None = None) -> None:
         """Close both connections immediately."""
         if error is not None:
             (LOG.warning if isinstance(error, ssl.SSLError) else LOG.debug)("connection failed: %s", describe(error))
-        if self._linger is not None:
-            self._linger.cancel()
-        for sock in (self._plain, self._secured.sock):
+        if self._linger_timer is not None:
+            self._linger_timer.cancel()
+        for sock in (self._plain_socket, self._tls_session.sock):
             self.loop.remove_reader(sock.fileno())
             self.loop.remove_writer(sock.fileno())
             sock.close()

@@ -50,7 +50,7 @@ class Inbound:
 
     def __init__(self, context: ServiceContext, local: LocalService) -> None:
         self._context = context
-        self._local = local
+        self._local_service = local
 
     async def connect(self, accepted: socket.socket) -> tuple[socket.socket, TLSSession]:
         """Authorize the client, dial the application and return both ends of the relay.
@@ -58,13 +58,13 @@ class Inbound:
         Raises OSError or ConsulError.
         """
         secured = TLSSession(accepted, self._context, None)
-        async with timeout(self._local.handshake_timeout_s):
+        async with timeout(self._local_service.handshake_timeout_s):
             await secured.handshake()
         try:
-            async with timeout(self._local.connect_timeout_s):
-                return await dial(self._local.address), secured
+            async with timeout(self._local_service.connect_timeout_s):
+                return await dial(self._local_service.address), secured
         except TimeoutError:
-            raise NetError(f"dial {format_address(self._local.address)}: i/o timeout") from None
+            raise NetError(f"dial {format_address(self._local_service.address)}: i/o timeout") from None
 
 
 class Outbound:

@@ -32,7 +32,7 @@ class ServiceTLS:
         self._credentials = Credentials(caller, service)
         self._listeners = Listeners()
         self._folder: tempfile.TemporaryDirectory[str] | None = None
-        self._numbers = itertools.count()
+        self._path_counter = itertools.count()
 
     async def __aenter__(self) -> Self:
         await self._credentials.start()
@@ -75,7 +75,7 @@ class ServiceTLS:
         """
         resolver = ServiceResolver(self._caller, connect=True, directory=self._directory)
         # Intentions are checked during the handshake, so connections are not reused.
-        return _MutualConnector(resolver, ssl=self.client_context(), force_close=True)
+        return _MutualTLSConnector(resolver, ssl=self.client_context(), force_close=True)
 
     @staticmethod
     def peer(connection: asyncio.BaseTransport | ssl.SSLSocket | None) -> Identity:
@@ -109,10 +109,10 @@ class ServiceTLS:
 
     def _private_path(self) -> str:
         self._folder = self._folder or tempfile.TemporaryDirectory(prefix="pyconsul-")  # its mode is 0700
-        return f"{self._folder.name}/{next(self._numbers)}"
+        return f"{self._folder.name}/{next(self._path_counter)}"
 
 
-class _MutualConnector(ServiceConnector):
+class _MutualTLSConnector(ServiceConnector):
     async def connect(self, req: aiohttp.ClientRequest, *arguments: Any, **options: Any) -> Any:
         if not req.is_ssl():
             raise aiohttp.InvalidURL(req.url, "mutual TLS requires an https:// URL")

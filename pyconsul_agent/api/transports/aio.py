@@ -50,7 +50,7 @@ class _Attempt:
         return None
 
 
-_ATTEMPT: ContextVar[_Attempt] = ContextVar("attempt")
+_CURRENT_ATTEMPT: ContextVar[_Attempt] = ContextVar("attempt")
 
 
 class _SingleAttemptConnector(aiohttp.BaseConnector):
@@ -62,34 +62,34 @@ class _SingleAttemptConnector(aiohttp.BaseConnector):
 
     def __init__(self, *arguments: Any, **named: Any) -> None:
         super().__init__(*arguments, **named)
-        self._used: WeakSet[object] = WeakSet()
+        self._used_connections: WeakSet[object] = WeakSet()
 
     async def connect(self, *arguments: Any, **named: Any) -> Link:
-        attempt = _ATTEMPT.get()
+        attempt = _CURRENT_ATTEMPT.get()
         delivery = attempt.delivery
         is_write = delivery.method != "GET"
         if is_write and delivery.was_sent:
             raise aiohttp.ServerDisconnectedError
         link = await super().connect(*arguments, **named)
-        while is_write and link.protocol in self._used and not _is_open(link):
+        while is_write and link.protocol in self._used_connections and not _is_open(link):
             link.close()
             link = await super().connect(*arguments, **named)
-        if is_write and link.protocol not in self._used:
-            attempt.socket = _duplicate(link)
-        self._used.add(link.protocol)
+        if is_write and link.protocol not in self._used_connections:
+            attempt.socket = _duplicate_socket(link)
+        self._used_connections.add(link.protocol)
         delivery.was_sent = True
         return link
 
 
-class _TCP(_SingleAttemptConnector, aiohttp.TCPConnector):
+class _TCPConnector(_SingleAttemptConnector, aiohttp.TCPConnector):
     pass
 
 
-class _Unix(_SingleAttemptConnector, aiohttp.UnixConnector):
+class _UnixConnector(_SingleAttemptConnector, aiohttp.UnixConnector):
     pass
 
 
-def _duplicate(link: Link) -> socket.socket | None:
+def _duplicate_socket(link: Link) -> socket.socket | None:
     """Duplicate a connection's socket for reading outside asyncio.
 
     Returns None if the socket is closed or the process is out of file descriptors.
@@ -103,7 +103,7 @@ def _duplicate(link: Link) -> socket.socket | None:
 
 def _is_open(link: Link) -> bool:
     """Return whether a pooled connection is still open. A busy event loop may not have noticed it closing yet."""
-    if (duplicate := _duplicate(link)) is None:
+    if (duplicate := _duplicate_socket(link)) is None:
         return False
     with duplicate:
         return is_quiet(duplicate)
@@ -114,11 +114,11 @@ class AiohttpTransport:
 
     def __init__(self, connection: Connection, limits: Limits | None = None) -> None:
         self._connection = connection
-        self._base = "http://localhost" if connection.unix_path else connection.url
+        self._base_url = "http://localhost" if connection.unix_path else connection.url
         self._loop = asyncio.get_running_loop()
         self._lanes = shared_lanes(connection.url, limits or Limits(), self._loop)
         self._sessions: dict[Lane, aiohttp.ClientSession] = {}
-        self._waiting: set[asyncio.Event] = set()
+        self._waiters: set[asyncio.Event] = set()
         self._is_closed = False
 
     async def send(
@@ -146,7 +146,7 @@ class AiohttpTransport:
         try:
             lane.turns.append(turn)
             if not lane.admits(turn):
-                await self._wait(delivery, turn)
+                await self._wait_for_turn(delivery, turn)
             while True:
                 try:
                     reply = await self._attempt(delivery, body)
@@ -160,8 +160,8 @@ class AiohttpTransport:
             lane.turns.remove(turn)
             lane.wake()
 
-    async def _wait(self, delivery: Delivery, turn: asyncio.Event) -> None:
-        self._waiting.add(turn)
+    async def _wait_for_turn(self, delivery: Delivery, turn: asyncio.Event) -> None:
+        self._waiters.add(turn)
         try:
             while not (turn.is_set() or self._is_closed):
                 left_s = delivery.turn_s()
@@ -169,12 +169,12 @@ class AiohttpTransport:
                     async with time_limit(left_s):
                         await turn.wait()
         finally:
-            self._waiting.remove(turn)
+            self._waiters.remove(turn)
 
     async def _attempt(self, delivery: Delivery, body: bytes) -> Reply:
         self._check_open()
         attempt = _Attempt(delivery)
-        outer = _ATTEMPT.set(attempt)
+        outer = _CURRENT_ATTEMPT.set(attempt)
         try:
             limits = aiohttp.ClientTimeout(
                 total=delivery.left_s(),
@@ -184,7 +184,7 @@ class AiohttpTransport:
             )
             async with self._session(delivery.lane).request(
                 delivery.method,
-                URL(self._base + delivery.target, encoded=True),
+                URL(self._base_url + delivery.target, encoded=True),
                 data=body,
                 allow_redirects=False,
                 server_hostname=self._connection.server_name,
@@ -201,14 +201,14 @@ class AiohttpTransport:
             if attempt.socket is not None:
                 attempt.socket.close()
             with suppress(ValueError):  # garbage collection closes abandoned coroutines in another context
-                _ATTEMPT.reset(outer)
+                _CURRENT_ATTEMPT.reset(outer)
 
     def _session(self, lane: Lane) -> aiohttp.ClientSession:
         """Return the aiohttp session for a lane. Each lane has its own connections and enforces its own limit."""
         if lane not in self._sessions:
             path = self._connection.unix_path
             options: dict[str, Any] = {"limit": 0, "keepalive_timeout": lane.idle_s}
-            connector = _Unix(path, **options) if path else _TCP(**options)
+            connector = _UnixConnector(path, **options) if path else _TCPConnector(**options)
             self._sessions[lane] = aiohttp.ClientSession(connector=connector)
         return self._sessions[lane]
 
@@ -219,7 +219,7 @@ class AiohttpTransport:
     async def close(self) -> None:
         """Close all connections, even if the task is cancelled while doing so. Pending calls raise ConsulError."""
         self._is_closed = True
-        for turn in self._waiting:
+        for turn in self._waiters:
             turn.set()
         async with AsyncExitStack() as stack:
             for session in self._sessions.values():

@@ -46,7 +46,7 @@ class _TimedReader(io.RawIOBase):
     """A socket reader that limits each read to the remaining timeout, so a slow response cannot exceed the deadline."""
 
     def __init__(self, sock: socket.socket, limit_s: Callable[[], float | None]) -> None:
-        self._sock, self._limit_s = sock, limit_s
+        self._sock, self._socket_timeout_s = sock, limit_s
         self._file = sock.makefile("rb", buffering=0)
         self.has_ended = False
 
@@ -54,7 +54,7 @@ class _TimedReader(io.RawIOBase):
         return True
 
     def readinto(self, buffer: Any) -> int | None:
-        self._sock.settimeout(self._limit_s())
+        self._sock.settimeout(self._socket_timeout_s())
         count = self._file.readinto(buffer)
         self.has_ended = count == 0
         return count
@@ -68,7 +68,7 @@ class _TimedReader(io.RawIOBase):
         return io.BufferedReader(self)
 
 
-class _Link(http.client.HTTPConnection):
+class _PooledConnection(http.client.HTTPConnection):
     """One connection: TCP, TLS or a Unix socket."""
 
     def __init__(self, connection: Connection, tls: ssl.SSLContext | None) -> None:
@@ -79,7 +79,7 @@ class _Link(http.client.HTTPConnection):
         """The current request, or None for a CLI request, which has no timeout."""
         self.idle_since = 0.0
 
-    def _limit_s(self, *, is_connecting: bool = False) -> float | None:
+    def _socket_timeout_s(self, *, is_connecting: bool = False) -> float | None:
         """Return the timeout for the next socket operation. Raises TimeoutError if the deadline has passed."""
         if self.delivery is None:
             return None
@@ -87,7 +87,7 @@ class _Link(http.client.HTTPConnection):
         return min(limit_s for limit_s in (self.delivery.left_s(), step_s, TIMEOUT_S_MAX) if limit_s is not None)
 
     def connect(self) -> None:
-        self.timeout = self._limit_s(is_connecting=True)
+        self.timeout = self._socket_timeout_s(is_connecting=True)
         if self._connection.unix_path:
             self.sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
             self.sock.settimeout(self.timeout)
@@ -95,19 +95,19 @@ class _Link(http.client.HTTPConnection):
             return
         super().connect()
         if self._tls is not None:
-            self.sock.settimeout(self._limit_s(is_connecting=True))
+            self.sock.settimeout(self._socket_timeout_s(is_connecting=True))
             self.sock = self._tls.wrap_socket(self.sock, server_hostname=self._connection.server_name or self.host)
 
     def send(self, data: Any) -> None:
         """Send data in chunks, applying the timeout to each. http.client passes bytes even if the body is a file."""
         for start in range(0, len(data), PIECE_BYTES):
-            self.sock.settimeout(self._limit_s())
+            self.sock.settimeout(self._socket_timeout_s())
             if self.delivery is not None:
                 self.delivery.was_sent = True
             self.sock.sendall(data[start : start + PIECE_BYTES])
 
     def response_class(self, sock: socket.socket, *arguments: Any, **named: Any) -> http.client.HTTPResponse:  # type: ignore[override]
-        self._reader = _TimedReader(sock, self._limit_s)
+        self._reader = _TimedReader(sock, self._socket_timeout_s)
         return http.client.HTTPResponse(cast("socket.socket", self._reader), *arguments, **named)
 
     def getresponse(self) -> http.client.HTTPResponse:
@@ -125,20 +125,20 @@ class _Link(http.client.HTTPConnection):
                 socket.socket.shutdown(sock, socket.SHUT_RDWR)
 
 
-def _take(links: deque[_Link], *, oldest: bool = False) -> _Link | None:
+def _pop_connection(links: deque[_PooledConnection], *, oldest: bool = False) -> _PooledConnection | None:
     try:
         return links.popleft() if oldest else links.pop()
     except IndexError:
         return None
 
 
-def _close_all(idle: dict[Lane, deque[_Link]]) -> None:
+def _close_all(idle: dict[Lane, deque[_PooledConnection]]) -> None:
     for links in list(idle.values()):
-        while (link := _take(links)) is not None:
+        while (link := _pop_connection(links)) is not None:
             link.close()
 
 
-class _Turn:
+class _ThreadTicket:
     """A `lanes.QueueTicket` for threads.
 
     Unlike `threading.Event`, it has no mutex that an interrupt could leave locked.
@@ -162,10 +162,10 @@ class HTTPTransport:
 
     def __init__(self, connection: Connection, limits: Limits | None = None, *, idle_max: int = IDLE_MAX) -> None:
         """Create a transport. Pass `idle_max=0` to disable connection reuse."""
-        self._idle: dict[Lane, deque[_Link]] = {}
+        self._idle: dict[Lane, deque[_PooledConnection]] = {}
         # Not `__del__`: in a cycle the collector may come to a socket first, which then warns that it was left open.
         weakref.finalize(self, _close_all, self._idle)
-        self._busy: set[_Link] = set()
+        self._busy_connections: set[_PooledConnection] = set()
         self._idle_max = idle_max
         self._pid = os.getpid()
         self._connection = connection
@@ -194,7 +194,7 @@ class HTTPTransport:
         )
         if pause_s := delivery.poll_if_crowded():
             time.sleep(pause_s)
-        lane, turn = delivery.lane, _Turn()
+        lane, turn = delivery.lane, _ThreadTicket()
         try:
             lane.turns.append(turn)
             while not lane.admits(turn):
@@ -222,10 +222,10 @@ class HTTPTransport:
         """Send a request and yield the response with its body unread. Raises one of the FAILURES exceptions."""
         self._check_open()
         lane = self._lanes.calls if delivery is None else delivery.lane
-        link = self._reusable_connection(lane) or _Link(self._connection, self._connection.context())
+        link = self._reusable_connection(lane) or _PooledConnection(self._connection, self._connection.context())
         link.delivery, is_reusable = delivery, False
         try:
-            self._busy.add(link)
+            self._busy_connections.add(link)
             was_open = link.sock is not None
             try:
                 answer = self._send_request(link, method, target, body)
@@ -238,7 +238,7 @@ class HTTPTransport:
                 yield answer
                 is_reusable = answer.isclosed() and link.sock is not None
         finally:
-            self._busy.discard(link)
+            self._busy_connections.discard(link)
             if is_reusable and self._idle_max and not self.is_closed:
                 link.idle_since = boot_clock.now()
                 self._idle.setdefault(lane, deque()).append(link)
@@ -246,7 +246,7 @@ class HTTPTransport:
                 link.close()
 
     def _send_request(
-        self, link: _Link, method: str, target: str, body: bytes | Readable | None
+        self, link: _PooledConnection, method: str, target: str, body: bytes | Readable | None
     ) -> http.client.HTTPResponse:
         if link.sock is None:
             link.connect()
@@ -257,12 +257,12 @@ class HTTPTransport:
             link.request(method, self._prefix + target, body, {name: text.encode() for name, text in headers.items()})
         return link.getresponse()
 
-    def _reusable_connection(self, lane: Lane) -> _Link | None:
+    def _reusable_connection(self, lane: Lane) -> _PooledConnection | None:
         """Return the most recently used connection that is still usable.
 
         Old connections are discarded, because a proxy may have dropped them silently.
         """
-        while (link := _take(self._idle.get(lane, deque()))) is not None:
+        while (link := _pop_connection(self._idle.get(lane, deque()))) is not None:
             if boot_clock.now() - link.idle_since < lane.idle_s and is_quiet(link.sock):
                 return link
             link.close()
@@ -275,7 +275,7 @@ class HTTPTransport:
             wanted = min(lane.idle_max, self._idle_max) + len(lane.turns)
             expired = sum(now - link.idle_since >= lane.idle_s for link in links.copy())
             for _ in range(max(expired, len(links) - wanted)):
-                if (link := _take(links, oldest=True)) is not None:
+                if (link := _pop_connection(links, oldest=True)) is not None:
                     link.close()
 
     def _forget_inherited(self) -> None:
@@ -286,7 +286,7 @@ class HTTPTransport:
         if self._pid != os.getpid():
             _close_all(self._idle)
             self._idle.clear()
-            self._busy = set()
+            self._busy_connections = set()
             self._lanes = shared_lanes(self._connection.url, self._limits, os.getpid())
             self._pid = os.getpid()
 
@@ -299,5 +299,5 @@ class HTTPTransport:
         self.is_closed = True
         self._forget_inherited()
         _close_all(self._idle)
-        for link in self._busy.copy():
+        for link in self._busy_connections.copy():
             link.interrupt()

@@ -39,7 +39,7 @@ POLL_S = 1.0
 """The polling interval for blocking queries that exceed the watch limit."""
 WARNING_S = 60.0
 """The minimum interval between warnings that the watch limit has been reached."""
-_HANDSHAKE_ENDED = (ConnectionResetError, ssl.SSLEOFError, ssl.SSLZeroReturnError)
+_HANDSHAKE_EOF_ERRORS = (ConnectionResetError, ssl.SSLEOFError, ssl.SSLZeroReturnError)
 
 
 class Delivery:
@@ -71,14 +71,14 @@ class Delivery:
         self._deadline = None if timeout is None else self._started_at + max(to_seconds(timeout), TIMEOUT_S_MIN)
         self.silence_s = silence_s(target) if timeout is None else None
         self.connect_s = CONNECT_S if patience_s is None else min(CONNECT_S, patience_s)
-        self._turn_end = self._deadline or self._started_at + TURN_S
+        self._queue_deadline = self._deadline or self._started_at + TURN_S
         if patience_s is not None and method == "GET":
             self.silence_s = blocked_s(target) + patience_s
-            self._turn_end = min(self._turn_end, self._started_at + patience_s)
+            self._queue_deadline = min(self._queue_deadline, self._started_at + patience_s)
         self._waiting_since = self._started_at
         """The time from which the `wait` in `target` counts."""
-        self._refusals = 0
-        self._handshakes_end = 0.0
+        self._refusal_count = 0
+        self._handshake_deadline = 0.0
 
     def left_s(self) -> float | None:
         """Return the remaining time, or None if there is no timeout. Raises TimeoutError if it has expired."""
@@ -90,7 +90,7 @@ class Delivery:
 
     def turn_s(self) -> float:
         """Return how much longer the request may wait for a free connection. Raises RequestTimeout."""
-        left_s = self._turn_end - boot_clock.now()
+        left_s = self._queue_deadline - boot_clock.now()
         if left_s <= 0:
             busy = f"all {self.lane.size} connections for this type of request were busy"
             error = RequestTimeout(f"{self._url} did not respond: timed out before sending because {busy}")
@@ -121,12 +121,12 @@ class Delivery:
         """Return how long to wait before retrying the request, or None if this response is final."""
         if _is_denied(reply) and (headers := self._connection.headers | self._own_headers) != self.headers:
             self.headers = headers  # the token was replaced while the request was on its way
-            return self._retry_after(0)
-        if not _is_limited(reply):
+            return self._prepare_retry(0)
+        if not _is_rate_limited(reply):
             return None
-        if _has_error_code(reply, ErrorCode.TOO_MANY_CONNECTIONS):
+        if _reply_has_error_code(reply, ErrorCode.TOO_MANY_CONNECTIONS):
             self._lower_watch_limit()
-        return self._pause((self._deadline or self._started_at + LIMITED_S) - boot_clock.now())
+        return self._next_pause_s((self._deadline or self._started_at + LIMITED_S) - boot_clock.now())
 
     def pause_after_failure(self, cause: Exception) -> float:
         """Return how long to wait before the next attempt. Raises NoAnswer if the request should not be retried.
@@ -134,11 +134,11 @@ class Delivery:
         An agent at its connection limit cannot send a 429 on its TLS port, so it closes the connection during the
         handshake.
         """
-        if not self.was_sent and isinstance(getattr(cause, "os_error", cause), _HANDSHAKE_ENDED):
+        if not self.was_sent and isinstance(getattr(cause, "os_error", cause), _HANDSHAKE_EOF_ERRORS):
             self._lower_watch_limit()
             now = boot_clock.now()
-            self._handshakes_end = self._handshakes_end or min(now + self.connect_s, self._deadline or math.inf)
-            if (pause_s := self._pause(self._handshakes_end - now)) is not None:
+            self._handshake_deadline = self._handshake_deadline or min(now + self.connect_s, self._deadline or math.inf)
+            if (pause_s := self._next_pause_s(self._handshake_deadline - now)) is not None:
                 return pause_s
         raise no_response_error(self._url, self.method, self.target, cause, was_sent=self.was_sent) from cause
 
@@ -152,14 +152,14 @@ class Delivery:
                 self._lanes.watches_max(now),
             )
 
-    def _pause(self, left_s: float) -> float | None:
+    def _next_pause_s(self, left_s: float) -> float | None:
         if left_s <= LAST_ATTEMPT_S:
             return None
-        pause_s = backoff_s(self._refusals, PAUSE_S, PAUSE_S_MAX) * random.uniform(0.5, 1)  # noqa: S311
-        self._refusals += 1
-        return self._retry_after(min(pause_s, left_s - LAST_ATTEMPT_S))
+        pause_s = backoff_s(self._refusal_count, PAUSE_S, PAUSE_S_MAX) * random.uniform(0.5, 1)  # noqa: S311
+        self._refusal_count += 1
+        return self._prepare_retry(min(pause_s, left_s - LAST_ATTEMPT_S))
 
-    def _retry_after(self, pause_s: float) -> float:
+    def _prepare_retry(self, pause_s: float) -> float:
         """Prepare the next attempt, and return `pause_s`."""
         resumed = boot_clock.now() + pause_s
         self.target = with_remaining_wait(self.target, resumed - self._waiting_since)
@@ -173,21 +173,21 @@ def _warn(text: str, *values: object) -> None:
     LOG.warning(text, *values)
 
 
-def _has_error_code(reply: Reply, code: ErrorCode) -> bool:
+def _reply_has_error_code(reply: Reply, code: ErrorCode) -> bool:
     return find_code(reply.body.decode(errors="replace"), code) is not None
 
 
 def _is_denied(reply: Reply) -> bool:
     """Return whether the token was rejected, in which case the request had no effect."""
     if reply.status == HTTPStatus.INTERNAL_SERVER_ERROR:
-        return _has_error_code(reply, ErrorCode.UNKNOWN_TOKEN)
+        return _reply_has_error_code(reply, ErrorCode.UNKNOWN_TOKEN)
     return reply.status == HTTPStatus.FORBIDDEN
 
 
-def _is_limited(reply: Reply) -> bool:
+def _is_rate_limited(reply: Reply) -> bool:
     """Return whether Consul rejected the request because of a rate limit. Health endpoints also use status 429."""
     return (
         reply.status == HTTPStatus.TOO_MANY_REQUESTS
         and not reply.body.lstrip().startswith((b"{", b"["))
-        and _has_error_code(reply, ErrorCode.RATE_LIMITED)
+        and _reply_has_error_code(reply, ErrorCode.RATE_LIMITED)
     )

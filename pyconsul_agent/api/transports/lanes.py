@@ -26,8 +26,8 @@ HALVING_S = 70.0
 """The minimum interval between halvings of the watch limit, long enough for the excess blocking queries to finish."""
 HALVED_S = 3600.0
 """How long a reduced watch limit remains in effect."""
-_RELEASES = ("/v1/session/destroy/", "/v1/agent/service/deregister/")
-_CHECK_UPDATES = tuple(f"/v1/agent/check/{verb}/" for verb in ("update", "pass", "warn", "fail"))
+_RELEASE_PATHS = ("/v1/session/destroy/", "/v1/agent/service/deregister/")
+_CHECK_UPDATE_PATHS = tuple(f"/v1/agent/check/{verb}/" for verb in ("update", "pass", "warn", "fail"))
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,12 +107,12 @@ class Lanes:
             return self.watches if is_blocking(target) else self.calls
         if target.startswith("/v1/session/renew/"):
             return self.renewals
-        if target.startswith(_RELEASES) or (target.startswith("/v1/kv/") and query_parameter(target, "release")):
+        if target.startswith(_RELEASE_PATHS) or (target.startswith("/v1/kv/") and query_parameter(target, "release")):
             return self.releases
-        return self.checks if target.startswith(_CHECK_UPDATES) else self.calls
+        return self.checks if target.startswith(_CHECK_UPDATE_PATHS) else self.calls
 
 
-_SHARED: WeakValueDictionary[Hashable, Lanes] = WeakValueDictionary()
+_SHARED_LANES: WeakValueDictionary[Hashable, Lanes] = WeakValueDictionary()
 
 
 def shared_lanes(url: str, limits: Limits, owner: Hashable) -> Lanes:
@@ -121,4 +121,4 @@ def shared_lanes(url: str, limits: Limits, owner: Hashable) -> Lanes:
     The owner is an event loop or, for blocking clients, the process. The two never share lanes, because a blocking call
     must not wait for requests on the event loop that it is blocking.
     """
-    return _SHARED.setdefault((url, limits, owner), Lanes(limits))
+    return _SHARED_LANES.setdefault((url, limits, owner), Lanes(limits))

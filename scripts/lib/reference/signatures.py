@@ -21,7 +21,7 @@ HEAD = '''# Made by scripts/reference; do not edit.
 """The operations of the client in their {form} form, for editors."""
 
 '''
-GROUPS = {"kv": client.KV, **client._GROUPS}
+GROUPS = {"kv": client.KV, **client._OPERATION_GROUPS}
 WATCHES = ("watching", "following")
 
 
