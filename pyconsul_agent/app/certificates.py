@@ -32,19 +32,19 @@ class CertificateInspector:
         self._tls = tls
         self._wall_ns = wall_ns
         self._server_name = server_name
-        self._parsed: dict[bytes, Certificate] = {}
-        self._evaluation: tuple[Contexts, list[Lifetime], list[str]] | None = None
+        self._parsed_certificates: dict[bytes, Certificate] = {}
+        self._cached_evaluation: tuple[Contexts, list[Lifetime], list[str]] | None = None
 
     def _certificates(self) -> Iterator[Certificate]:
         used = self._tls.now.certificates
-        self._parsed = {der: self._parsed.get(der) or read_certificate(der) for der in used}
-        return iter(self._parsed.values())
+        self._parsed_certificates = {der: self._parsed_certificates.get(der) or read_certificate(der) for der in used}
+        return iter(self._parsed_certificates.values())
 
     def _left_s(self, certificate: Certificate) -> float:
         return certificate.ends - self._wall_ns() / 1e9
 
     def _warning_period_s(self, certificate: Certificate) -> float:
-        if certificate is self._parsed.get(self._tls.now.issued_certificate):
+        if certificate is self._parsed_certificates.get(self._tls.now.issued_certificate):
             return OVERDUE_SHARE * (self._tls.now.issued_lifetime_s or certificate.ends - certificate.begins)
         return WARNED_DAYS * DAY_S
 
@@ -75,11 +75,11 @@ class CertificateInspector:
                 yield True, "this agent's certificate is not valid yet: check the clock", pairs
             elif left_s < self._warning_period_s(certificate):
                 yield False, "this agent's certificate expires soon", {"days": int(left_s / DAY_S), **pairs}
-            if material and (names := _forbidden(material)):
+            if material and (names := _forbidden_names(material)):
                 message = "the CA's name constraints forbid names in this agent's certificate"
                 yield True, message, {"names": ", ".join(names), **pairs}
         if self._server_name and now.rpc_certificate:
-            yield from self._check_server_usage(self._parsed[now.rpc_certificate])
+            yield from self._check_server_usage(self._parsed_certificates[now.rpc_certificate])
 
     def lifetimes(self) -> list[Lifetime]:
         """Return the validity periods of the certificates and of the CAs that they depend on."""
@@ -92,9 +92,9 @@ class CertificateInspector:
     def _evaluate_contexts(self) -> tuple[list[Lifetime], list[str]]:
         """Return the lifetimes and the problems, computing them once per reload."""
         now = self._tls.now
-        if self._evaluation is None or self._evaluation[0] is not now:
-            self._evaluation = now, list(dict.fromkeys(self._lifetimes(now))), list(self._find_problems(now))
-        return self._evaluation[1:]
+        if self._cached_evaluation is None or self._cached_evaluation[0] is not now:
+            self._cached_evaluation = now, list(dict.fromkeys(self._lifetimes(now))), list(self._find_problems(now))
+        return self._cached_evaluation[1:]
 
     def _lifetimes(self, now: Contexts) -> Iterator[Lifetime]:
         materials = {
@@ -117,7 +117,7 @@ class CertificateInspector:
                 )
 
     def _find_problems(self, now: Contexts) -> Iterator[str]:
-        if now.rpc_material.chain and (names := _forbidden(now.rpc_material)):
+        if now.rpc_material.chain and (names := _forbidden_names(now.rpc_material)):
             yield f"the name constraints of its CA forbid names in its certificate: {', '.join(names)}"
         if self._server_name and now.rpc_certificate and now.rpc_settings.verify_server_hostname:
             for _, message, pairs in self._check_server_usage(read_certificate(now.rpc_certificate)):
@@ -154,7 +154,7 @@ class OwnCertificates(CertificateInspector):
             await sleep(DAY_S)
 
 
-def _forbidden(material: TLSMaterial) -> list[str]:
+def _forbidden_names(material: TLSMaterial) -> list[str]:
     try:
         return forbidden_names(material.chain[0], [*material.chain[1:], *material.authorities])
     except ValueError:  # only OpenSSL can parse this CA, so any problem will surface in handshakes

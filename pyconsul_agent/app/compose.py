@@ -86,7 +86,7 @@ class Agent:
             env = isolated(env, (options.resolved.advertise, options.ports.server))
         self.options = self._started_with = options
         self._env = env
-        self._issued: IssuedCertificate | None = None
+        self._issued_certificate: IssuedCertificate | None = None
         self._tls = AgentTLS(self._load_tls_contexts(options), domain=options.domain)
         self.finished = asyncio.Event()
         self.exit_code = 0
@@ -95,9 +95,9 @@ class Agent:
         self._unreported_error = ""
         self._notifications: Notifications | None = None
         self._logs = logs
-        self._storage = storage
+        self._storage_factory = storage
         self._log = logs.logger()
-        self._unlock = lock_data_dir(env.files, options.data_dir) if options.data_dir else None
+        self._unlock_data_dir = lock_data_dir(env.files, options.data_dir) if options.data_dir else None
         self.node_id = node_id(env, options.data_dir, options.node_id, of_host=not options.disable_host_node_id)
         self._tasks = TaskOwner(self._log)
         self._own_tokens = factories.make_own_tokens(options, env, self._log)
@@ -112,7 +112,7 @@ class Agent:
             options.telemetry, env, self._log, node=options.node_name, version=options.presented.version
         )
         logs.on_event = self._metrics.count_event
-        listeners = Listeners(self._user_event, self._on_server_appeared, self._wan_server_appeared)
+        listeners = Listeners(self._on_user_event, self._on_server_appeared, self._wan_server_appeared)
         self.delegate = factories.make_node(
             options,
             env,
@@ -253,10 +253,10 @@ class Agent:
             self._registry.kept.load()
             load(self._registry, Definitions(options.services, options.checks))
         self._tasks.start(self._registry.kept.run(), "statuses of checks")
-        await self._recover()
+        await self._recover_quorum()
         if options.auto_encrypt.tls:
             await self._run_auto_encrypt()
-        self._notify()
+        self._configure_notifications()
         try:
             await self.delegate.start()
         except StorageError as error:
@@ -294,7 +294,7 @@ class Agent:
         if options.auto_reload_config:
             from pyconsul_agent.app.auto_reload import reload_when_changed
 
-            self._tasks.start(reload_when_changed(self._on_disk, self.request_reload), "auto reload")
+            self._tasks.start(reload_when_changed(self._reloadable_file_contents, self.request_reload), "auto reload")
         if not options.disable_coordinates:
             self._tasks.start(
                 send_coordinates(
@@ -332,7 +332,7 @@ class Agent:
         return load_contexts(
             self._env.files,
             *tls_settings(options),
-            issued=self._issued,
+            issued=self._issued_certificate,
             is_issued=is_issued,
             grpc=grpc_tls_settings(options),
         )
@@ -357,14 +357,14 @@ class Agent:
         self._tasks.start(source.follow(lambda asked: self.delegate.call(CONNECT_CA_ROOTS, asked)), "CA roots")
 
     def _install_certificate(self, issued: IssuedCertificate) -> None:
-        self._issued = issued
+        self._issued_certificate = issued
         self._tls.now = self._load_tls_contexts(self.options)
 
     def _gauges(self) -> Iterator[tuple[str, float, Mapping[str, str]]]:
         yield from self.delegate.read_gauges()
         yield from self._certificates.gauges()
 
-    async def _on_disk(self) -> object:
+    async def _reloadable_file_contents(self) -> object:
         """Return the current contents of the files that a reload would read, to detect changes."""
         rpc, https, _ = tls_settings(self.options)
         return await self._reloader.on_disk(), file_contents(
@@ -376,14 +376,14 @@ class Agent:
         if not isinstance(self.delegate, ClientNode):
             await self.delegate.restored()
 
-    async def _recover(self) -> None:
+    async def _recover_quorum(self) -> None:
         """Perform a quorum recovery if an operator has requested one. This must happen before Raft starts."""
         options = self.options
         if options.server and options.data_dir:
             from pyconsul_agent.server.recovery import recover_if_asked
 
             log = self._log.named("server").named("raft")
-            await recover_if_asked(self._env, f"{options.data_dir}/raft", lambda: self._storage(options), log)
+            await recover_if_asked(self._env, f"{options.data_dir}/raft", lambda: self._storage_factory(options), log)
 
     async def _stop_if_copy(self) -> None:
         twin = await self.delegate.wait_for_twin()
@@ -428,9 +428,9 @@ class Agent:
         self._log.event("shutdown_complete")
         await self._dns.stop()
         await self._http.stop(silently=silently)
-        if self._unlock is not None:
-            self._unlock()
-            self._unlock = None
+        if self._unlock_data_dir is not None:
+            self._unlock_data_dir()
+            self._unlock_data_dir = None
 
     async def ask(self, method: str, raw_target: str, *, body: bytes = b"", token: str = "") -> WatchResponse:
         """Send a request from the embedding program to this agent's HTTP API, without a socket."""
@@ -484,12 +484,12 @@ class Agent:
         self._own_tokens.configure(own_secrets(options), keep_given=options.acl.enable_token_persistence)
         self._dns.reload(dns_config(options, self._own_tokens))
         self._watches.replace_watches(watches)
-        self._notify()
+        self._configure_notifications()
 
     def _failing_recursors(self) -> dict[str, str]:
         return self._dns.failing_recursors()
 
-    def _notify(self) -> None:
+    def _configure_notifications(self) -> None:
         """Apply the receivers and the heartbeat, if this is a server."""
         options, node = self.options, self.delegate
         is_wanted = options.notifications or options.heartbeat.url
@@ -530,7 +530,7 @@ class Agent:
         self._dns.reload(dns_config(self.options, self._own_tokens))
         self._sync.tokens_changed()
 
-    def _user_event(self, event: UserEvent) -> None:
+    def _on_user_event(self, event: UserEvent) -> None:
         self._user_events.handle(event)
 
     def _start_remote_exec(self, event: Event) -> None:

@@ -38,7 +38,7 @@ class ConfigCheck:
 
         Returns immediately if there are no files that can be reread.
         """
-        if not self._is_repeatable(self._options.origins):
+        if not self._can_reread_config(self._options.origins):
             return
         worker = self._env.blocking.worker("configuration check")
         validated = tuple(self._options.origins.files), await worker(self._tls_files)
@@ -56,7 +56,7 @@ class ConfigCheck:
             else:
                 self.error = ""
 
-    def _is_repeatable(self, origins: Origins) -> bool:
+    def _can_reread_config(self, origins: Origins) -> bool:
         """Return whether there are configuration paths and all can be reread, unlike a pipe such as /dev/stdin."""
         files = self._env.files
         return bool(origins.paths) and all(files.is_file(path) or files.is_dir(path) for path in origins.paths)

@@ -67,7 +67,7 @@ def debug_config(options: Options, node_id: str) -> Mapping[str, Any]:
         **_raft_fields(options),
         **_dns_fields(options),
         **_http_fields(options),
-        **_check_fields(options),
+        **_health_check_fields(options),
         **_other_fields(options),
     }
     if options.presented.extended_debug_config:
@@ -79,7 +79,7 @@ def debug_config(options: Options, node_id: str) -> Mapping[str, Any]:
 
 def _declared_fields(section: Any) -> Iterator[tuple[str, Any]]:
     """Yield the options that declare their own debug key. The functions below add computed and constant values."""
-    forms: dict[str, Any] = {"duration": _time, "texts": list, "text_map": dict}
+    forms: dict[str, Any] = {"duration": _duration_text, "texts": list, "text_map": dict}
     for option in fields(section):
         kind, value = option.metadata["kind"], getattr(section, option.name)
         if kind == "section":
@@ -88,7 +88,7 @@ def _declared_fields(section: Any) -> Iterator[tuple[str, Any]]:
             yield name, forms[kind](value) if kind in forms else value
 
 
-def _time(seconds: float) -> str:
+def _duration_text(seconds: float) -> str:
     return format_duration(duration(seconds))
 
 
@@ -223,10 +223,10 @@ def _auto_config() -> dict[str, Any]:
 
 def _gossip_fields(pool: str, gossip: Gossip) -> dict[str, Any]:
     return {
-        f"Gossip{pool}GossipInterval": _time(gossip.gossip_interval),
+        f"Gossip{pool}GossipInterval": _duration_text(gossip.gossip_interval),
         f"Gossip{pool}GossipNodes": gossip.gossip_nodes,
-        f"Gossip{pool}ProbeInterval": _time(gossip.probe_interval),
-        f"Gossip{pool}ProbeTimeout": _time(gossip.probe_timeout),
+        f"Gossip{pool}ProbeInterval": _duration_text(gossip.probe_interval),
+        f"Gossip{pool}ProbeTimeout": _duration_text(gossip.probe_timeout),
         f"Gossip{pool}RetransmitMult": gossip.retransmit_mult,
         f"Gossip{pool}SuspicionMult": gossip.suspicion_mult,
     }
@@ -238,9 +238,9 @@ def _raft_fields(options: Options) -> dict[str, Any]:
         "AutopilotDisableUpgradeMigration": False,
         "AutopilotRedundancyZoneTag": "",
         "AutopilotUpgradeVersionTag": "",
-        "ConsulRaftElectionTimeout": _time(performance.raft_election_timeout_s),
-        "ConsulRaftHeartbeatTimeout": _time(performance.raft_heartbeat_timeout_s),
-        "ConsulRaftLeaderLeaseTimeout": _time(performance.raft_leader_lease_timeout_s),
+        "ConsulRaftElectionTimeout": _duration_text(performance.raft_election_timeout_s),
+        "ConsulRaftHeartbeatTimeout": _duration_text(performance.raft_heartbeat_timeout_s),
+        "ConsulRaftLeaderLeaseTimeout": _duration_text(performance.raft_leader_lease_timeout_s),
         "ConsulServerHealthInterval": "2s",
         "RPCConfig": {"EnableStreaming": False},
         "UseStreamingBackend": False,
@@ -257,7 +257,7 @@ def _dns_fields(options: Options) -> dict[str, Any]:
             "Refresh": dns.soa.refresh,
             "Retry": dns.soa.retry,
         },
-        "DNSServiceTTL": {name: _time(ttl) for name, ttl in dns.service_ttl.items()},
+        "DNSServiceTTL": {name: _duration_text(ttl) for name, ttl in dns.service_ttl.items()},
     }
 
 
@@ -279,7 +279,7 @@ def _http_fields(options: Options) -> dict[str, Any]:
     }
 
 
-def _check_fields(options: Options) -> dict[str, Any]:
+def _health_check_fields(options: Options) -> dict[str, Any]:
     return {
         "CheckDeregisterIntervalMin": "1m0s",
         "CheckReapInterval": "30s",
@@ -322,7 +322,7 @@ def _other_fields(options: Options) -> dict[str, Any]:
             "LogJSON": options.log_json,
             "LogLevel": options.log_level,
             "LogRotateBytes": options.log_rotate_bytes,
-            "LogRotateDuration": _time(options.log_rotate_duration),
+            "LogRotateDuration": _duration_text(options.log_rotate_duration),
             "LogRotateMaxFiles": options.log_rotate_max_files,
             "Name": "",
             "SyslogFacility": options.syslog_facility,
@@ -350,7 +350,7 @@ def _telemetry_fields(options: Options) -> dict[str, Any]:
         "MetricsPrefix": telemetry.metrics_prefix,
         "PrometheusOpts": {
             "CounterDefinitions": [],
-            "Expiration": _time(telemetry.prometheus_retention_time),
+            "Expiration": _duration_text(telemetry.prometheus_retention_time),
             "GaugeDefinitions": [],
             "Name": telemetry.metrics_prefix,
             "Registerer": None,

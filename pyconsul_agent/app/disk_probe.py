@@ -46,8 +46,8 @@ class DiskProbe:
         self._now = env.clock.monotonic
         self._worker = env.blocking.worker("disk probe")
         self._tasks = TaskOwner(log)
-        self._inspecting = Stopwatch()
-        self._writing = Stopwatch()
+        self._inspect_stopwatch = Stopwatch()
+        self._write_stopwatch = Stopwatch()
         self._write_due = -math.inf
         self._write_error = ""
         self._inspect_error = "timed out waiting for the disk"
@@ -58,15 +58,15 @@ class DiskProbe:
         if not self._tasks:
             inspection = self._tasks.start_task(self._inspect(), "disk inspection")
             await asyncio.wait([inspection], timeout=WAIT_TIMEOUT_S)
-            if inspection.done() and (self._writing.was_slow or self._now() >= self._write_due):
+            if inspection.done() and (self._write_stopwatch.was_slow or self._now() >= self._write_due):
                 self._tasks.start(self._write(), "disk probe")
         now = self._now()
         unseen = (f"its disk ({self._inspect_error})",) if self._inspect_error else ()
         return replace(
             seen,
             disk=self._inspection.space,
-            disk_stalled_s=max(self._inspecting.stalled_s(now), self._writing.stalled_s(now)),
-            disk_slow_s=max(self._inspecting.slow_s(now), self._writing.slow_s(now)),
+            disk_stalled_s=max(self._inspect_stopwatch.stalled_s(now), self._write_stopwatch.stalled_s(now)),
+            disk_slow_s=max(self._inspect_stopwatch.slow_s(now), self._write_stopwatch.slow_s(now)),
             disk_error=self._write_error,
             unused_raft=self._inspection.unused_raft,
             set_aside=self._inspection.set_aside,
@@ -80,7 +80,7 @@ class DiskProbe:
         await self._tasks.close()
 
     async def _inspect(self) -> None:
-        self._inspecting.start(self._now())
+        self._inspect_stopwatch.start(self._now())
         try:
             self._inspection = await self._worker(self._read_directory)
         except OSError as error:
@@ -88,7 +88,7 @@ class DiskProbe:
             self._inspect_error = error.strerror or str(error)
         else:
             self._inspect_error = ""
-        self._inspecting.stop(self._now())
+        self._inspect_stopwatch.stop(self._now())
 
     def _read_directory(self) -> Inspection:
         options, files = self._options, self._files
@@ -106,7 +106,7 @@ class DiskProbe:
         return tuple(f"{directory}/{name}" for name in self._files.list_dir(directory) if name.startswith(prefix))
 
     async def _write(self) -> None:
-        self._writing.start(self._now())
+        self._write_stopwatch.start(self._now())
         try:
             await self._worker(self._append_and_sync)
         except OSError as error:
@@ -114,7 +114,7 @@ class DiskProbe:
                 self._write_error = error.strerror or str(error)
         else:
             self._write_error, self._write_due = "", self._now() + WRITE_INTERVAL_S
-        self._writing.stop(self._now())
+        self._write_stopwatch.stop(self._now())
 
     def _append_and_sync(self) -> None:
         files, path = self._files, f"{self._options.data_dir}/{PROBE_FILE}"

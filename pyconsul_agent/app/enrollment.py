@@ -74,7 +74,7 @@ class Enrollment:
         self._env = env
         self._log = log.named("enrollment")
         self._tokens = tokens
-        self._show = show
+        self._install_certificate = show
         self._lifetime_s = int(options.enrollment.certificate_ttl)
         self._peers = PeerAuthorizer(trust)
         tls.accepts, tls.accepts_user = self._peers.admit, self._peers.admit_user
@@ -112,10 +112,15 @@ class Enrollment:
             self._backups,
             https_names=self._options.enrollment.https_names,
             keys_changed=self._peers.close_rejected,
-            recover=self._recover,
+            recover=self._serve_recovery,
         )
         self._recovery = RecoveryService(
-            core, self._identity_store, self._backups, self._service.confirmation, self._awaited_names, self._stop
+            core,
+            self._identity_store,
+            self._backups,
+            self._service.confirmation,
+            self._awaited_names,
+            self._report_fatal_error,
         )
         self._peers.is_client = self._service.is_client
         self._peers.is_enrolled = self._service.is_enrolled
@@ -151,7 +156,16 @@ class Enrollment:
         census, record = ServerProber(exchange, seeds), LeaderRecord(env, options.data_dir, log)
         renewal = Renewal(identity_store, exchange, seeds, lan, env, log, identity_store.accept_grant, fatal)
         survivor = SurvivingNode(
-            options, env, log, identity_store, exchange, census, lan, record, lacks_log=self._lacks_log, fatal=fatal
+            options,
+            env,
+            log,
+            identity_store,
+            exchange,
+            census,
+            lan,
+            record,
+            lacks_log=self._lacks_raft_log,
+            fatal=fatal,
         )
         self._renewal, self._survivor = renewal, survivor
         tasks.start(renewal.persist_changes(), "enrollment's file")
@@ -193,16 +207,16 @@ class Enrollment:
         )
         recording_stops(self._env.files, data_dir, self._log, fatal)(Removed(f"{cause} {advice}"))
 
-    async def _recover(self, request: RecoveryRequest) -> ServerReport:
+    async def _serve_recovery(self, request: RecoveryRequest) -> ServerReport:
         if self._recovery is None or self._fatal is None:
             raise RPCError("this server is starting")
         return await self._recovery.serve(request)
 
-    def _stop(self, error: BaseException) -> None:
+    def _report_fatal_error(self, error: BaseException) -> None:
         assert self._fatal is not None, "recovery requests are refused until the agent has started"
         self._fatal(error)
 
-    def _lacks_log(self) -> bool:
+    def _lacks_raft_log(self) -> bool:
         return self._service is not None and self._service.lacks_log
 
     def _awaited_names(self) -> tuple[str, ...]:
@@ -216,7 +230,7 @@ class Enrollment:
     def _apply_grant(self, grant: Grant) -> None:
         authorities = certificates("".join(authority.certificate for authority in grant.trust.authorities))
         key = issuing.key_pem(self._identity_store.key)
-        self._show(
+        self._install_certificate(
             IssuedCertificate(certificates(grant.certificate), key, authorities, False, lifetime_s=grant.lifetime_s)
         )
         self._peers.set_trust(grant.trust)

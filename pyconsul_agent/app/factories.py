@@ -239,7 +239,7 @@ def make_registry(
             shows_timing=options.presented.service_check_timing,
             reworded_errors=options.presented.reworded_registration_errors,
         ),
-        _check_tools(env, node, client, tls),
+        _make_check_dependencies(env, node, client, tls),
         log,
         sidecar_ports=(options.ports.sidecar_min_port, options.ports.sidecar_max_port),
         expose_ports=(options.ports.expose_min_port, options.ports.expose_max_port),
@@ -248,7 +248,7 @@ def make_registry(
     )
 
 
-def _check_tools(env: Env, node: Node, client: Client, tls: AgentTLS) -> CheckDependencies:
+def _make_check_dependencies(env: Env, node: Node, client: Client, tls: AgentTLS) -> CheckDependencies:
     docker = DockerExecutor(client, env.environ.get("DOCKER_HOST", ""))
     return CheckDependencies(
         env.clock, env.random, env.user_net, tls, env.process, env.user_resolver, env.blocking, client, docker, node
@@ -274,7 +274,7 @@ def make_external_checks(
         failures_before_critical=options.external_checks.failures_before_critical,
     )
     return ExternalChecks(
-        _check_tools(env, node, client, tls),
+        _make_check_dependencies(env, node, client, tls),
         settings,
         VersionGate(options.presented, lambda: servers_among(node.lan_members())),
         lambda: options.external_checks.token or tokens.agent,

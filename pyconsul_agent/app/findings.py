@@ -121,16 +121,16 @@ class Findings:
         self._certificates = sources.certificates
         self._tokens = sources.tokens
         self._sync = sources.sync
-        self._backups = sources.enrollment.backup_status if sources.enrollment else BackupStatus
+        self._backup_status = sources.enrollment.backup_status if sources.enrollment else BackupStatus
         self._disk = DiskProbe(options, env, log) if options.data_dir else None
         self._tracker = FindingTracker()
         self._poll_lock = asyncio.Lock()
-        self._scale = 1
+        self._interval_scale = 1
         self._reused_until = self._wide_until = self._retry_due = self._requested_at = -math.inf
         self._known_tokens: dict[str, tuple[bool, float]] = {}
         """Whether the servers know each secret, and when to ask again."""
         self._denied_secret: str | None = None
-        self._counted: set[tuple[str, str]] = set()
+        self._gauge_labels: set[tuple[str, str]] = set()
 
     async def run(self) -> None:
         """Run the checks until cancelled."""
@@ -138,7 +138,7 @@ class Findings:
             while True:
                 async with self._poll_lock:
                     await self._poll()
-                await sleep((QUICK_INTERVAL_S if self._tracker.is_settling else INTERVAL_S) * self._scale)
+                await sleep((QUICK_INTERVAL_S if self._tracker.is_settling else INTERVAL_S) * self._interval_scale)
         finally:
             disk, self._disk = self._disk, None  # a request during the shutdown must not start another job
             if disk is not None:
@@ -154,7 +154,7 @@ class Findings:
             self._wide_until = clock() + WIDE_S
             if clock() >= self._reused_until:
                 await self._poll(is_requested=True)
-                self._reused_until = clock() + REUSED_S * self._scale
+                self._reused_until = clock() + REUSED_S * self._interval_scale
         return self._tracker.visible(may_read)
 
     def latest(self) -> tuple[Finding, ...]:
@@ -168,7 +168,7 @@ class Findings:
     async def _poll(self, *, is_requested: bool = False) -> None:
         options, node, clock = self._options, self._node, self._env.clock
         others = [member for member in node.lan_members() if member.name != options.node_name]
-        self._scale = 1 + len(others) // MEMBERS_PER_INTERVAL
+        self._interval_scale = 1 + len(others) // MEMBERS_PER_INTERVAL
         is_alone = not any(member.status is MemberStatus.ALIVE for member in others)
         if not options.server and clock.monotonic() >= self._wide_until:
             others = [member for member in others if _is_server(member)]
@@ -191,10 +191,10 @@ class Findings:
             seen = replace(seen, failing_receivers=self._sources.failing_receivers())
             seen = replace(seen, notification_settings=self._sources.notification_settings())
         seen = replace(
-            self._with_strain(seen),
+            self._with_overload(seen),
             has_leader_report=seen.server.leads or any(self._reports_leading(member) for member in others),
             wall_s=clock.wall_ns() / 1e9,
-            peers=tuple(self._peer(member, asked_at) for member in others),
+            peers=tuple(self._describe_peer(member, asked_at) for member in others),
             join_error=self._sources.join_error() if is_alone else "",
             name_taken_by=node.name_taken_by or "",
             wrong_keys=node.wrong_keys(CATCH_UP_S if seen.is_enrolled else 0.0),
@@ -206,7 +206,7 @@ class Findings:
             node_denied=self._sync.is_node_denied,
             coordinate_denied=self._denied_secret == self._tokens.agent,
             refusals=self._sync.refusals(),
-            backups=self._backups(),
+            backups=self._backup_status(),
             takeover=self._sources.enrollment.takeover_status() if self._sources.enrollment else TakeoverStatus(),
             is_trial=options.enrolled is not None and options.enrolled.is_trial,
         )
@@ -217,7 +217,7 @@ class Findings:
             acls=seen.acls,
             notifications=seen.notification_settings,
             certificate_ends=self._certificates.issued_expires_at(),
-            valid_s=VALID_INTERVALS * INTERVAL_S * self._scale,
+            valid_s=VALID_INTERVALS * INTERVAL_S * self._interval_scale,
         )
         self._update_gauges()
         if seen.backups.age_s is not None:
@@ -235,7 +235,10 @@ class Findings:
 
     def _recent_report(self, member: Member) -> ReceivedReport | None:
         heard = self._node.reports.heard.get(member.name)
-        if heard and self._env.clock.monotonic() - heard.report.stamp > RECENT_INTERVALS * INTERVAL_S * self._scale:
+        if (
+            heard
+            and self._env.clock.monotonic() - heard.report.stamp > RECENT_INTERVALS * INTERVAL_S * self._interval_scale
+        ):
             return None
         return heard
 
@@ -243,7 +246,7 @@ class Findings:
         heard = self._recent_report(member)
         return heard is not None and heard.report.leads
 
-    def _peer(self, member: Member, asked_at: float) -> Peer:
+    def _describe_peer(self, member: Member, asked_at: float) -> Peer:
         heard = self._recent_report(member)
         report = heard.report if heard else None
         # An outdated report's faults still apply, but its claim to leadership does not.
@@ -265,8 +268,8 @@ class Findings:
         counts = Counter(
             (finding.kind if finding.kind in KINDS else "other", finding.severity) for finding in self._tracker.findings
         )
-        self._counted.update(counts)
-        for kind, severity in sorted(self._counted):
+        self._gauge_labels.update(counts)
+        for kind, severity in sorted(self._gauge_labels):
             self._registry.gauge("agent.findings", counts[kind, severity], kind=kind, severity=severity)
 
     # --- observations that take time --------------------------------------------------------------------------------
@@ -291,7 +294,7 @@ class Findings:
                     request = DCSpecificRequest(datacenter=self._options.datacenter)
                     leaders[server.name] = await self._node.call_server(server, STATUS_LEADER, request)
             except (ConsulError, TimeoutError) as error:
-                errors[server.name] = _reason(error)
+                errors[server.name] = _error_reason(error)
 
         for some in (at_once, [server for server in servers if server not in at_once]):
             if some and not any(leaders.values()):
@@ -328,7 +331,7 @@ class Findings:
         async def check(secret: str) -> None:
             known.pop(secret, None)
             if (exists := await _token_exists(self._node.look_up_token(secret))) is not None:
-                known[secret] = exists, now + RECHECK_S * self._scale
+                known[secret] = exists, now + RECHECK_S * self._interval_scale
 
         due = [secret for secret in dict.fromkeys(used.values()) if secret not in known or known[secret][1] <= now]
         if due:
@@ -343,7 +346,7 @@ class Findings:
         external = self._options.external_checks
         return used | ({"external_checks.token": external.token} if external.enabled and external.token else {})
 
-    def _with_strain(self, seen: Observations) -> Observations:
+    def _with_overload(self, seen: Observations) -> Observations:
         sources, now = self._sources, self._env.clock.monotonic()
         http = sources.http()
         limits = sources.strain.limits_reached({**http.limit_log.refused, **self._node.refusal_totals()}, now)
@@ -379,5 +382,5 @@ def _is_server(member: Member) -> bool:
     return member.tags.get("role") == ROLE_SERVER
 
 
-def _reason(error: Exception) -> str:
+def _error_reason(error: Exception) -> str:
     return strip_error_prefixes(str(error)) or "timed out waiting for a response"

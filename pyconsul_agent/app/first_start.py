@@ -58,7 +58,7 @@ async def enroll(options: Options, env: Env, log: Log, storage: Callable[[Option
     try:
         key = own_key(env.files, options.data_dir, make=True)
         restore.clear_unfinished(env.files, options.data_dir)
-        census = _census_of(options, env, log, key)
+        census = _make_server_prober(options, env, log, key)
         if token is not None:
             identity = await _join_cluster(options, env, log, key, token)
         elif options.enrolled.restore:
@@ -110,7 +110,9 @@ async def _start_enrolled(options: Options, env: Env, log: Log, storage: Callabl
         await reenrollment.reenroll(options, env, log, seeds, partial(create_enrollment_client, options, env))
     elif options.server and recovered_start.is_requested(env.files, options.data_dir):
         key = own_key(env.files, options.data_dir, make=False)
-        await recovered_start.prepare(options, env, log, key, _census_of(options, env, log, key), storage(options))
+        await recovered_start.prepare(
+            options, env, log, key, _make_server_prober(options, env, log, key), storage(options)
+        )
 
 
 def _report_unused_token(options: Options, env: Env, log: Log) -> None:
@@ -147,7 +149,7 @@ def _token_mismatch(text: str, files: Files, data_dir: str) -> str | None:
     return None
 
 
-def _census_of(options: Options, env: Env, log: Log, key: issuing.Key) -> ServerProber:
+def _make_server_prober(options: Options, env: Env, log: Log, key: issuing.Key) -> ServerProber:
     return ServerProber(
         create_enrollment_client(options, env, key), configured_seeds(options, env, cloud_resolver(options, env, log))
     )
@@ -258,7 +260,9 @@ async def _attempt(
     async with aclosing(seeds.addresses(failures.__setitem__)) as addresses:
         async for host, port in addresses:
             try:
-                reply = await exchange.ask(host, port, request, authorities=[token.authority], wrong_clock=_refuse)
+                reply = await exchange.ask(
+                    host, port, request, authorities=[token.authority], wrong_clock=_reject_wrong_clock
+                )
             except ConsulError as error:
                 failures[endpoint(host, port)] = error
                 continue
@@ -272,5 +276,5 @@ async def _attempt(
     return None
 
 
-def _refuse(cause: str) -> None:
+def _reject_wrong_clock(cause: str) -> None:
     raise Unfit(cause)

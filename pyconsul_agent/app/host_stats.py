@@ -54,9 +54,9 @@ def runtime_stats(tasks: int) -> Mapping[str, str]:
 def host_document(files: Files, *, hostname: str, data_dir: str, now_ns: int) -> Ordered:
     """Return information about the host's memory, processors, system and disk."""
     return Ordered(
-        Memory=_memory(_read(files, "/proc/meminfo")),
-        CPU=_processors(_read(files, "/proc/cpuinfo")),
-        Host=_system(files, hostname, now_ns),
+        Memory=_memory_stats(_read(files, "/proc/meminfo")),
+        CPU=_cpu_info(_read(files, "/proc/cpuinfo")),
+        Host=_system_info(files, hostname, now_ns),
         Disk=_disk(data_dir or "/"),
         CollectionTime=now_ns,
         Errors=None,
@@ -70,34 +70,34 @@ def _read(files: Files, path: str) -> str:
         return ""
 
 
-def _pairs(text: str, separator: str) -> dict[str, str]:
+def _parse_pairs(text: str, separator: str) -> dict[str, str]:
     parts = (line.partition(separator) for line in text.splitlines())
     return {key.strip(): value.strip().strip('"') for key, _, value in parts if value}
 
 
-def _number(text: str) -> int:
+def _parse_number(text: str) -> int:
     digits = text.split()[0] if text else ""
     return int(digits) if digits.isascii() and digits.isdigit() and len(digits) < 20 else 0
 
 
-def _memory(text: str) -> Ordered:
-    known = _pairs(text, ":")
-    sizes = {ours: _number(known.get(theirs, "")) * KIB for ours, theirs in MEMORY.items()}
+def _memory_stats(text: str) -> Ordered:
+    known = _parse_pairs(text, ":")
+    sizes = {ours: _parse_number(known.get(theirs, "")) * KIB for ours, theirs in MEMORY.items()}
     used = max(0, sizes["total"] - sizes["free"] - sizes["buffers"] - sizes["cached"])
     percent = used / sizes["total"] * 100 if sizes["total"] else 0.0
     return Ordered(total=sizes.pop("total"), available=sizes.pop("available"), used=used, usedPercent=percent, **sizes)
 
 
-def _processors(text: str) -> list[Ordered]:
+def _cpu_info(text: str) -> list[Ordered]:
     found = []
     for block in text.split("\n\n"):
-        known = _pairs(block, ":")
+        known = _parse_pairs(block, ":")
         if "processor" not in known:
             continue
         speed = known.get("cpu MHz", "0")
         found.append(
             Ordered(
-                cpu=_number(known["processor"]),
+                cpu=_parse_number(known["processor"]),
                 vendorId=known.get("vendor_id", ""),
                 family=known.get("cpu family", ""),
                 model=known.get("model", ""),
@@ -106,16 +106,16 @@ def _processors(text: str) -> list[Ordered]:
                 cores=1,
                 modelName=known.get("model name", ""),
                 mhz=float(speed) if speed.replace(".", "", 1).isdigit() else 0.0,
-                cacheSize=_number(known.get("cache size", "")),
+                cacheSize=_parse_number(known.get("cache size", "")),
                 flags=known.get("flags", "").split(),
             )
         )
     return found
 
 
-def _system(files: Files, hostname: str, now_ns: int) -> Ordered:
-    distribution = _pairs(_read(files, "/etc/os-release"), "=")
-    uptime = _number(_read(files, "/proc/uptime").partition(".")[0])
+def _system_info(files: Files, hostname: str, now_ns: int) -> Ordered:
+    distribution = _parse_pairs(_read(files, "/etc/os-release"), "=")
+    uptime = _parse_number(_read(files, "/proc/uptime").partition(".")[0])
     return Ordered(
         hostname=hostname,
         uptime=uptime,

@@ -35,15 +35,15 @@ async def send_request(
 ) -> WatchResponse:
     """Send one request, with `raw_target` as in a request line. A streaming response is read to its end."""
     if len(raw_target) + len(token) > HEAD_BYTES_MAX:
-        return _answer(head_too_large().response)
+        return _to_watch_response(head_too_large().response)
     target = pipeline.locate(raw_target, method)
     if isinstance(target, Response):
-        return _answer(target)
+        return _to_watch_response(target)
     limit = body_limit(target, method)
     if target.route is not None and len(body) > limit:
         refusal = pipeline.refuse(target, method, REMOTE_ADDRESS)
         setting = target.route.body_setting
-        return _answer(refusal or body_too_large(len(body), limit, setting, pipeline.presented))
+        return _to_watch_response(refusal or body_too_large(len(body), limit, setting, pipeline.presented))
     headers = {"x-consul-token": token} if token else {}
     query = target.query if target.query is not None else Query("")
     stream = _single_chunk(body) if target.route is not None and target.route.body_bytes_max is None else None
@@ -54,14 +54,14 @@ async def send_request(
             response.body = b"".join([piece async for piece in response.stream])
         finally:
             await close_stream(response)
-    return _answer(response)
+    return _to_watch_response(response)
 
 
 async def _single_chunk(body: bytes) -> AsyncIterator[bytes]:
     yield body
 
 
-def _answer(response: Response) -> WatchResponse:
+def _to_watch_response(response: Response) -> WatchResponse:
     given = {name.lower(): value for name, value in response.headers.items()}
     index = given.get("x-consul-index", "")
     return WatchResponse(response.status, int(index) if index.isdecimal() else 0, response.body)

@@ -42,9 +42,9 @@ class Joins:
         self._random = env.random
         self._log = log
         self.find = cloud_resolver(options, env, log)
-        self.lan = LastJoin(self._with_discovery(node.join_lan))
+        self.lan = LastJoin(self._with_cloud_discovery(node.join_lan))
 
-    def _with_discovery(self, join: Join) -> Join:
+    def _with_cloud_discovery(self, join: Join) -> Join:
         async def found_and_joined(addresses: Sequence[str]) -> int:
             return await join(await self.find(addresses))
 
@@ -102,7 +102,7 @@ class Joins:
         options = self._options
         rules = RetryRules(options.retry_interval_wan, options.retry_max_wan)
         await join_until_done(
-            self._with_discovery(self._node.join_wan), options.retry_join_wan, rules, self._log, pool="wan"
+            self._with_cloud_discovery(self._node.join_wan), options.retry_join_wan, rules, self._log, pool="wan"
         )
 
     def _is_stranded(self) -> bool:
@@ -139,7 +139,7 @@ def _join_warnings(options: Options, key: str) -> Iterator[str]:
             raise ConfigError(f"{key}: cloud auto-join: {error}") from None
 
 
-async def _as_given(addresses: Sequence[str]) -> Sequence[str]:
+async def _unchanged_addresses(addresses: Sequence[str]) -> Sequence[str]:
     return addresses
 
 
@@ -149,7 +149,7 @@ def cloud_resolver(options: Options, env: Env, log: Log) -> ResolveAddresses:
         log.warn(warning)
     configured = (*options.retry_join, *options.retry_join_wan)
     if not any(map(is_cloud, configured)):
-        return _as_given
+        return _unchanged_addresses
     from pyconsul_agent.agent.cloud.azure import AzureProvider
     from pyconsul_agent.agent.cloud.command import addresses_from_command
     from pyconsul_agent.agent.cloud.discovery import Discovery, Provider, aws_addresses

@@ -28,16 +28,16 @@ class LeaderPolls:
     def __init__(self, node: Node, datacenter: str, record: LeaderRecord) -> None:
         self._node = node
         self._datacenter = datacenter
-        self._record = record
+        self._leader_record = record
 
     async def run(self) -> None:
         """Poll until cancelled."""
         while True:
-            await self._record.note(await self._has_leader())
+            await self._leader_record.note(await self._has_leader())
             members = len(self._node.lan_members()) if isinstance(self._node, ClientNode) else 0
             await sleep(POLL_S * (1 + members // MEMBERS_PER_POLL))
 
-    async def _keeps_leader(self, node: Node) -> bool:
+    async def _has_stable_leader(self, node: Node) -> bool:
         """Return whether this server knows a leader in two consecutive polls, or for the first time.
 
         A server that resumes after a pause briefly still reports its old leader.
@@ -46,7 +46,7 @@ class LeaderPolls:
             return False
         # The first leader is recorded at once. A new server may become a voter, crash, and be removed after a recovery.
         # If it then returns without any record, it cannot tell that its cluster was down, and ignores the removal.
-        if not self._record.spans:
+        if not self._leader_record.spans:
             return True
         await sleep(POLL_S)
         return bool(node.stats()["consul"]["leader_addr"])
@@ -54,7 +54,7 @@ class LeaderPolls:
     async def _has_leader(self) -> bool:
         node = self._node
         if not isinstance(node, ClientNode):
-            return await self._keeps_leader(node)
+            return await self._has_stable_leader(node)
         for server in node.servers_to_call()[:SERVERS_CALLED_MAX]:
             with suppress(ConsulError, TimeoutError):  # the findings report servers that do not respond
                 async with timeout(CALL_S_MAX):

@@ -50,9 +50,9 @@ class Metrics:
         self.parts = Instruments(self.registry, node=node)
         self.strain = OverloadTracker()
         self._log = log
-        self._lag_s = 0.0
+        self._loop_lag_s = 0.0
         self._was_full = False
-        self._read_before: set[tuple[str, Labels]] = set()
+        self._previous_gauges: set[tuple[str, Labels]] = set()
 
     def count_event(self, name: str, fields: Mapping[str, object]) -> None:
         """Count a user-visible event that was logged."""
@@ -67,9 +67,9 @@ class Metrics:
         async with asyncio.TaskGroup() as group:
             for outlet in self._outlets:
                 group.create_task(outlet.run())
-            group.create_task(self._watch(gauges, diagnosis))
+            group.create_task(self._poll_gauges(gauges, diagnosis))
 
-    async def _watch(self, gauges: Gauges, diagnosis: Callable[[], Diagnosis]) -> None:
+    async def _poll_gauges(self, gauges: Gauges, diagnosis: Callable[[], Diagnosis]) -> None:
         now = self._env.clock.monotonic
         while True:
             self._read(gauges)
@@ -78,16 +78,16 @@ class Metrics:
                 wanted = now() + min(LAG_PROBE_S, left)
                 await sleep(min(LAG_PROBE_S, left))
                 late_s, has_descriptors = now() - wanted, self._env.host.can_accept_clients()
-                self._lag_s = max(self._lag_s, late_s)
+                self._loop_lag_s = max(self._loop_lag_s, late_s)
                 self._was_full = self._was_full or not has_descriptors
                 self.strain.sample(now(), late_s=late_s, has_descriptors=has_descriptors)
                 self.http.flush_cache_hits()
                 self.parts.dns.flush_cache_hits()
                 self.registry.roll()
-            self._record(diagnosis())
+            self._record_interval(diagnosis())
 
-    def _record(self, known: Diagnosis) -> None:
-        self.parts.recorder.note_lag(self._lag_s * 1000)
+    def _record_interval(self, known: Diagnosis) -> None:
+        self.parts.recorder.note_lag(self._loop_lag_s * 1000)
         name = next((server.name for server in known.servers if server.address == known.leader), "")
         for interval in self.registry.completed(0)[-1:]:
             self.parts.recorder.add(interval, name or known.leader, known.term)
@@ -102,9 +102,9 @@ class Metrics:
         for name, value, labels in gauges():
             registry.gauge(name, value, **labels)
             read.add((name, tuple(labels.items())))
-        for name, pairs in self._read_before - read:  # for example, leader-only gauges after losing leadership
+        for name, pairs in self._previous_gauges - read:  # for example, leader-only gauges after losing leadership
             registry.forget_gauge(name, **dict(pairs))
-        self._read_before = read
+        self._previous_gauges = read
         registry.gauge("runtime.alloc_bytes", facts.resident_bytes)
         registry.gauge("runtime.sys_bytes", facts.virtual_bytes)
         registry.gauge("runtime.num_goroutines", facts.tasks)
@@ -113,14 +113,14 @@ class Metrics:
         registry.gauge("runtime.free_count", facts.freed_objects)
         registry.gauge("runtime.total_gc_pause_ns", facts.gc_pause_ns)
         registry.gauge("runtime.total_gc_runs", facts.gc_runs)
-        registry.gauge("runtime.event_loop_lag_ms", round(self._lag_s * 1000, 3))
+        registry.gauge("runtime.event_loop_lag_ms", round(self._loop_lag_s * 1000, 3))
         for pause_ns in facts.gc_pauses_ns:
             registry.sample("runtime.gc_pause_ns", pause_ns)
         if self._was_full:
             self._log.warn("too many open files, refusing new clients")
             self._was_full = False
         registry.gauge("version", 1, version=self._version, pre_release="")
-        self._lag_s = 0.0
+        self._loop_lag_s = 0.0
 
     async def stream(self) -> AsyncIterator[Interval]:
         """Yield the last completed interval, and then each new one as it completes, until the reader disconnects."""

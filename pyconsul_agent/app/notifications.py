@@ -53,15 +53,17 @@ class Notifications:
             log=log,
             store=monitor.store,
             is_leading=monitor.is_leading,
-            post=self._post,
+            post=self._post_notification,
         )
         sources = Sources(problems=monitor.detect, findings=findings, members=node.lan_members)
         self._notifier = monitor.notifier = Notifier(sender, monitor.raft, sources, options.data_dir)
-        self._heartbeat = Heartbeat(monitor.raft, env.clock, log, self._get)
-        self._last_message = FatalErrorNotifier(sender, options.data_dir, lambda: self._receivers)
+        self._heartbeat = Heartbeat(monitor.raft, env.clock, log, self._send_heartbeat)
+        self._fatal_error_notifier = FatalErrorNotifier(sender, options.data_dir, lambda: self._receivers)
         self._tasks = TaskOwner(log)
         self._tasks.start(self._heartbeat.run(), "heartbeat")
-        self._tasks.start(self._last_message.resolve(lambda: bool(monitor.raft.leader_id)), "fatal error resolution")
+        self._tasks.start(
+            self._fatal_error_notifier.resolve(lambda: bool(monitor.raft.leader_id)), "fatal error resolution"
+        )
 
     def apply_options(self, options: Options) -> None:
         """Apply new options."""
@@ -81,16 +83,16 @@ class Notifications:
         await self._tasks.close()
         await self._notifier.close()
         if fatal_error and self._receivers:
-            await self._last_message.send(fatal_error)
+            await self._fatal_error_notifier.send(fatal_error)
 
-    async def _post(self, receiver: Receiver, message: Message) -> None:
+    async def _post_notification(self, receiver: Receiver, message: Message) -> None:
         """Send a notification. A redirect is a failure: following it would turn the POST into a GET."""
         headers = {name.lower(): (name, value) for name, value in (USER_AGENT, *message.headers, *receiver.headers)}
         await self._send(
             Request(url=receiver.url, method="POST", headers=tuple(headers.values()), body=message.body, follows=False)
         )
 
-    async def _get(self, url: str) -> None:
+    async def _send_heartbeat(self, url: str) -> None:
         """Send a heartbeat. A redirect is a failure, because a login page would otherwise count as a success."""
         await self._send(Request(url=url, headers=(USER_AGENT,), follows=False))
 

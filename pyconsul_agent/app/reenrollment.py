@@ -58,7 +58,7 @@ async def reenroll(
     files, data_dir = env.files, options.data_dir
     unlock = lock_data_dir(files, data_dir)
     try:
-        identity, token = stored_identity(files, data_dir) or Identity(), _token(options, files)
+        identity, token = stored_identity(files, data_dir) or Identity(), _join_token(options, files)
         next_key = f"{data_dir}/{NEXT_KEY_FILE}"
         key = _read_key(files, next_key) if files.exists(next_key) else own_key(files, data_dir, make=False)
         request = GrantRequest(
@@ -69,9 +69,11 @@ async def reenroll(
         )
         reply = await _retry_until_response(options, log, seeds, exchange_of(key), identity, request)
         if reply.grant is None:
-            raise ConfigError(_failure(options, reply.refusal))
+            raise ConfigError(_failure_message(options, reply.refusal))
         if options.server and reply.grant.role != SERVER:
-            raise ConfigError(_failure(options, "a server runs release 0.3.0, which does not support this: upgrade it"))
+            raise ConfigError(
+                _failure_message(options, "a server runs release 0.3.0, which does not support this: upgrade it")
+            )
         identity = replace(identity, grant=reply.grant)
         files.write_atomic(f"{data_dir}/{KEY_FILE}", issuing.key_pem(key).encode())
         keep_token(files, data_dir, identity, token)
@@ -88,7 +90,7 @@ async def reenroll(
     log.info("Promoted to a server" if options.server else "Re-enrolled after this machine was retired")
 
 
-def _token(options: Options, files: Files) -> str:
+def _join_token(options: Options, files: Files) -> str:
     """Return the join token provided for this start, falling back to the saved token."""
     given = options.enrolled and (options.enrolled.join_token or options.enrolled.unused_token)
     if given and role_of_token(given):
@@ -98,7 +100,9 @@ def _token(options: Options, files: Files) -> str:
     except FileNotFoundError:
         saved = ""
     if not role_of_token(saved):
-        raise ConfigError(_failure(options, f"{TOKEN_FILE} is missing or damaged: start the agent with -join-token"))
+        raise ConfigError(
+            _failure_message(options, f"{TOKEN_FILE} is missing or damaged: start the agent with -join-token")
+        )
     return saved
 
 
@@ -109,7 +113,7 @@ def _read_key(files: Files, path: str) -> issuing.Key:
         raise ConfigError(f"{path} is damaged: delete it and restart the agent") from None
 
 
-def _failure(options: Options, cause: str) -> str:
+def _failure_message(options: Options, cause: str) -> str:
     if options.server:
         return (
             f"cannot promote this client to a server: {cause}. Without the server token, it starts as a client, "

@@ -66,7 +66,7 @@ class Reloader:
         self._registry = registry
         self._log = log
         self._apply_reloaded_options = take_over
-        self._notices = notices
+        self._systemd_notifier = notices
         self._lock = asyncio.Lock()
         self._reload_requested = asyncio.Event()
         self.error = ""
@@ -98,7 +98,7 @@ class Reloader:
     async def reload(self) -> None:
         """Reload the configuration now. A ConfigError is logged and raised, and leaves everything unchanged."""
         async with self._lock:
-            self._notices.reloading()
+            self._systemd_notifier.reloading()
             try:
                 await self._reload()
             except (ConfigError, OSError, ValueError) as error:
@@ -109,7 +109,7 @@ class Reloader:
             else:
                 self.error = ""
             finally:
-                self._notices.ready()
+                self._systemd_notifier.ready()
 
     async def _reload(self) -> None:
         if self._reread is None:

@@ -92,22 +92,22 @@ def tls_settings(options: Options) -> tuple[TLSSettings, TLSSettings, str]:
     """
     rpc = options.tls.internal_rpc
     called = replace(
-        _tls_of(rpc),
+        _port_tls_settings(rpc),
         verify_outgoing=bool(rpc.verify_outgoing) or options.auto_encrypt.tls,
         verify_server_hostname=bool(rpc.verify_server_hostname),
     )
     name = (options.server_name or options.node_name) if options.enable_agent_tls_for_checks else ""
-    return called, _tls_of(options.tls.https), name
+    return called, _port_tls_settings(options.tls.https), name
 
 
 def grpc_tls_settings(options: Options) -> TLSSettings:
     """Return the TLS settings for the gRPC ports, without any files if both ports are closed."""
     if options.ports.grpc <= 0 and options.ports.grpc_tls <= 0:
         return TLSSettings()
-    return replace(_tls_of(options.tls.grpc), use_auto_cert=options.tls.grpc.use_auto_cert)
+    return replace(_port_tls_settings(options.tls.grpc), use_auto_cert=options.tls.grpc.use_auto_cert)
 
 
-def _plain_joins(options: Options) -> tuple[str, ...]:
+def _static_join_addresses(options: Options) -> tuple[str, ...]:
     return tuple(address for address in options.retry_join + options.start_join if not is_cloud(address))
 
 
@@ -125,7 +125,7 @@ def certificate_request(options: Options) -> CertificateRequest:
     )
 
 
-def _tls_of(port: PortTLS) -> TLSSettings:
+def _port_tls_settings(port: PortTLS) -> TLSSettings:
     return TLSSettings(
         ca_file=port.ca_file,
         ca_path=port.ca_path,
@@ -184,7 +184,7 @@ def _member_options(options: Options, node_id: str) -> dict[str, Any]:
         "verify_outgoing": options.encrypt_verify_outgoing,
         "lan": swim_config(LAN, options.gossip_lan),
         "lan_serf": _serf_config(options, "lan"),
-        "joins": _plain_joins(options),
+        "joins": _static_join_addresses(options),
         "search_network": options.search_network,
         "hold_timeout_s": options.performance.rpc_hold_timeout,
         "acl": acl_settings(options),
@@ -282,7 +282,7 @@ def node_info(options: Options, node_id: str) -> NodeInfo:
     """Return this node's own catalog registration."""
     lan, wan = options.resolved.advertise, options.resolved.advertise_wan or options.resolved.advertise
     tagged = dict(options.tagged_addresses)
-    tagged.update({"lan": lan, f"lan_ipv{_family(lan)}": lan, "wan": wan, f"wan_ipv{_family(wan)}": wan})
+    tagged.update({"lan": lan, f"lan_ipv{_ip_version(lan)}": lan, "wan": wan, f"wan_ipv{_ip_version(wan)}": wan})
     version = {"consul-version": options.presented.version} if options.presented.node_meta_has_version else {}
     return NodeInfo(
         name=options.node_name,
@@ -306,7 +306,7 @@ def merge_reloadable(old: SectionT, fresh: SectionT) -> SectionT:
     return cast(SectionT, replace(section, **changes))
 
 
-def _family(ip: str) -> int:
+def _ip_version(ip: str) -> int:
     return 6 if ":" in ip else 4
 
 

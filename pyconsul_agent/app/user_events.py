@@ -16,7 +16,7 @@ class UserEventHandler:
 
     def __init__(self, events: Events, execute: Callable[[Event], object] | None, log: Log) -> None:
         self._events = events
-        self._execute = execute
+        self._remote_exec = execute
         self._log = log
 
     def handle(self, event: UserEvent) -> None:
@@ -37,7 +37,7 @@ class UserEventHandler:
             self._log.debug("new event", event_name=taken.name, event_id=taken.id)
 
     def _on_remote_exec(self, event: Event) -> None:
-        if self._execute is None:
+        if self._remote_exec is None:
             self._log.info("ignoring remote exec event, disabled.", event_id=event.id)
         else:
-            self._execute(event)
+            self._remote_exec(event)
