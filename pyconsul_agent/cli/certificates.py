@@ -34,7 +34,7 @@ def make_authority(
     serial, key = secrets.randbits(SERIAL_BITS) | 1, issuing.make_key()
     template = issuing.Template(
         serial=serial,
-        subject=_subject(common_name or f"Consul Agent CA {serial}"),
+        subject=_ca_subject(common_name or f"Consul Agent CA {serial}"),
         public_key=key.public_key(),
         validity=_validity(days),
         ca=True,
@@ -77,7 +77,7 @@ def sign(
     if signer.public_key() != parent.public_key():
         raise Refused("the key does not match the CA certificate")
     name = f"{kind}.{datacenter}.{domain}"
-    names = _names(kind, name, [f"{node}.{name}"] if node else [], dns, addresses)
+    names = _subject_alt_names(kind, name, [f"{node}.{name}"] if node else [], dns, addresses)
     key = issuing.make_key()
     usages = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
     template = issuing.Template(
@@ -97,7 +97,9 @@ def sign(
     return made.encode(), issuing.key_pem(key).encode()
 
 
-def _names(kind: str, name: str, own: Sequence[str], dns: Sequence[str], addresses: Sequence[str]) -> list[Any]:
+def _subject_alt_names(
+    kind: str, name: str, own: Sequence[str], dns: Sequence[str], addresses: Sequence[str]
+) -> list[Any]:
     """Return the certificate's subject alternative names. Raises Refused."""
     from cryptography import x509
 
@@ -114,7 +116,7 @@ def _names(kind: str, name: str, own: Sequence[str], dns: Sequence[str], address
         raise Refused("failed to parse certificate") from None
 
 
-def _subject(common_name: str) -> Any:
+def _ca_subject(common_name: str) -> Any:
     """Return the subject of a CA. It names no organization, because the CA belongs to the user who creates it."""
     from cryptography import x509
     from cryptography.x509.oid import NameOID

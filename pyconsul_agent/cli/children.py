@@ -75,10 +75,10 @@ def describe_exit(code: int) -> str:
         return ""
     if code > 0:
         return f"exit status {code}"
-    return f"signal: {_SIGNALS.get(-code) or f'signal {-code}'}"
+    return f"signal: {_SIGNAL_NAMES.get(-code) or f'signal {-code}'}"
 
 
-_SIGNALS: dict[int, str] = {
+_SIGNAL_NAMES: dict[int, str] = {
     signal.SIGHUP: "hangup",
     signal.SIGINT: "interrupt",
     signal.SIGQUIT: "quit",

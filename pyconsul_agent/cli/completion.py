@@ -23,7 +23,7 @@ Flags = Callable[[str], Sequence[str]]
 
 def completions_for(line: str, commands: Sequence[str], flags_of: Flags) -> list[str]:
     """Return the completions for the end of `line`. `commands` holds full names such as `kv get`, and group names."""
-    *done, begun = _split(line[:LINE_CHARACTERS_MAX])
+    *done, begun = _split_words(line[:LINE_CHARACTERS_MAX])
     name = ""
     for word in done[1:]:
         longer = f"{name} {word}".strip()
@@ -40,7 +40,7 @@ def completions_for(line: str, commands: Sequence[str], flags_of: Flags) -> list
     return sorted(word for word in below if " " not in word and word.startswith(begun))
 
 
-def _split(line: str) -> list[str]:
+def _split_words(line: str) -> list[str]:
     """Split a line into words. The last is the word being typed, which is empty after a space."""
     try:
         words = shlex.split(line)
@@ -52,7 +52,7 @@ def _split(line: str) -> list[str]:
 # --- installing ----------------------------------------------------------------------------------------------------
 
 
-def _lines(program: str) -> dict[str, list[str]]:
+def _startup_file_lines(program: str) -> dict[str, list[str]]:
     """Return the lines to add to each shell startup file. Only existing files are modified."""
     command = shlex.quote(program)
     return {
@@ -61,7 +61,7 @@ def _lines(program: str) -> dict[str, list[str]]:
     }
 
 
-def _fish(program: str, name: str) -> str:
+def _fish_script(program: str, name: str) -> str:
     function = f"__complete_{name}"
     return (
         f"function {function}\n"
@@ -73,7 +73,7 @@ def _fish(program: str, name: str) -> str:
     )
 
 
-class _Changes:
+class _FileChanges:
     """The changes made to the user's files, and the problems found."""
 
     def __init__(self) -> None:
@@ -95,7 +95,7 @@ def update_shell_setup(
         )
         return 1
     install = arguments[0].lstrip("-") == INSTALL.lstrip("-")
-    changes = _Changes()
+    changes = _FileChanges()
     try:
         (_install if install else _uninstall)(Path(home), environ, program, changes)
     except OSError as error:
@@ -125,8 +125,8 @@ def _write(path: Path, text: str) -> None:
     path.write_bytes(text.encode("utf-8", "surrogateescape"))
 
 
-def _install(home: Path, environ: Mapping[str, str], program: str, changes: _Changes) -> None:
-    for file, lines in _lines(program).items():
+def _install(home: Path, environ: Mapping[str, str], program: str, changes: _FileChanges) -> None:
+    for file, lines in _startup_file_lines(program).items():
         path = home / file
         if not path.exists():
             continue
@@ -139,18 +139,18 @@ def _install(home: Path, environ: Mapping[str, str], program: str, changes: _Cha
         _write(path, text + before + "".join(f"{line}\n" for line in missing))
         changes.made.append(f"Added to {path}: {len(missing)} lines")
     for name, path in _fish_files(home, environ):
-        if path.exists() and _read(path) == _fish(program, name):
+        if path.exists() and _read(path) == _fish_script(program, name):
             changes.problems.append(f"already installed in {path}")
             continue
         path.parent.mkdir(exist_ok=True)
-        _write(path, _fish(program, name))
+        _write(path, _fish_script(program, name))
         changes.made.append(f"Written: {path}")
     if not changes.made and not changes.problems:
         changes.problems.append("did not find any shells to install")
 
 
-def _uninstall(home: Path, environ: Mapping[str, str], program: str, changes: _Changes) -> None:
-    for file, lines in _lines(program).items():
+def _uninstall(home: Path, environ: Mapping[str, str], program: str, changes: _FileChanges) -> None:
+    for file, lines in _startup_file_lines(program).items():
         path = home / file
         if not path.exists():
             continue

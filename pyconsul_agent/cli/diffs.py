@@ -19,7 +19,7 @@ def printable(text: str) -> str:
     )
 
 
-def _text(value: bytes) -> str | None:
+def _text_or_none(value: bytes) -> str | None:
     try:
         return None if b"\0" in value else value.decode()
     except UnicodeDecodeError:
@@ -28,7 +28,7 @@ def _text(value: bytes) -> str | None:
 
 def preview(value: bytes) -> str:
     """Return the beginning of a value on one line."""
-    if not (text := _text(value)):
+    if not (text := _text_or_none(value)):
         return f"({len(value)} bytes, not text)" if value else "(empty)"
     shown = printable(text[:PREVIEW_CHARACTERS])
     return shown if len(text) <= PREVIEW_CHARACTERS else f"{shown}... ({len(value)} bytes)"
@@ -38,11 +38,11 @@ def diff_lines(old: bytes, new: bytes) -> Iterator[str]:
     """Yield the hunks of a unified diff, or only the sizes for binary or very long values."""
     if old == new:
         return
-    before, after = _text(old), _text(new)
+    before, after = _text_or_none(old), _text_or_none(new)
     if before is None or after is None or max(before.count("\n"), after.count("\n")) > DIFF_LINES_MAX:
         yield f"The value differs: {len(old)} bytes before, {len(new)} after"
         return
-    lines = difflib.unified_diff(_lines(before), _lines(after), lineterm="\n")
+    lines = difflib.unified_diff(_split_lines(before), _split_lines(after), lineterm="\n")
     marks_end = bool(old and new) and before.endswith("\n") != after.endswith("\n")
     for line in list(lines)[2:]:
         yield "\t".join(map(printable, line.removesuffix("\n").split("\t")))
@@ -50,6 +50,6 @@ def diff_lines(old: bytes, new: bytes) -> Iterator[str]:
             yield "\\ No newline at end of value"
 
 
-def _lines(text: str) -> list[str]:
+def _split_lines(text: str) -> list[str]:
     *whole, last = text.split("\n")
     return [f"{line}\n" for line in whole] + ([last] if last else [])

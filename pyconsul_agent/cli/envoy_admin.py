@@ -89,9 +89,9 @@ class EnvoyConfig:
         self.listener_errors: dict[str, str] = {
             state.get("name", ""): state["error_state"].get("details", "") for state in states if "error_state" in state
         }
-        self.routes = _by_name(sections.get("dynamic_route_configs", ()), "route_config")
+        self.routes = _index_by_name(sections.get("dynamic_route_configs", ()), "route_config")
         clusters = (*sections.get("static_clusters", ()), *sections.get("dynamic_active_clusters", ()))
-        self.clusters = _by_name(clusters, "cluster")
+        self.clusters = _index_by_name(clusters, "cluster")
         self._secrets = sections.get("dynamic_active_secrets", ())
 
     def uses_tls(self) -> bool:
@@ -108,19 +108,21 @@ class EnvoyConfig:
         found: set[str] = set()
         for listener in self.listeners:
             if _is_of_gateway(listener):
-                found.update(_service_of(cluster) for path in self._paths([listener]) for cluster in path.clusters)
+                found.update(
+                    _service_of(cluster) for path in self._traffic_paths([listener]) for cluster in path.clusters
+                )
             elif listener.get("traffic_direction") != "INBOUND":
-                found.add(_identifier(listener))
+                found.add(_listener_id(listener))
         return sorted(found.difference(NOT_UPSTREAMS, [""]))
 
     def paths_of(self, identifier: str) -> list[TrafficPath]:
         """Return the traffic paths of the listeners with this ID."""
-        return self._paths([listener for listener in self.listeners if _identifier(listener) == identifier])
+        return self._traffic_paths([listener for listener in self.listeners if _listener_id(listener) == identifier])
 
     def gateway_paths(self, service: str) -> list[TrafficPath]:
         """Return the gateway's traffic paths to a service, each reduced to that service's clusters."""
         found = []
-        for path in self._paths([listener for listener in self.listeners if _is_of_gateway(listener)]):
+        for path in self._traffic_paths([listener for listener in self.listeners if _is_of_gateway(listener)]):
             clusters = [cluster for cluster in path.clusters if f".{_service_of(cluster)}".endswith(f".{service}")]
             if clusters:
                 found.append(replace(path, clusters=clusters))
@@ -130,10 +132,10 @@ class EnvoyConfig:
         """Return the traffic paths that a transparent proxy selects by destination address."""
         return [path for path in self.paths_of(TRANSPARENT_LISTENER) if path.addresses]
 
-    def _paths(self, listeners: Sequence[Json]) -> list[TrafficPath]:
-        return [self._path(chain) for listener in listeners for chain in _forwarding_chains(listener)]
+    def _traffic_paths(self, listeners: Sequence[Json]) -> list[TrafficPath]:
+        return [self._traffic_path(chain) for listener in listeners for chain in _forwarding_chains(listener)]
 
-    def _path(self, chain: Json) -> TrafficPath:
+    def _traffic_path(self, chain: Json) -> TrafficPath:
         ranges = chain.get("filter_chain_match", {}).get("prefix_ranges", ())
         addresses = [address_range["address_prefix"] for address_range in ranges]
         config = chain["filters"][-1].get("typed_config", {})
@@ -143,17 +145,17 @@ class EnvoyConfig:
                 [name for name in self.clusters if name.endswith(suffix) and "~" not in name], is_http=False
             )
         if "rds" not in config and "route_config" not in config:
-            return TrafficPath(list(_clusters(config)), is_http=False, addresses=addresses)
+            return TrafficPath(list(_target_clusters(config)), is_http=False, addresses=addresses)
         name = config.get("rds", {}).get("route_config_name", "")
         table = config.get("route_config") or self.routes.get(name)
         if table is None:
             return TrafficPath([], is_http=True, addresses=addresses, missing_routes=name)
         routes = [route for host in table.get("virtual_hosts", ()) for route in host.get("routes", ())]
-        clusters = {cluster for route in routes for cluster in _clusters(route.get("route", {}))}
+        clusters = {cluster for route in routes for cluster in _target_clusters(route.get("route", {}))}
         return TrafficPath(sorted(clusters), is_http=True, addresses=addresses)
 
 
-def _by_name(rows: Sequence[Json], key: str) -> dict[str, Json]:
+def _index_by_name(rows: Sequence[Json], key: str) -> dict[str, Json]:
     return {row[key].get("name", ""): row[key] for row in rows if key in row}
 
 
@@ -176,7 +178,7 @@ def _is_of_gateway(listener: Json) -> bool:
     for chain in _forwarding_chains(listener):
         if chain["filters"][-1].get("typed_config", {}).get("stat_prefix", "").startswith(GATEWAY_STATISTICS):
             return True
-        if "server_names" in chain.get("filter_chain_match", {}) and _identifier(listener) not in NOT_UPSTREAMS:
+        if "server_names" in chain.get("filter_chain_match", {}) and _listener_id(listener) not in NOT_UPSTREAMS:
             return True
     return False
 
@@ -187,7 +189,7 @@ def _service_of(cluster: str) -> str:
     return match[1] if match else ""
 
 
-def _identifier(listener: Json) -> str:
+def _listener_id(listener: Json) -> str:
     """Return a listener's ID, which precedes the address in its name. Both may contain colons."""
     name, address = str(listener.get("name", "")), listener.get("address", {})
     if "pipe" in address:
@@ -196,7 +198,7 @@ def _identifier(listener: Json) -> str:
     return name.removesuffix(f":{socket.get('address')}:{socket.get('port_value')}")
 
 
-def _clusters(action: Json) -> Iterator[str]:
+def _target_clusters(action: Json) -> Iterator[str]:
     """Yield the clusters of a route's action or of a TCP filter."""
     if "cluster" in action:
         yield action["cluster"]

@@ -51,14 +51,14 @@ def find_only_gateway(api: API, kind: str, name: str) -> str:
 
 def local_address(context: Context) -> str:
     """Return the `host:port` from `-address`, to which the gateway's check connects."""
-    address = _address("address", context.text("address"))
+    address = _parse_address("address", context.text("address"))
     return endpoint(address["Address"] or LOOPBACK, address["Port"])
 
 
 def register(context: Context, api: API, kind: str, proxy_id: str) -> None:
     """Register the gateway, with a TCP check. An API gateway gets none, because its ports depend on its routes."""
     name = context.text("service") or kind
-    lan, wan = (_address(flag, context.text(flag)) for flag in ("address", "wan-address"))
+    lan, wan = (_parse_address(flag, context.text(flag)) for flag in ("address", "wan-address"))
     check = {
         "Name": f"{kind} listening",
         "TCP": local_address(context),
@@ -70,7 +70,7 @@ def register(context: Context, api: API, kind: str, proxy_id: str) -> None:
     service = {"Kind": kind, "Name": name, "ID": proxy_id, **lan, "TaggedAddresses": tagged}
     if kind != "api-gateway":
         service["Check"] = check
-    if binding := _binding(context, lan["Address"], wan["Address"]):
+    if binding := _bind_config(context, lan["Address"], wan["Address"]):
         service["Proxy"] = {"Config": {"envoy_gateway_no_default_bind": True, **binding}}
     try:
         api.body(register_call({}, service))
@@ -80,11 +80,11 @@ def register(context: Context, api: API, kind: str, proxy_id: str) -> None:
         context.print_line(f"Registered service: {name}")
 
 
-def _binding(context: Context, lan: str, wan: str) -> dict[str, Any]:
+def _bind_config(context: Context, lan: str, wan: str) -> dict[str, Any]:
     if pairs := [binding.partition("=") for binding in context.flag_values("bind-address")]:
         if not all(equals for _, equals, _ in pairs):
             raise ValueError("Invalid -bind-address: expected <name>=<ip>:<port>")
-        return {"envoy_gateway_bind_addresses": {name: _address("bind-address", text) for name, _, text in pairs}}
+        return {"envoy_gateway_bind_addresses": {name: _parse_address("bind-address", text) for name, _, text in pairs}}
     if lan and not _is_local(lan):
         raise ValueError(
             f'The LAN address "{lan}" will not be bindable. '
@@ -101,7 +101,7 @@ def _is_local(host: str) -> bool:
     return ip.is_loopback or any(address.ip == str(ip) for address in RealInterfaces().addresses())
 
 
-def _address(flag: str, text: str) -> dict[str, Any]:
+def _parse_address(flag: str, text: str) -> dict[str, Any]:
     """Parse `host:port`, `:port` or an IP address, any of which may be a template."""
     try:
         text = expand(text, RealInterfaces().addresses()) if "{{" in text else text

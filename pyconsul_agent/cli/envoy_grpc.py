@@ -28,7 +28,7 @@ class _Ports(Record):
 
 def agent_grpc_target(context: Context, api: API) -> tuple[dict[str, Any], dict[str, Any] | None]:
     """Return the agent's address for Envoy, and its common TLS context. Raises ValueError or ConfigError."""
-    if url := _setting(context, "grpc-addr", "CONSUL_GRPC_ADDR"):
+    if url := _flag_or_env(context, "grpc-addr", "CONSUL_GRPC_ADDR"):
         with_tls = _speaks_tls(context, api, url)
     else:
         url, with_tls = _discover_address(context, api)
@@ -53,11 +53,11 @@ def validation_context(file: str, folder: str) -> dict[str, Any] | None:
     return {"trusted_ca": {"inline_string": text}} if text else None
 
 
-def _setting(context: Context, flag: str, variable: str) -> str:
+def _flag_or_env(context: Context, flag: str, variable: str) -> str:
     return context.text(flag) or context.environ.get(variable, "")
 
 
-def _ports(api: API) -> _Ports:
+def _fetch_grpc_ports(api: API) -> _Ports:
     agent = api.json(call(LocalAgent.info))
     plain, secure = (agent["DebugConfig"].get(key) or [] for key in ("GRPCAddrs", "GRPCTLSAddrs"))
     return _Ports(plain, secure, bool(secure) or "Ports" in (agent.get("xDS") or ()))
@@ -72,7 +72,7 @@ def _speaks_tls(context: Context, api: API, url: str) -> bool:
     if api.scheme != "https":
         return False
     try:
-        ports = _ports(api)
+        ports = _fetch_grpc_ports(api)
     except APIError:  # without agent:read, assume that gRPC is set up like HTTP
         return True
     is_secure = any(address.rpartition(":")[2] == url.rpartition(":")[2] for address in ports.secure)
@@ -83,7 +83,7 @@ def _discover_address(context: Context, api: API) -> tuple[str, bool]:
     """Return the gRPC address that the agent reports, and whether it uses TLS."""
     is_https = api.scheme == "https"
     try:
-        ports = _ports(api)
+        ports = _fetch_grpc_ports(api)
     except APIError as error:
         context.print_error(
             f"Assuming -grpc-addr={DEFAULT_GRPC}, because the agent's port cannot be read (needs agent:read): {error}"
@@ -103,14 +103,14 @@ def _discover_address(context: Context, api: API) -> tuple[str, bool]:
 
 
 def _own_ca_paths(context: Context) -> tuple[str, str]:
-    file = _setting(context, "grpc-ca-file", "CONSUL_GRPC_CACERT")
-    return file, _setting(context, "grpc-ca-path", "CONSUL_GRPC_CAPATH")
+    file = _flag_or_env(context, "grpc-ca-file", "CONSUL_GRPC_CACERT")
+    return file, _flag_or_env(context, "grpc-ca-path", "CONSUL_GRPC_CAPATH")
 
 
 def _ca_paths(context: Context) -> tuple[str, str]:
     if any(own := _own_ca_paths(context)):
         return own
-    return _setting(context, "ca-file", "CONSUL_CACERT"), _setting(context, "ca-path", "CONSUL_CAPATH")
+    return _flag_or_env(context, "ca-file", "CONSUL_CACERT"), _flag_or_env(context, "ca-path", "CONSUL_CAPATH")
 
 
 def _tls(context: Context, api: API, at: dict[str, Any]) -> dict[str, Any]:
@@ -122,8 +122,8 @@ def _tls(context: Context, api: API, at: dict[str, Any]) -> dict[str, Any]:
         ]
     tls: dict[str, Any] = {"validation_context": validation}
     pair = {
-        "certificate_chain": _setting(context, "client-cert", "CONSUL_CLIENT_CERT"),
-        "private_key": _setting(context, "client-key", "CONSUL_CLIENT_KEY"),
+        "certificate_chain": _flag_or_env(context, "client-cert", "CONSUL_CLIENT_CERT"),
+        "private_key": _flag_or_env(context, "client-key", "CONSUL_CLIENT_KEY"),
     }
     if any(pair.values()) and not all(pair.values()):
         raise ValueError("both client cert and client key must be provided")

@@ -41,9 +41,17 @@ REDIRECT_ERROR = (
 )
 TLS_VERIFY_ERROR = "tls: failed to verify certificate: "
 PATH_SAFE = "/:@!$&'()*+,;=~-._"
-_TRUE = {"keys": "", "recurse": "", "stale": "", "global": "", "wan": "1", "prune": "1", "passing": "1"}
+_TRUE_VALUE_BY_PARAMETER = {
+    "keys": "",
+    "recurse": "",
+    "stale": "",
+    "global": "",
+    "wan": "1",
+    "prune": "1",
+    "passing": "1",
+}
 """The Go client's values for boolean query parameters that it does not send as "true". Errors show the URL."""
-_SENT_EMPTY = {"separator", "segment", "loglevel", "reason", "source", "destination", "name"}
+_ALWAYS_SENT_PARAMETERS = {"separator", "segment", "loglevel", "reason", "source", "destination", "name"}
 """The parameters that the Go client sends even when they are empty."""
 
 
@@ -100,7 +108,7 @@ class API:
 
     def reply(self, call: Call[Any], file: Readable | None = None) -> Reply:
         """Return the response, whatever its status. `file` supplies a body of any size. Raises APIError."""
-        return self._require_agent_reply(call, self._receive(call, file))
+        return self._require_agent_reply(call, self._fetch_reply(call, file))
 
     def _require_agent_reply(self, call: Call[Any], reply: Reply) -> Reply:
         """Return the reply, or raise APIError for another server's 404, which would read as "there are no keys"."""
@@ -113,7 +121,7 @@ class API:
             raise APIError(f'{call.method.capitalize()} "{self.url(call)}": {NOT_AN_AGENT}')
         return reply
 
-    def _receive(self, call: Call[Any], file: Readable | None) -> Reply:
+    def _fetch_reply(self, call: Call[Any], file: Readable | None) -> Reply:
         if self.timeout_s is None or call.method != "GET":
             with self._exchange(call, file) as answer:
                 return build_reply(answer.status, answer.getheader, answer.read())
@@ -184,7 +192,7 @@ class API:
             answer = stack.enter_context(self._open_response(call))
             done = stack.pop_all()
         with closing(done):
-            yield answer.getheader, _pieces(answer)
+            yield answer.getheader, _read_chunks(answer)
 
     def send(
         self, method: str, target: str, body: bytes = b"", *, timeout: Duration | None = None, token: str | None = None
@@ -199,7 +207,7 @@ class API:
     def explain(self, error: ConsulError) -> str:
         """Describe an error of the typed client in the wording of Consul's Go client."""
         if isinstance(error, errors.NoAnswer) and isinstance(error.__cause__, Exception):
-            return self._describe(error.method, error.target, error.__cause__)
+            return self._describe_failure(error.method, error.target, error.__cause__)
         if isinstance(error, errors.APIError) and error.method:
             return _unexpected_status(error.status, error.body)
         return str(error)
@@ -207,9 +215,9 @@ class API:
     def target(self, call: Call[Any]) -> str:
         """Return the path and query as Go's client writes them, including the flags' parameters."""
         query = {
-            name: _TRUE.get(name, "true") if value is True else value
+            name: _TRUE_VALUE_BY_PARAMETER.get(name, "true") if value is True else value
             for name, value in sorted({**self.shared_query, **call.query}.items())
-            if value is not None and value is not False and (value != "" or name in _SENT_EMPTY)
+            if value is not None and value is not False and (value != "" or name in _ALWAYS_SENT_PARAMETERS)
         }
         # Escape double slashes, or an ID would lose one of them.
         path = quote(unquote(call.path), safe=PATH_SAFE).replace("//", "/%2F")
@@ -223,7 +231,7 @@ class API:
             with transport.exchange(call.method, target, file or call.body or None) as answer:
                 yield answer
         except TRANSPORT_ERRORS as error:
-            raise APIError(self._describe(call.method, target, error)) from None
+            raise APIError(self._describe_failure(call.method, target, error)) from None
 
     @contextmanager
     def _open_response(self, call: Call[Any]) -> Iterator[http.client.HTTPResponse]:
@@ -232,11 +240,11 @@ class API:
                 expect_ok(Reply(answer.status, 0, answer.read(ERROR_BODY_BYTES_MAX)))
             yield answer
 
-    def _describe(self, method: str, target: str, error: Exception) -> str:
+    def _describe_failure(self, method: str, target: str, error: Exception) -> str:
         self.contact.has_failed = _is_dial_failure(error)
-        return f'{method.capitalize()} "{self.scheme}://{self.host}{target}": {self._reason(error)}'
+        return f'{method.capitalize()} "{self.scheme}://{self.host}{target}": {self._error_reason(error)}'
 
-    def _reason(self, error: Exception) -> str:
+    def _error_reason(self, error: Exception) -> str:
         if isinstance(error, http.client.RemoteDisconnected):
             return "EOF"
         if has_code(error, ErrorCode.TLS_NOT_SPOKEN):
@@ -282,7 +290,7 @@ def decode_body(body: bytes) -> Any:
         raise APIError(f"invalid JSON in response: {error}") from None
 
 
-def _pieces(answer: http.client.HTTPResponse) -> Iterator[bytes]:
+def _read_chunks(answer: http.client.HTTPResponse) -> Iterator[bytes]:
     try:
         yield from iter(partial(answer.read, PIECE_BYTES), b"")
     except TRANSPORT_ERRORS:
@@ -314,7 +322,7 @@ ENV_VARS = {
     "tls-server-name": "CONSUL_TLS_SERVER_NAME",
 }
 """The environment variable that each flag overrides."""
-_FAILED_STEPS = {
+_SETUP_ERROR_PREFIXES = {
     "CONSUL_HTTP_TOKEN_FILE": "Error loading token file: ",
     "CONSUL_CACERT or CONSUL_CAPATH": "Error loading CA File: ",
 }
@@ -337,7 +345,7 @@ def build_api(
         settings.pop("CONSUL_HTTP_TOKEN_FILE", None)
     for name in ("CONSUL_HTTP_SSL", "CONSUL_HTTP_SSL_VERIFY"):
         if environ.get(name):
-            settings[name] = str(_boolean(name, environ[name], err))
+            settings[name] = str(_parse_env_bool(name, environ[name], err))
     require_one_address(settings.get("CONSUL_HTTP_ADDR", ""), is_flag=bool(values.get("http-addr")))
     scheme, separator, _ = settings.get("CONSUL_HTTP_ADDR", "").partition("://")
     if separator and scheme not in ("http", "https", "unix"):
@@ -356,7 +364,7 @@ def _translate_setup_errors() -> Iterator[None]:
         yield
     except BadVariable as error:
         variable, reason = error.args
-        raise SetupError(_FAILED_STEPS.get(variable, "") + reason) from None
+        raise SetupError(_SETUP_ERROR_PREFIXES.get(variable, "") + reason) from None
     except ConfigError as error:
         raise SetupError(str(error)) from None
 
@@ -370,7 +378,7 @@ def _shared_query(values: Mapping[str, Value], environ: Mapping[str, str]) -> Qu
     return {name: value for name, value in query.items() if value} | ({"stale": True} if values.get("stale") else {})
 
 
-def _boolean(name: str, text: str, err: TextIO) -> bool:
+def _parse_env_bool(name: str, text: str, err: TextIO) -> bool:
     try:
         return parse_bool(text)
     except ValueError as error:

@@ -48,7 +48,7 @@ class IPCClient:
 
     def __init__(self, address: str) -> None:
         """Dial `host:port`, or a unix socket whose path begins with `/`. Raises DialFailed and IPCError."""
-        self._messages = MessageSplitter(bytes_max=ANSWER_BYTES_MAX, values_max=ANSWER_VALUES_MAX)
+        self._splitter = MessageSplitter(bytes_max=ANSWER_BYTES_MAX, values_max=ANSWER_VALUES_MAX)
         self._seq = 0
         self._socket = _dial(address)
         try:
@@ -116,7 +116,7 @@ class IPCClient:
         try:
             self._socket.sendall(encode(header) if body is None else encode(header, body))
         except OSError as error:
-            raise IPCError(f"write: {_reason(error)}") from None
+            raise IPCError(f"write: {_error_reason(error)}") from None
 
     def _read_header(self) -> None:
         if error := self._error_of_header():
@@ -130,13 +130,13 @@ class IPCClient:
 
     def _read_value(self) -> Any:
         try:
-            while (value := self._messages.next_value()) is None:
+            while (value := self._splitter.next_value()) is None:
                 data = self._socket.recv(READ_BYTES)
                 if not data:
                     raise IPCError("EOF")
-                self._messages.feed(data)
+                self._splitter.feed(data)
         except OSError as error:
-            raise IPCError(f"read: {_reason(error)}") from None
+            raise IPCError(f"read: {_error_reason(error)}") from None
         return value[0]
 
 
@@ -155,7 +155,7 @@ def _dial(address: str) -> socket.socket:
         raise DialFailed(f"dial tcp {address}: i/o timeout") from None
     except OSError as error:
         network = f"unix {path}" if path.startswith("/") else f"tcp {address}"
-        raise DialFailed(f"dial {network}: connect: {_reason(error)}") from None
+        raise DialFailed(f"dial {network}: connect: {_error_reason(error)}") from None
     except ValueError:
         raise DialFailed(f"dial tcp: address {address}: invalid port") from None
     connection.settimeout(None)
@@ -172,7 +172,7 @@ def _dial_unix(path: str) -> socket.socket:
     return connection
 
 
-def _reason(error: OSError) -> str:
+def _error_reason(error: OSError) -> str:
     if error.errno == errno.ECONNRESET:
         return "connection reset by peer"
     return os.strerror(error.errno).lower() if error.errno is not None else str(error)

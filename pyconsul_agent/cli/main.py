@@ -48,20 +48,24 @@ class Entry:
     old_form: tuple[str, tuple[str, ...]] | None = None
 
 
-_SUB = "<subcommand> [options] [args]"
+_SUBCOMMAND_USAGE = "<subcommand> [options] [args]"
 
 COMMANDS: dict[str, Entry] = {
     "acl": Entry(
-        "Manages access control", group_usage=_SUB, help="Manages ACL tokens, policies, roles and auth methods."
+        "Manages access control",
+        group_usage=_SUBCOMMAND_USAGE,
+        help="Manages ACL tokens, policies, roles and auth methods.",
     ),
-    "acl auth-method": Entry("Manages auth methods", group_usage=_SUB, help="Auth methods verify logins."),
+    "acl auth-method": Entry("Manages auth methods", group_usage=_SUBCOMMAND_USAGE, help="Auth methods verify logins."),
     "acl auth-method create": Entry("Creates an auth method", "acl.auth_methods:CREATE"),
     "acl auth-method delete": Entry("Deletes an auth method", "acl.auth_methods:DELETE"),
     "acl auth-method list": Entry("Lists auth methods", "acl.auth_methods:LIST"),
     "acl auth-method read": Entry("Shows an auth method", "acl.auth_methods:READ"),
     "acl auth-method update": Entry("Updates an auth method", "acl.auth_methods:UPDATE"),
     "acl binding-rule": Entry(
-        "Manages binding rules", group_usage=_SUB, help="Binding rules determine the permissions that a login receives."
+        "Manages binding rules",
+        group_usage=_SUBCOMMAND_USAGE,
+        help="Binding rules determine the permissions that a login receives.",
     ),
     "acl binding-rule create": Entry("Creates a binding rule", "acl.binding_rules:CREATE"),
     "acl binding-rule delete": Entry("Deletes a binding rule", "acl.binding_rules:DELETE"),
@@ -69,13 +73,15 @@ COMMANDS: dict[str, Entry] = {
     "acl binding-rule read": Entry("Shows a binding rule", "acl.binding_rules:READ"),
     "acl binding-rule update": Entry("Updates a binding rule", "acl.binding_rules:UPDATE"),
     "acl bootstrap": Entry("Creates the initial management token", "acl.tokens:BOOTSTRAP"),
-    "acl policy": Entry("Manages policies", group_usage=_SUB, help="A policy is a named set of rules."),
+    "acl policy": Entry("Manages policies", group_usage=_SUBCOMMAND_USAGE, help="A policy is a named set of rules."),
     "acl policy create": Entry("Creates a policy", "acl.policies:CREATE"),
     "acl policy delete": Entry("Deletes a policy", "acl.policies:DELETE"),
     "acl policy list": Entry("Lists policies", "acl.policies:LIST"),
     "acl policy read": Entry("Shows a policy", "acl.policies:READ"),
     "acl policy update": Entry("Updates a policy", "acl.policies:UPDATE"),
-    "acl role": Entry("Manages roles", group_usage=_SUB, help="A role bundles policies and identities for tokens."),
+    "acl role": Entry(
+        "Manages roles", group_usage=_SUBCOMMAND_USAGE, help="A role bundles policies and identities for tokens."
+    ),
     "acl role create": Entry("Creates a role", "acl.roles:CREATE"),
     "acl role delete": Entry("Deletes a role", "acl.roles:DELETE"),
     "acl role list": Entry("Lists roles", "acl.roles:LIST"),
@@ -83,13 +89,15 @@ COMMANDS: dict[str, Entry] = {
     "acl role update": Entry("Updates a role", "acl.roles:UPDATE"),
     "acl set-agent-token": Entry("Sets a token for the agent's own use", "acl.agent_token:SET"),
     "acl templated-policy": Entry(
-        "Shows templated policies", group_usage=_SUB, help="Templated policies are built-in rules for common use cases."
+        "Shows templated policies",
+        group_usage=_SUBCOMMAND_USAGE,
+        help="Templated policies are built-in rules for common use cases.",
     ),
     "acl templated-policy list": Entry("Lists templated policies", "acl.templated_policies:LIST"),
     "acl templated-policy preview": Entry("Shows the rules of a templated policy", "acl.templated_policies:PREVIEW"),
     "acl templated-policy read": Entry("Shows a templated policy", "acl.templated_policies:READ"),
     "acl token": Entry(
-        "Manages tokens", group_usage=_SUB, help="A token grants requests the permissions of its policies."
+        "Manages tokens", group_usage=_SUBCOMMAND_USAGE, help="A token grants requests the permissions of its policies."
     ),
     "acl token clone": Entry("Copies a token", "acl.tokens:CLONE"),
     "acl token create": Entry("Creates a token", "acl.tokens:CREATE"),
@@ -101,16 +109,20 @@ COMMANDS: dict[str, Entry] = {
     "agent": Entry("Runs a Consul agent", "agent:AGENT"),
     "apply": Entry("Writes the settings in a directory to the cluster", "apply:APPLY"),
     "backup": Entry(
-        "Checks backups", group_usage=_SUB, help="These commands work on the backups of an enrolled cluster."
+        "Checks backups",
+        group_usage=_SUBCOMMAND_USAGE,
+        help="These commands work on the backups of an enrolled cluster.",
     ),
     "backup verify": Entry("Checks that a backup can be restored", "backup:VERIFY"),
-    "catalog": Entry("Interact with the catalog", group_usage=_SUB, help="Reads the catalog of nodes and services."),
+    "catalog": Entry(
+        "Interact with the catalog", group_usage=_SUBCOMMAND_USAGE, help="Reads the catalog of nodes and services."
+    ),
     "catalog datacenters": Entry("Lists all known datacenters", "catalog:DATACENTERS"),
     "catalog nodes": Entry("Lists all nodes in the given datacenter", "catalog:NODES"),
     "catalog services": Entry("Lists all registered services in a datacenter", "catalog:SERVICES"),
     "cluster": Entry(
         "Manages an enrolled cluster",
-        group_usage=_SUB,
+        group_usage=_SUBCOMMAND_USAGE,
         help="These commands manage a cluster that was created with `agent -init`.",
     ),
     "cluster prepare": Entry("Creates the files to start all machines in parallel", "cluster_prepare:PREPARE"),
@@ -122,7 +134,7 @@ COMMANDS: dict[str, Entry] = {
     "cluster remove": Entry("Removes a stolen machine and replaces its secrets", "cluster:REMOVE"),
     "cluster retire": Entry("Retires machines that are gone, and frees their names", "cluster_machines:RETIRE"),
     "cluster rotate": Entry(
-        "Rotates a cluster secret", group_usage=_SUB, help="Requests keep working during a rotation."
+        "Rotates a cluster secret", group_usage=_SUBCOMMAND_USAGE, help="Requests keep working during a rotation."
     ),
     "cluster rotate admin": Entry("Replaces admin.token", "cluster:ROTATE_ADMIN"),
     "cluster rotate backup": Entry("Replaces the backup key", "cluster_backup_key:ROTATE_BACKUP"),
@@ -131,7 +143,9 @@ COMMANDS: dict[str, Entry] = {
     "cluster takeover": Entry("Lets a restored cluster take over the surviving machines", "cluster_takeover:TAKEOVER"),
     "cluster token": Entry("Creates, lists and revokes join tokens", "cluster:TOKEN"),
     "config": Entry(
-        "Interact with central configurations", group_usage=_SUB, help="Manages central configuration entries."
+        "Interact with central configurations",
+        group_usage=_SUBCOMMAND_USAGE,
+        help="Manages central configuration entries.",
     ),
     "config delete": Entry("Deletes a central configuration entry", "config_entries:DELETE"),
     "config explain": Entry("Describes an agent configuration key", "config_explain:EXPLAIN"),
@@ -143,12 +157,12 @@ COMMANDS: dict[str, Entry] = {
     "configtest": Entry("Checks configuration files (old name of validate)", "validate:CONFIGTEST"),
     "connect": Entry(
         "Interact with Connect",
-        group_usage=_SUB,
+        group_usage=_SUBCOMMAND_USAGE,
         help="Manages certificates and proxies for the service mesh.",
     ),
     "connect ca": Entry(
         "Configures the certificate authority",
-        group_usage=_SUB,
+        group_usage=_SUBCOMMAND_USAGE,
         help="Manages the Connect CA. Requires connect.enabled on the servers.",
     ),
     "connect ca get-config": Entry("Shows the configuration of the CA", "connect_ca:GET_CONFIG"),
@@ -170,7 +184,7 @@ COMMANDS: dict[str, Entry] = {
     "install": Entry("Installs the agent as a systemd service", "install:INSTALL"),
     "intention": Entry(
         "Interact with Connect service intentions",
-        group_usage=_SUB,
+        group_usage=_SUBCOMMAND_USAGE,
         help="Manages which services may connect. Requires connect.enabled on the servers.",
     ),
     "intention check": Entry("Checks whether a connection would be allowed", "intentions:CHECK"),
@@ -182,7 +196,9 @@ COMMANDS: dict[str, Entry] = {
     "join": Entry("Tell Consul agent to join cluster", "membership:JOIN"),
     "keygen": Entry("Generates a new encryption key", "keygen:KEYGEN"),
     "keyring": Entry("Manages gossip layer encryption keys", "keyring:KEYRING"),
-    "kv": Entry("Interact with the key-value store", group_usage=_SUB, help="Reads and writes the key-value store."),
+    "kv": Entry(
+        "Interact with the key-value store", group_usage=_SUBCOMMAND_USAGE, help="Reads and writes the key-value store."
+    ),
     "kv delete": Entry("Removes data from the KV store", "kv:DELETE"),
     "kv export": Entry("Exports a tree from the KV store as JSON", "kv:EXPORT"),
     "kv forget": Entry("Erases the earlier values of a key from all journals", "history:KV_FORGET"),
@@ -199,13 +215,15 @@ COMMANDS: dict[str, Entry] = {
     "maint": Entry("Controls maintenance mode for a node or service", "maint:MAINT"),
     "members": Entry("Lists the members of a Consul cluster", "members:MEMBERS"),
     "migrate": Entry(
-        "Prepares a migration from a Consul cluster", group_usage=_SUB, help="Prepares a migration from Consul."
+        "Prepares a migration from a Consul cluster",
+        group_usage=_SUBCOMMAND_USAGE,
+        help="Prepares a migration from Consul.",
     ),
     "migrate check": Entry("Lists what would stop working after the migration", "migrate:CHECK"),
     "monitor": Entry("Stream logs from a Consul agent", "monitor:MONITOR"),
     "notify": Entry(
         "Tests notifications and dismisses problems",
-        group_usage=_SUB,
+        group_usage=_SUBCOMMAND_USAGE,
         help="Servers send notifications about failures.",
     ),
     "notify dismiss": Entry("Stops reporting a missing service", "notify:DISMISS"),
@@ -217,7 +235,7 @@ COMMANDS: dict[str, Entry] = {
     ),
     "operator autopilot": Entry(
         "Shows and changes autopilot's settings",
-        group_usage=_SUB,
+        group_usage=_SUBCOMMAND_USAGE,
         help="Manages autopilot's settings and shows its view of server health.",
     ),
     "operator autopilot get-config": Entry("Display the current Autopilot configuration", "autopilot:GET"),
@@ -233,9 +251,13 @@ COMMANDS: dict[str, Entry] = {
     "operator raft remove-peer": Entry("Remove a Consul server from the Raft configuration", "operator:REMOVE_PEER"),
     "operator raft transfer-leader": Entry("Transfers leadership to another server", "operator:TRANSFER_LEADER"),
     "operator recover": Entry("Recovers from lost quorum with the surviving servers", "recover:RECOVER"),
-    "operator usage": Entry("Shows catalog usage", group_usage=_SUB, help="Reports the size of the catalog."),
+    "operator usage": Entry(
+        "Shows catalog usage", group_usage=_SUBCOMMAND_USAGE, help="Reports the size of the catalog."
+    ),
     "operator usage instances": Entry("Counts nodes, services and their instances", "usage:INSTANCES"),
-    "peering": Entry("Connects this cluster with others", group_usage=_SUB, help="Peers share exported services."),
+    "peering": Entry(
+        "Connects this cluster with others", group_usage=_SUBCOMMAND_USAGE, help="Peers share exported services."
+    ),
     "peering delete": Entry("Deletes a peering", "peering:DELETE"),
     "peering establish": Entry("Peers with the cluster that generated a token", "peering:ESTABLISH"),
     "peering generate-token": Entry("Prints a peering token for another cluster", "peering:GENERATE_TOKEN"),
@@ -244,7 +266,9 @@ COMMANDS: dict[str, Entry] = {
     "reload": Entry("Triggers the agent to reload configuration files", "membership:RELOAD"),
     "rtt": Entry("Estimates the round-trip time between nodes", "rtt:RTT"),
     "services": Entry(
-        "Interact with services", group_usage=_SUB, help="Manages the services registered with the local agent."
+        "Interact with services",
+        group_usage=_SUBCOMMAND_USAGE,
+        help="Manages the services registered with the local agent.",
     ),
     "services deregister": Entry("Deregisters services from the local agent", "services:DEREGISTER"),
     "services export": Entry("Exports a service to cluster peers", "peering:EXPORT"),
@@ -252,7 +276,7 @@ COMMANDS: dict[str, Entry] = {
     "services register": Entry("Registers services with the local agent", "services:REGISTER"),
     "snapshot": Entry(
         "Saves, restores and inspects snapshots of Consul server state",
-        group_usage=_SUB,
+        group_usage=_SUBCOMMAND_USAGE,
         help="Saves, restores and inspects the state of the servers, for disaster recovery.",
     ),
     "snapshot agent": Entry("Saves snapshots at an interval and keeps the newest", "snapshot_agent:SNAPSHOT_AGENT"),
@@ -350,7 +374,7 @@ def _give_up_output() -> None:
     os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
 
-def _completion(context: Context, words: list[str]) -> int | None:
+def _handle_completion(context: Context, words: list[str]) -> int | None:
     """Handle a shell completion request and return the exit code, or None for an ordinary run."""
     line = context.environ.get("COMP_LINE")
     install = bool(words) and words[0].lstrip("-") in ("autocomplete-install", "autocomplete-uninstall")
@@ -384,18 +408,18 @@ def _program() -> str:
 
 
 def _dispatch(context: Context, words: list[str], program: str) -> int:
-    completed = _completion(context, words)
+    completed = _handle_completion(context, words)
     if completed is not None:
         return completed
     if words and words[0] in ("-v", "-version", "--version"):
         words = ["version", *words[1:]]
     if words and words[0] in (*HELP_FLAGS, "help"):
-        about, _ = _find(words[1:])
+        about, _ = _find_command(words[1:])
         if not about:
             context.out.write(_top_usage(program))
             return 0
         words = [*about.split(), "-help"]
-    name, rest = _find(words)
+    name, rest = _find_command(words)
     if not name:
         context.err.write(_top_usage(program).removesuffix("\n") + _unknown_command_message(program, "", words))
         return 127
@@ -468,7 +492,7 @@ def _before_double_dash(arguments: Sequence[str], rest: Sequence[str]) -> Sequen
     return list(rest)
 
 
-def _find(words: Sequence[str]) -> tuple[str, list[str]]:
+def _find_command(words: Sequence[str]) -> tuple[str, list[str]]:
     """Return the longest command name that the words start with, and the remaining words."""
     name, used = "", 0
     for count in range(1, len(words) + 1):
@@ -479,7 +503,7 @@ def _find(words: Sequence[str]) -> tuple[str, list[str]]:
     return name, list(words[used:])
 
 
-def _listing(names: Sequence[str], aligned_with: Sequence[str] = ()) -> str:
+def _format_command_list(names: Sequence[str], aligned_with: Sequence[str] = ()) -> str:
     width = max(len(name.split()[-1]) for name in (*names, *aligned_with))
     return "".join(f"    {name.split()[-1]:<{width}}    {COMMANDS[name].synopsis}\n" for name in names)
 
@@ -509,13 +533,15 @@ def _top_usage(program: str) -> str:
     return (
         f"Usage: {program} [--version] [--help] <command> [<args>]\n\n"
         f"To try it out, run `{program} agent -dev`, and then `{program} status` in another terminal.\n\n"
-        + "".join(f"{task}:\n{_listing(commands, names)}\n" for task, commands in sections.items())
+        + "".join(f"{task}:\n{_format_command_list(commands, names)}\n" for task, commands in sections.items())
     )
 
 
 def _group_usage(program: str, name: str, entry: Entry) -> str:
     names = _subcommands(name)
-    return f"Usage: {program} {name} {entry.group_usage}\n\n  {entry.help}\n\nSubcommands:\n{_listing(names)}"
+    return (
+        f"Usage: {program} {name} {entry.group_usage}\n\n  {entry.help}\n\nSubcommands:\n{_format_command_list(names)}"
+    )
 
 
 def _real_env() -> Any:

@@ -25,9 +25,9 @@ CHANGES_READ = 200
 
 def overview(api: API, service: str) -> Document:
     """Return the overview of the cluster, or of `service` if it is given. Raises APIError or Failure."""
-    diagnosis = _diagnosis(api)
+    diagnosis = _fetch_diagnosis(api)
     leader = diagnosis.get("Leader") or _leader(api)
-    nodes, catalog_error, is_partial = _nodes(api, is_stale=not leader)
+    nodes, catalog_error, is_partial = _fetch_nodes(api, is_stale=not leader)
     instances = [(node, instance) for node in nodes for instance in node["Services"] or ()]
     if service:
         instances = [(node, instance) for node, instance in instances if instance["Service"].lower() == service.lower()]
@@ -108,7 +108,7 @@ def is_critical(shown: Row) -> bool:
     return CRITICAL in states or not shown["Leader"] or bool(shown["CatalogError"])
 
 
-def _diagnosis(api: API) -> Row:
+def _fetch_diagnosis(api: API) -> Row:
     """Return the agent's diagnosis. If the token cannot read it, return a single finding that explains this."""
     try:
         return api.json(command_calls.diagnosis(), absent=404) or {}
@@ -131,7 +131,7 @@ def _leader(api: API) -> str:
         return ""
 
 
-def _nodes(api: API, *, is_stale: bool) -> tuple[Sequence[Row], str, bool | None]:
+def _fetch_nodes(api: API, *, is_stale: bool) -> tuple[Sequence[Row], str, bool | None]:
     """Return the nodes with their services and checks, any read error, and whether ACLs filtered the result."""
     try:
         reply = expect_ok(api.reply(command_calls.node_dump(is_stale=is_stale)))
@@ -162,21 +162,26 @@ def _failing_row(node: Row, instance: Row | None) -> Document | None:
         return None
     # Maintenance comes first: a drained instance is expected to fail its other checks.
     worst = min(
-        checks, key=lambda check: (_state(check) != MAINTENANCE, ORDER.index(_state(check)), check["ServiceID"])
+        checks,
+        key=lambda check: (
+            _check_severity(check) != MAINTENANCE,
+            ORDER.index(_check_severity(check)),
+            check["ServiceID"],
+        ),
     )
-    reason = worst["Notes"] if _state(worst) == MAINTENANCE else worst["Output"]
+    reason = worst["Notes"] if _check_severity(worst) == MAINTENANCE else worst["Output"]
     return {
         "Service": instance["Service"] if instance else "",
         "ID": service_id,
         "Node": node["Node"],
-        "Status": _state(worst),
+        "Status": _check_severity(worst),
         "CheckID": worst["CheckID"],
         "Reason": reason.strip() or worst["Name"],
         "Since": "",
     }
 
 
-def _state(check: Row) -> str:
+def _check_severity(check: Row) -> str:
     if check["CheckID"] == "_node_maintenance" or check["CheckID"].startswith("_service_maintenance:"):
         return MAINTENANCE
     return WARNING if check["Status"] == WARNING else CRITICAL

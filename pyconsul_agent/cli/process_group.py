@@ -28,7 +28,7 @@ class ProcessGroup:
         self, arguments: Sequence[str], environ: Mapping[str, str], *, stdin: int, out: TextIO, err: TextIO
     ) -> None:
         """Start the guard and the program. Raises OSError."""
-        self._guard = subprocess.Popen(  # noqa: S603 - our own file
+        self._guard_process = subprocess.Popen(  # noqa: S603 - our own file
             [sys.executable, "-I", "-S", GUARD],
             stdin=subprocess.PIPE,
             stdout=subprocess.DEVNULL,
@@ -37,8 +37,8 @@ class ProcessGroup:
         )
         self._deadline = 0.0
         self._has_terminal = False
-        assert self._guard.stdin is not None, "a pipe"
-        pipe = self._guard.stdin.fileno()
+        assert self._guard_process.stdin is not None, "a pipe"
+        pipe = self._guard_process.stdin.fileno()
 
         def announce() -> None:
             """Send the new process's ID to the guard, so that the program never runs unguarded."""
@@ -101,17 +101,17 @@ class ProcessGroup:
         """Reclaim the terminal and stop the guard process. Any remaining processes in the group keep running."""
         if self._has_terminal:
             self._has_terminal = False
-            _move_terminal(self.pid, os.getpgrp())
+            _set_foreground_group(self.pid, os.getpgrp())
         self._notify_guard("done")
-        assert self._guard.stdin is not None, "a pipe"
-        self._guard.stdin.close()
-        self._guard.wait()
+        assert self._guard_process.stdin is not None, "a pipe"
+        self._guard_process.stdin.close()
+        self._guard_process.wait()
 
     def _notify_guard(self, line: str) -> None:
-        assert self._guard.stdin is not None, "a pipe"
+        assert self._guard_process.stdin is not None, "a pipe"
         with suppress(BrokenPipeError):  # the guard has already exited
-            if self._guard.poll() is None:
-                self._guard.stdin.write(f"{line}\n".encode())
+            if self._guard_process.poll() is None:
+                self._guard_process.stdin.write(f"{line}\n".encode())
 
     def _signal_leader(self, number: int) -> None:
         if self._leader.returncode is None:
@@ -123,14 +123,14 @@ class ProcessGroup:
         job on Ctrl-Z.
         """
         if by in (signal.SIGTTIN, signal.SIGTTOU):
-            self._has_terminal = _move_terminal(os.getpgrp(), self.pid)
+            self._has_terminal = _set_foreground_group(os.getpgrp(), self.pid)
             if self._has_terminal:
                 self.signal(signal.SIGCONT)
             else:  # we are in the background ourselves
                 self._suspend()
         elif by == signal.SIGTSTP and self._has_terminal:
             self._has_terminal = False
-            _move_terminal(self.pid, os.getpgrp())
+            _set_foreground_group(self.pid, os.getpgrp())
             os.killpg(os.getpgrp(), signal.SIGTSTP)
 
     def _suspend(self) -> None:
@@ -138,7 +138,7 @@ class ProcessGroup:
         os.kill(os.getpid(), signal.SIGSTOP)
 
 
-def _move_terminal(owner: int, to: int) -> bool:
+def _set_foreground_group(owner: int, to: int) -> bool:
     """Make `to` the terminal's foreground group, if there is a terminal and `owner` is that group now."""
     blocked = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTTOU})
     try:

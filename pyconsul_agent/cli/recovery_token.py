@@ -47,7 +47,7 @@ def candidate_clients(context: Context, problems: list[str], name: str = FILE_NA
     """
     api, named = context.api(), context.text("data-dir")
     is_given = bool(context.text("token") or context.text("token-file"))
-    guessed = DEFAULT_FOLDERS if not api.connection.token and _is_local(api) else ()
+    guessed = DEFAULT_FOLDERS if not api.connection.token and _is_local_agent(api) else ()
     for folder in () if is_given else (named,) if named else guessed:
         path = Path(folder, name)
         try:
@@ -60,7 +60,7 @@ def candidate_clients(context: Context, problems: list[str], name: str = FILE_NA
     yield api
 
 
-def _is_local(api: API) -> bool:
+def _is_local_agent(api: API) -> bool:
     host, _ = split(api.host.partition("/")[0], 0)
     try:
         return bool(api.connection.unix_path) or host == "localhost" or ipaddress.ip_address(host).is_loopback

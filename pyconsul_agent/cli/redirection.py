@@ -103,7 +103,7 @@ class Firewall:
         self._search_path = os.pathsep.join(filter(None, (search_path, *SYSTEM_DIRECTORIES)))
         if netns and not os.path.exists(netns):
             raise Failure(f"-netns: {netns} does not exist or is not accessible. It is a path such as /run/netns/web")
-        self._prefix = [self._find("nsenter", "util-linux"), f"--net={netns}", "--"] if netns else []
+        self._prefix = [self._find_program("nsenter", "util-linux"), f"--net={netns}", "--"] if netns else []
 
     def apply(self, wanted: Redirection) -> bool:
         """Install the redirection rules, and return whether they replaced existing rules."""
@@ -111,14 +111,14 @@ class Firewall:
         self._run("iptables-restore", "--wait", str(LOCK_WAIT_S), "--noflush", given=iptables_script(wanted, saved))
         return f"-N {OUTBOUND}" in saved.splitlines()
 
-    def _find(self, program: str, package: str) -> str:
+    def _find_program(self, program: str, package: str) -> str:
         path = shutil.which(program, path=self._search_path)
         if path is None:
             raise Failure(f"{program} was not found. Traffic redirection needs Linux and the package {package}")
         return path
 
     def _run(self, program: str, *arguments: str, given: str = "") -> str:
-        command = [*self._prefix, self._find(program, "iptables"), *arguments]
+        command = [*self._prefix, self._find_program(program, "iptables"), *arguments]
         try:
             done = subprocess.run(command, input=given, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)  # noqa: S603
         except (OSError, subprocess.TimeoutExpired) as error:

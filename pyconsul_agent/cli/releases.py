@@ -68,7 +68,7 @@ def environment_directory(program: Sequence[str]) -> Path:
 
 def build(requirements: Sequence[str], active: Path | None, environ: Mapping[str, str]) -> Path:
     """Install into a new directory, with the packages that the operator has added to `active`. Raises Failure."""
-    release = RELEASES / str(max(map(_number, _releases()), default=0) + 1)
+    release = RELEASES / str(max(map(_release_number, _release_directories()), default=0) + 1)
     python = Path(sys.executable).resolve()  # python3.N, which stays the same when the system's default changes
     pip = [str(release / "bin" / "python"), "-I", "-m", "pip", "install", "--quiet", "--disable-pip-version-check"]
     try:
@@ -133,10 +133,10 @@ def version_of(program: Sequence[str]) -> str:
 
 def is_same(one: Path, other: Path) -> bool:
     """Whether two environments have the same Python, the same versions of all packages, and the same pyconsul files."""
-    return _contents(one) == _contents(other)
+    return _environment_contents(one) == _environment_contents(other)
 
 
-def _contents(environment: Path) -> set[str]:
+def _environment_contents(environment: Path) -> set[str]:
     contents = {str((environment / "bin" / "python").resolve())}
     contents.update(path.name for path in environment.glob("lib/python*"))
     for name, distribution in _distributions(environment).items():
@@ -201,16 +201,16 @@ def prune(active: Path) -> None:
     for path in Path("/proc").glob("[0-9]*/cmdline"):
         with suppress(OSError):  # the process has exited
             command_lines += path.read_bytes()
-    for release in _releases():
+    for release in _release_directories():
         if release not in kept and os.fsencode(f"{release}/") not in command_lines:
             discard(release)
 
 
-def _releases() -> list[Path]:
+def _release_directories() -> list[Path]:
     return [path for path in RELEASES.iterdir() if path.name.isdecimal()]
 
 
-def _number(release: Path) -> int:
+def _release_number(release: Path) -> int:
     return int(release.name)
 
 

@@ -31,16 +31,16 @@ class AgentAuthorizer:
 
     def __init__(self, api: API) -> None:
         self._api = api
-        self._known: dict[tuple[str, str, str], bool] = {}
+        self._permission_cache: dict[tuple[str, str, str], bool] = {}
 
     def __getattr__(self, method: str) -> Callable[..., bool]:
         resource, _, access = method.partition("_")
 
         def ask(name: str = "") -> bool:
             question = (resource, name, access)
-            if question not in self._known:
-                self._known[question] = check_permissions(self._api, [question])[0]
-            return self._known[question]
+            if question not in self._permission_cache:
+                self._permission_cache[question] = check_permissions(self._api, [question])[0]
+            return self._permission_cache[question]
 
         return ask
 

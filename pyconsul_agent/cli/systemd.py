@@ -68,10 +68,10 @@ AmbientCapabilities=CAP_NET_BIND_SERVICE
 [Install]
 WantedBy=multi-user.target
 """
-_ASSERTION = "# A machine that lost its enrollment must not start as an open agent.\nAssertPathExists={}\n"
-_FIRST_START = "[Unit]\nAssertPathExists=\n\n[Service]\nExecStart=\nExecStart={}\nTimeoutStartSec=infinity\n"
-_GROUP = "# For Docker's socket.\nSupplementaryGroups={}\n"
-_PINNED = "# This release does not remember these flags, so ExecStart ends with them: "
+_ENROLLMENT_ASSERTION = "# A machine that lost its enrollment must not start as an open agent.\nAssertPathExists={}\n"
+_FIRST_START_TEMPLATE = "[Unit]\nAssertPathExists=\n\n[Service]\nExecStart=\nExecStart={}\nTimeoutStartSec=infinity\n"
+_DOCKER_GROUP_TEMPLATE = "# For Docker's socket.\nSupplementaryGroups={}\n"
+_PINNED_FLAGS_TEXT = "# This release does not remember these flags, so ExecStart ends with them: "
 
 
 @dataclass(frozen=True)
@@ -95,9 +95,9 @@ class Unit:
         """Return the contents of the unit file."""
         return GENERATED_MARKER + _UNIT_TEMPLATE.format(
             command=_quote_command(self.command),
-            assertion=_ASSERTION.format(self.identity_file) if self.identity_file else "",
-            group=_GROUP.format(self.docker_group) if self.docker_group else "",
-            pinned=f"{_PINNED}{' '.join(self.pinned_flags)}\n" if self.pinned_flags else "",
+            assertion=_ENROLLMENT_ASSERTION.format(self.identity_file) if self.identity_file else "",
+            group=_DOCKER_GROUP_TEMPLATE.format(self.docker_group) if self.docker_group else "",
+            pinned=f"{_PINNED_FLAGS_TEXT}{' '.join(self.pinned_flags)}\n" if self.pinned_flags else "",
         )
 
 
@@ -112,7 +112,7 @@ def parse_unit(text: str) -> Unit:
         raise Failure(
             f"Error: ExecStart in {UNIT_FILE} does not start an agent: run `pyconsul install` with your flags again"
         )
-    position, pinned = words.index("agent", 1), value(_PINNED).split()
+    position, pinned = words.index("agent", 1), value(_PINNED_FLAGS_TEXT).split()
     flags = words[position + 1 :]
     if flags[len(flags) - len(pinned) :] != pinned:
         pinned = []
@@ -146,7 +146,7 @@ def installed_unit() -> Unit | None:
 
 def first_start_text(command: Sequence[str]) -> str:
     """Return the drop-in for the start that enrolls the machine, which may wait a long time for a server."""
-    return _FIRST_START.format(_quote_command(command))
+    return _FIRST_START_TEMPLATE.format(_quote_command(command))
 
 
 def _quote_command(command: Sequence[str]) -> str:

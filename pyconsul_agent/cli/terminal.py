@@ -32,33 +32,35 @@ class Progress:
 
     def __init__(self, err: TextIO, what: str, total: int = 0, *, unit: str = "bytes", shown: bool = True) -> None:
         self._err = err
-        self._what = what
+        self._label = what
         self._total = total
         self._unit = unit
-        self._shown = shown and err.isatty()
-        self._done = 0
-        self._last = ""
+        self._is_visible = shown and err.isatty()
+        self._done_count = 0
+        self._last_line = ""
 
     def __enter__(self) -> Progress:
         return self
 
     def __exit__(self, *_: object) -> None:
-        if self._last:
+        if self._last_line:
             self._err.write("\r\x1b[K")
             self._err.flush()
 
     def add(self, count: int) -> None:
         """Advance the progress by `count`."""
-        self._done += count
-        if not self._shown:
+        self._done_count += count
+        if not self._is_visible:
             return
         if self._total:
-            text = f"{min(self._done * 100 // self._total, 100)} % of {_amount(self._total, self._unit)}"
+            text = f"{min(self._done_count * 100 // self._total, 100)} % of {_format_amount(self._total, self._unit)}"
         else:
-            text = _amount(self._done // STEP_BYTES * STEP_BYTES if self._unit == "bytes" else self._done, self._unit)
-        if text != self._last:
-            self._last = text
-            self._err.write(f"\r{self._what}: {text}\x1b[K")
+            text = _format_amount(
+                self._done_count // STEP_BYTES * STEP_BYTES if self._unit == "bytes" else self._done_count, self._unit
+            )
+        if text != self._last_line:
+            self._last_line = text
+            self._err.write(f"\r{self._label}: {text}\x1b[K")
             self._err.flush()
 
 
@@ -75,5 +77,5 @@ class ProgressReader:
         return data
 
 
-def _amount(count: int, unit: str) -> str:
+def _format_amount(count: int, unit: str) -> str:
     return f"{count / (1 << 20):.1f} MiB" if unit == "bytes" else f"{count} {unit}"

@@ -16,7 +16,7 @@ from pyconsul_agent.env.base import Env
 from pyconsul_agent.errors import ConfigError
 
 # flag, kind, configuration key, help
-_KEYED: tuple[tuple[str, Kind | Literal["duration-text"], str, str], ...] = (
+_CONFIG_KEY_FLAGS: tuple[tuple[str, Kind | Literal["duration-text"], str, str], ...] = (
     ("advertise", "string", "advertise_addr", "Address to advertise to other members."),
     ("advertise-wan", "string", "advertise_addr_wan", "Address to advertise to members in other datacenters."),
     (
@@ -167,7 +167,7 @@ They are ignored with a warning. `-atlas-join` is not listed because it takes no
 FLAGS = (
     *(
         Flag(name, "string" if kind == "duration-text" else kind, text, colon_pairs=True)
-        for name, kind, _, text in _KEYED
+        for name, kind, _, text in _CONFIG_KEY_FLAGS
     ),
     Flag("config-dir", "strings", "Directory of configuration files. May be given several times.", store="paths"),
     Flag("config-file", "strings", "Configuration file. May be given several times.", store="paths"),
@@ -202,7 +202,7 @@ FLAGS = (
     *(Flag(name, "string", "", hidden=True) for name in GONE),
 )
 
-_WITHOUT_EFFECT = ("read_replica", "primary_gateways", "segment")
+_IGNORED_KEYS = ("read_replica", "primary_gateways", "segment")
 
 
 def sources_from_flags(given: Mapping[str, Value], environ: Mapping[str, str]) -> Sources:
@@ -214,10 +214,10 @@ def sources_from_flags(given: Mapping[str, Value], environ: Mapping[str, str]) -
         for name in (*GONE, "atlas-join")
         if name in given
     ]
-    for name, kind, key, _ in _KEYED:
+    for name, kind, key, _ in _CONFIG_KEY_FLAGS:
         if name not in given:
             continue
-        if key in _WITHOUT_EFFECT:
+        if key in _IGNORED_KEYS:
             warnings.append(f"-{name} has no effect in this agent")
             continue
         target = list_flags if kind == "strings" else flags

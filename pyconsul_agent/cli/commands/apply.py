@@ -41,7 +41,7 @@ UNDO_FLAGS = (
 """The flags that an undo command repeats. -token is left out, because it is a secret."""
 DIFFERS = 2
 """The exit code of a dry run that found a difference."""
-_DONE = {CREATE: "Created", UPDATE: "Updated", DELETE: "Deleted"}
+_PAST_TENSE = {CREATE: "Created", UPDATE: "Updated", DELETE: "Deleted"}
 
 
 def run_apply(context: Context, arguments: Sequence[str]) -> int:
@@ -63,7 +63,7 @@ def run_with_memory_guard(run: Callable[[], int]) -> int:
 def _apply(context: Context, root: Path) -> int:
     with fail_on_os_error("Error! Cannot "):
         directory = read_directory(root)
-    plan, scope = _plan(context, directory)
+    plan, scope = _build_plan(context, directory)
     context.err.writelines(f"{printable(note)}\n" for note in plan.notes)
     if plan.errors or (plan.denials and not context.on("dry-run")):
         errors = plan.errors + plan.denials
@@ -74,7 +74,7 @@ def _apply(context: Context, root: Path) -> int:
     if not context.on("dry-run"):
         return _apply_plan(context, plan, scope, changes)
     if context.wants_json():
-        context.print_json(_summary(changes, plan, applied=0))
+        context.print_json(_json_summary(changes, plan, applied=0))
     else:
         _show_diff(context, changes, plan)
     return DIFFERS if changes else 0
@@ -101,7 +101,7 @@ def reading_cluster(api: API) -> Iterator[None]:
         ) from None
 
 
-def _plan(context: Context, directory: Directory) -> tuple[Plan, Scope]:
+def _build_plan(context: Context, directory: Directory) -> tuple[Plan, Scope]:
     """Compare the directory with the cluster, and return the plan with its scope. Raises Failure."""
     plan, prune = Plan(errors=list(directory.errors), notes=list(directory.notes)), context.on("prune")
     is_stated = directory.manifest is not None
@@ -140,7 +140,7 @@ def _show_diff(context: Context, changes: Sequence[Change], plan: Plan) -> None:
     )
 
 
-def _summary(changes: Sequence[Change], plan: Plan, applied: int) -> dict[str, object]:
+def _json_summary(changes: Sequence[Change], plan: Plan, applied: int) -> dict[str, object]:
     listed = [
         {"Action": change.action, "Kind": change.kind, "Name": change.name, "Applied": position < applied}
         for position, change in enumerate(changes)
@@ -163,9 +163,9 @@ def _apply_plan(context: Context, plan: Plan, scope: Scope, changes: Sequence[Ch
             applied += len(step.changes)
             progress.add(len(step.changes))
             if not context.wants_json():
-                report(context, (f"{_DONE[change.action]} {change}" for change in step.changes))
+                report(context, (f"{_PAST_TENSE[change.action]} {change}" for change in step.changes))
     if context.wants_json():
-        context.print_json(_summary(changes, plan, applied))
+        context.print_json(_json_summary(changes, plan, applied))
     elif failure is None:
         counts = Counter(change.action for change in changes)
         totals = f"{counts[CREATE]} created, {counts[UPDATE]} updated, {counts[DELETE]} deleted"

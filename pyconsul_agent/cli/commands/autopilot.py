@@ -37,7 +37,7 @@ def run_get(context: Context, arguments: Sequence[str]) -> int:
 # --- set-config ----------------------------------------------------------------------------------------------------
 
 
-def _duration(text: str) -> str:
+def _validate_duration(text: str) -> str:
     parse_duration(text)
     return text
 
@@ -47,7 +47,7 @@ SETTINGS: dict[str, tuple[str, Callable[[str], Any], str]] = {
     "disable-upgrade-migration": ("DisableUpgradeMigration", parse_bool, "Consul Enterprise only."),
     "last-contact-threshold": (
         "LastContactThreshold",
-        _duration,
+        _validate_duration,
         "Maximum time that a server can be out of contact with the leader and still be healthy.",
     ),
     "max-trailing-logs": (
@@ -63,7 +63,7 @@ SETTINGS: dict[str, tuple[str, Callable[[str], Any], str]] = {
     "redundancy-zone-tag": ("RedundancyZoneTag", str, "Consul Enterprise only."),
     "server-stabilization-time": (
         "ServerStabilizationTime",
-        _duration,
+        _validate_duration,
         "How long a new server must be healthy before it becomes a voter.",
     ),
     "upgrade-version-tag": ("UpgradeVersionTag", str, "Consul Enterprise only."),

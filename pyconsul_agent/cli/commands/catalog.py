@@ -60,18 +60,18 @@ def _node_row(node: Mapping[str, Any], detailed: bool) -> list[str]:
     identity = str(node.get("ID", ""))
     row = [node["Node"], identity if detailed else identity[:SHORT_ID], node["Address"], node.get("Datacenter", "")]
     if detailed:
-        row += [_pairs(node.get("TaggedAddresses")), _pairs(node.get("Meta", node.get("NodeMeta")))]
+        row += [_format_pairs(node.get("TaggedAddresses")), _format_pairs(node.get("Meta", node.get("NodeMeta")))]
     return row
 
 
-def _pairs(values: Mapping[str, str] | None) -> str:
+def _format_pairs(values: Mapping[str, str] | None) -> str:
     return ", ".join(f"{key}={value}" for key, value in sorted((values or {}).items()))
 
 
 def run_services(context: Context, arguments: Sequence[str]) -> int:
     """Print the service names, with their tags if requested."""
     check_max_arguments(arguments, 0)
-    services = _services(context)
+    services = _fetch_service_tags(context)
     if context.wants_json():
         context.print_json({name: sorted(services[name]) for name in sorted(services)})
         return 0
@@ -86,7 +86,7 @@ def run_services(context: Context, arguments: Sequence[str]) -> int:
     return 0
 
 
-def _services(context: Context) -> dict[str, set[str]]:
+def _fetch_service_tags(context: Context) -> dict[str, set[str]]:
     node, failed = context.text("node"), "Error listing services"
     found: dict[str, set[str]] = {}
     if node:

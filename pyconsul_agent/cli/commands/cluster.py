@@ -110,7 +110,9 @@ def run_token(context: Context, arguments: Sequence[str]) -> int:
         elif context.on("list"):
             context.print_line(_table(enrollment_request(context, "GET", "tokens")["Tokens"]))
         elif "revoke" in context.given:
-            revoked = enrollment_request(context, "DELETE", "tokens", {"Subject": _id_of(context.text("revoke"))})
+            revoked = enrollment_request(
+                context, "DELETE", "tokens", {"Subject": _join_token_id(context.text("revoke"))}
+            )
             context.print_line(
                 f"Revoked {revoked['ID']}. Machines that enrolled with it remain in the cluster: {revoked['Uses']}"
             )
@@ -182,7 +184,7 @@ def _new_token(context: Context, wanted: Mapping[str, object]) -> Any:
         time.sleep(POLL_S)
 
 
-def _id_of(text: str) -> str:
+def _join_token_id(text: str) -> str:
     """Return the ID of a full join token, or `text` itself if it is already an ID."""
     if len(text) <= ID_CHARACTERS:
         return text
@@ -412,13 +414,13 @@ def _next_progress(context: Context, generation: int) -> Any:
     raise Failure(f"The operation continues, but its progress cannot be read: {cause}")
 
 
-_GOES_ON = "It is safe to interrupt this command: the operation continues. Run it again to see the progress."
+_SAFE_TO_INTERRUPT = "It is safe to interrupt this command: the operation continues. Run it again to see the progress."
 REMOVE = Command(
     "consul cluster remove [options] NODE",
     "Removes a stolen machine: invalidates its certificate and tokens, revokes the join token that it enrolled with, "
     f"and replaces the gossip key. For a server it also replaces the CA, {ADMIN_FILE} and the agents' tokens, and "
     "revokes all join tokens. For a machine that was simply decommissioned, use `cluster retire`. On a terminal, the "
-    "command asks for confirmation. " + _GOES_ON,
+    "command asks for confirmation. " + _SAFE_TO_INTERRUPT,
     run_remove,
     (
         DATA_DIR,
@@ -437,14 +439,14 @@ ROTATE_ADMIN = Command(
 )
 ROTATE_CA = Command(
     "consul cluster rotate ca [options]",
-    f"Replaces the agents' certificate authority and all their certificates. {_GOES_ON}",
+    f"Replaces the agents' certificate authority and all their certificates. {_SAFE_TO_INTERRUPT}",
     partial(run_rotate, "ca"),
     (DATA_DIR,),
     shared_flags=(CONNECTION,),
 )
 ROTATE_GOSSIP = Command(
     "consul cluster rotate gossip [options]",
-    f"Replaces the key that encrypts gossip. {_GOES_ON}",
+    f"Replaces the key that encrypts gossip. {_SAFE_TO_INTERRUPT}",
     partial(run_rotate, "gossip"),
     (DATA_DIR,),
     shared_flags=(CONNECTION,),

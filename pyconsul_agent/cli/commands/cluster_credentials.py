@@ -41,17 +41,17 @@ def run_credentials(context: Context, arguments: Sequence[str]) -> int:
         return context.usage_error("Specify exactly one name and -out")
     name, role, folder = arguments[0], HTTPS if context.on("https") else CONSUL, Path(context.text("out")).absolute()
     ttl_s = int(seconds(parse_duration(context.text("ttl"))))
-    wanted = {"Subject": name, "Role": role, "TTL": ttl_s, "CSR": _request(context, folder)}
+    wanted = {"Subject": name, "Role": role, "TTL": ttl_s, "CSR": _certificate_request(context, folder)}
     with fail_on_error("Error", APIError):
         issued = enrollment_request(context, "POST", "credentials", wanted)
     place = Path(context.text("installed") or folder).absolute()
     files = {AUTHORITY: issued["Authority"], CERTIFICATE: issued["Certificate"]}
     if role == CONSUL:
-        files[CONFIGURATION] = _configuration(name, issued, place)
+        files[CONFIGURATION] = _client_agent_config(name, issued, place)
         use = f"Start the agent with -config-dir {shlex.quote(str(place))} and a data directory."
         cut = "`cluster rotate` or the removal of any agent"
     else:
-        files[VARIABLES] = _variables(issued, place)
+        files[VARIABLES] = _shell_exports(issued, place)
         use = f"Load {VARIABLES}, and set CONSUL_HTTP_ADDR to a server's HTTPS port and CONSUL_HTTP_TOKEN to a token."
         cut = "`cluster rotate ca` or the removal of a server"
     for file, text in files.items():
@@ -82,7 +82,7 @@ def _list_holders(context: Context, *, as_json: bool) -> None:
         context.print_line(columnize([["Name", "Role", "State"], *rows]))
 
 
-def _request(context: Context, folder: Path) -> str:
+def _certificate_request(context: Context, folder: Path) -> str:
     """Return the certificate request. The key is saved first, so that an interrupted attempt can be repeated."""
     from pyconsul_agent.env import issuing
 
@@ -101,7 +101,7 @@ def _request(context: Context, folder: Path) -> str:
     return issuing.signing_request(key, AUDIENCE + CREDENTIALS_AUDIENCE)
 
 
-def _configuration(name: str, issued: Mapping[str, Any], place: Path) -> str:
+def _client_agent_config(name: str, issued: Mapping[str, Any], place: Path) -> str:
     """Return the configuration for a Consul client agent.
 
     Consul 1.16 has no DNS-only token. The keyring file is disabled because it would override the key in renewed files.
@@ -121,7 +121,7 @@ def _configuration(name: str, issued: Mapping[str, Any], place: Path) -> str:
     return json.dumps(settings, indent=2) + "\n"
 
 
-def _variables(issued: Mapping[str, Any], place: Path) -> str:
+def _shell_exports(issued: Mapping[str, Any], place: Path) -> str:
     """Return shell `export` lines that configure an HTTPS client.
 
     They pin the TLS server name, because every client agent's certificate is also valid for `localhost`.

@@ -43,7 +43,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         if is_new := not any(os.path.lexists(folder / name) for name in (SECRET_FILE, *TOKEN_FILES)):
             made = generate_init_secret(datacenter, domain, now, ttl_s, secrets.token_bytes)
-            _create(folder / SECRET_FILE, gojson.encode(made, pretty=True))
+            _create_private_file(folder / SECRET_FILE, gojson.encode(made, pretty=True))
         prepared = _complete_directory(folder, datacenter, domain)
     ends = format_utc(prepared.ends)
     if not is_new:
@@ -74,13 +74,13 @@ def _complete_directory(folder: Path, datacenter: str, domain: str) -> Prepared:
         raise Failure(f"{folder} was prepared for -datacenter {prepared.datacenter} -domain {prepared.domain}: {cure}")
     for name, token in zip(TOKEN_FILES, prepared.tokens, strict=True):
         if not os.path.lexists(folder / name):
-            _create(folder / name, f"{token}\n".encode())
+            _create_private_file(folder / name, f"{token}\n".encode())
         elif plain_text((folder / name).read_bytes()).strip() != token:
             raise Failure(f"{folder / name} does not belong to {SECRET_FILE}: {cure}")
     return prepared
 
 
-def _create(path: Path, data: bytes) -> None:
+def _create_private_file(path: Path, data: bytes) -> None:
     """Atomically create a file with mode 0600. Raises OSError, including if it already exists."""
     with add_path_to_errors(str(path)), tempfile.NamedTemporaryFile(dir=path.parent, prefix=".") as file:
         file.write(data)

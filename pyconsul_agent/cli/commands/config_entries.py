@@ -61,7 +61,7 @@ def run_write(context: Context, arguments: Sequence[str]) -> int:
         fail_on_os_error("Failed to load data: Failed to read file: "),
         fail_on_error("Failed to load data", DecodeError),
     ):
-        text = _text(context, arguments[0])
+        text = _read_input(context, arguments[0])
     doubts: list[str] = []
     with fail_on_error("Failed to decode config entry input", BadEntry):
         entry = parse_entry(text, doubts)
@@ -75,7 +75,7 @@ def run_write(context: Context, arguments: Sequence[str]) -> int:
     return 0
 
 
-def _text(context: Context, name: str) -> str:
+def _read_input(context: Context, name: str) -> str:
     if name == "-":
         return decode_text(context.stdin.read(ENTRY_BYTES_MAX))
     with open(name, "rb") as file:
@@ -107,11 +107,11 @@ def parse_entry(text: str, doubts: list[str]) -> dict[str, Any]:
 def _unwrap_block(value: Any) -> Any:
     """Convert HCL's single-block lists to the objects that they represent."""
     if isinstance(value, Mapping):
-        return {key: _unpacked(key, _unwrap_block(item)) for key, item in value.items()}
+        return {key: _unwrap_value(key, _unwrap_block(item)) for key, item in value.items()}
     return [_unwrap_block(item) for item in value] if isinstance(value, list) else value
 
 
-def _unpacked(key: str, value: Any) -> Any:
+def _unwrap_value(key: str, value: Any) -> Any:
     alone = isinstance(value, list) and len(value) == 1 and isinstance(value[0], Mapping)
     return value[0] if alone and key.lower().replace("_", "") not in LISTS else value
 
@@ -122,7 +122,7 @@ def _unpacked(key: str, value: Any) -> Any:
 def run_read(context: Context, arguments: Sequence[str]) -> int:
     """Print one config entry."""
     context.wants_json()  # both formats are JSON
-    kind, name = _required(context, "kind"), _required(context, "name")
+    kind, name = _required_flag(context, "kind"), _required_flag(context, "name")
     entry = admin_client(context).read(f"Error reading config entry {kind}/{name}", call(ConfigEntries.get, kind, name))
     context.print_line(gojson.indent(gojson.dump(entry)).decode().rstrip("\n"))
     return 0
@@ -130,7 +130,7 @@ def run_read(context: Context, arguments: Sequence[str]) -> int:
 
 def run_list(context: Context, arguments: Sequence[str]) -> int:
     """Print the names of the entries of one kind."""
-    kind = _required(context, "kind")
+    kind = _required_flag(context, "kind")
     failed = f'Error listing config entries for kind "{kind}"'
     entries = read_listing(context, failed, call(ConfigEntries.all, kind), admin_client(context)) or []
     if context.wants_json():
@@ -143,13 +143,13 @@ def run_list(context: Context, arguments: Sequence[str]) -> int:
 
 def run_delete(context: Context, arguments: Sequence[str]) -> int:
     """Delete one entry. A missing entry is not an error."""
-    kind, name = _required(context, "kind"), _required(context, "name")
+    kind, name = _required_flag(context, "kind"), _required_flag(context, "name")
     admin_client(context).perform(f"Error deleting config entry {kind}/{name}", call(ConfigEntries.delete, kind, name))
     context.print_line(f"Config entry deleted: {kind}/{name}")
     return 0
 
 
-def _required(context: Context, flag: str) -> str:
+def _required_flag(context: Context, flag: str) -> str:
     if not context.text(flag):
         raise Failure(f"Must specify the -{flag} parameter")
     return context.text(flag)

@@ -43,10 +43,10 @@ def run_set(context: Context, arguments: Sequence[str]) -> int:
             text = read_pem(path, read_file)
         if not text.strip():
             return context.print_error(f"Error reading -{flag}: {path} is empty")
-        spelled = _spelling("Config", config)
+        spelled = _key_as_spelled("Config", config)
         if not isinstance(block := config.get(spelled) or {}, dict):
             return context.print_error("Error parsing config file: Config must be a JSON object")
-        config[spelled] = {**block, _spelling(key, block): text}
+        config[spelled] = {**block, _key_as_spelled(key, block): text}
     if context.on("force-without-cross-signing"):
         config["ForceWithoutCrossSigning"] = True
     context.api().perform("Error setting CA configuration", call(CA.configure, {}).with_body(config))
@@ -54,7 +54,7 @@ def run_set(context: Context, arguments: Sequence[str]) -> int:
     return 0
 
 
-def _spelling(name: str, keys: Iterable[str]) -> str:
+def _key_as_spelled(name: str, keys: Iterable[str]) -> str:
     """Return the key as the file spells it, because the server would drop one of two spellings."""
     return next((key for key in keys if key.replace("_", "").lower() == name.lower()), name)
 

@@ -38,7 +38,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         if context.text("node-name"):
             raise ValueError("-node-name is not supported: a proxy must be registered with the agent that serves it")
         service = _proxy(api, _proxy_id(context, api))
-        text = json.dumps(_bootstrap(context, api, service), indent=2)
+        text = json.dumps(_bootstrap_config(context, api, service), indent=2)
     except (ConfigError, ValueError) as error:
         return context.print_error(str(error))
     if context.on("bootstrap"):
@@ -46,7 +46,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         return 0
     if service["Kind"] == "mesh-gateway" and not any(word.startswith("--drain-time-s") for word in arguments):
         arguments = ["--drain-time-s", str(MESH_GATEWAY_DRAIN_S), *arguments]
-    return _execute(context, text, arguments)
+    return _exec_envoy(context, text, arguments)
 
 
 def _proxy_id(context: Context, api: API) -> str:
@@ -77,7 +77,7 @@ def _proxy(api: API, proxy_id: str) -> dict[str, Any]:
     return service
 
 
-def _bootstrap(context: Context, api: API, service: dict[str, Any]) -> dict[str, Any]:
+def _bootstrap_config(context: Context, api: API, service: dict[str, Any]) -> dict[str, Any]:
     admin = resolve_address("admin-bind", context.text("admin-bind"))
     proxy = service.get("Proxy") or {}
     agent, tls = agent_grpc_target(context, api)
@@ -151,7 +151,7 @@ def _metrics_tls(context: Context) -> dict[str, Any] | None:
     }
 
 
-def _execute(context: Context, bootstrap: str, arguments: Sequence[str]) -> int:
+def _exec_envoy(context: Context, bootstrap: str, arguments: Sequence[str]) -> int:
     """Execute Envoy. The bootstrap contains the token, so Envoy inherits it as an unnamed file."""
     name = context.text("envoy-binary") or "envoy"
     binary = shutil.which(name, path=context.environ.get("PATH"))

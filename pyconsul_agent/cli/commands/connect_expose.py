@@ -30,7 +30,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     if not 0 < context.number("port") <= 65535:
         return context.print_error("-port must be a number from 1 to 65535")
     api = context.api()
-    return _expose(context, api, gateway, service) or _allow(context, api, gateway, service)
+    return _expose(context, api, gateway, service) or _create_intention(context, api, gateway, service)
 
 
 def _expose(context: Context, api: API, gateway: str, service: str) -> int:
@@ -65,7 +65,7 @@ def _find_or_add(parent: dict[str, Any], field: str, key: str, value: object) ->
     return next(member for member in members if member[key] == value)
 
 
-def _allow(context: Context, api: API, gateway: str, service: str) -> int:
+def _create_intention(context: Context, api: API, gateway: str, service: str) -> int:
     pair = f'"{gateway}" -> "{service}"'
     with fail_on_error("Error setting up the intention", APIError):
         if (known := api.json(call(Intentions.get, gateway, service), absent=404)) is not None:

@@ -44,11 +44,15 @@ def _build_redirection(context: Context) -> Redirection:
         )
     if context.text("node-name") and not proxy_id:
         raise Failure("-node-name needs -proxy-id")
-    users = [_user("-proxy-uid", context.text("proxy-uid"))]
-    users += [_user("-exclude-uid", uid) for uid in context.flag_values("exclude-uid")]
-    open_ports = [_ports("-exclude-inbound-port", port) for port in context.flag_values("exclude-inbound-port")]
-    direct_ports = [_ports("-exclude-outbound-port", port) for port in context.flag_values("exclude-outbound-port")]
-    networks = [_network(cidr) for cidr in context.flag_values("exclude-outbound-cidr")]
+    users = [_resolve_uid("-proxy-uid", context.text("proxy-uid"))]
+    users += [_resolve_uid("-exclude-uid", uid) for uid in context.flag_values("exclude-uid")]
+    open_ports = [
+        _parse_port_range("-exclude-inbound-port", port) for port in context.flag_values("exclude-inbound-port")
+    ]
+    direct_ports = [
+        _parse_port_range("-exclude-outbound-port", port) for port in context.flag_values("exclude-outbound-port")
+    ]
+    networks = [_parse_cidr(cidr) for cidr in context.flag_values("exclude-outbound-cidr")]
     dns_ip, dns_port = _dns_server(context)
     if proxy_id:
         inbound, outbound, exposed = _ports_of_proxy(context, proxy_id)
@@ -72,7 +76,7 @@ def _port(what: str, given: object) -> int:
     return int(text)
 
 
-def _ports(flag: str, text: str) -> str:
+def _parse_port_range(flag: str, text: str) -> str:
     """Return a port, or a range in the form FIRST:LAST."""
     ends = [_port(flag, port) for port in text.split(":", 1)]
     if ends != sorted(ends):
@@ -80,7 +84,7 @@ def _ports(flag: str, text: str) -> str:
     return ":".join(map(str, ends))
 
 
-def _user(flag: str, text: str) -> int:
+def _resolve_uid(flag: str, text: str) -> int:
     if text.isascii() and text.isdecimal() and int(text) <= USER_ID_MAX:
         return int(text)
     try:
@@ -91,7 +95,7 @@ def _user(flag: str, text: str) -> int:
         raise Failure(f"{flag} must be a user ID or the name of a user, not {text!r}") from None
 
 
-def _network(text: str) -> str:
+def _parse_cidr(text: str) -> str:
     try:
         return str(ipaddress.IPv4Network(text, strict=False))
     except ValueError:
@@ -111,7 +115,7 @@ def _ports_of_proxy(context: Context, proxy_id: str) -> tuple[Any, Any, list[str
     """Return a registered proxy's inbound port, its outbound port, and the ports that it serves without TLS."""
     api, node = context.api(), context.text("node-name")
     with fail_on_error(f"Error reading the proxy {proxy_id}", APIError):
-        service = _registration(api, proxy_id, node)
+        service = _proxy_registration(api, proxy_id, node)
         proxy = service.get("Proxy") or {}
         exposed = list(_exposed_ports(api, proxy, with_checks=not node))
     if proxy.get("Mode") != TRANSPARENT:
@@ -121,7 +125,7 @@ def _ports_of_proxy(context: Context, proxy_id: str) -> tuple[Any, Any, list[str
     return bind_port or service.get("Port", 0), outbound, exposed
 
 
-def _registration(api: API, proxy_id: str, node: str) -> Any:
+def _proxy_registration(api: API, proxy_id: str, node: str) -> Any:
     if node:
         listing = call(Catalog.node, node)
         reply = api.json(listing.with_query({"merge-central-config": True})) or {}

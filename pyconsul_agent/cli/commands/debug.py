@@ -63,7 +63,7 @@ class _Capture:
         self._targets = list(targets) if isinstance(targets, list) and targets else list(TARGETS)
         self._directory = Path(context.text("output") or f"consul-debug-{int(time.time())}")
         self._finished = threading.Event()
-        self._version = self._prepare()
+        self._agent_version = self._prepare()
 
     def _prepare(self) -> str:
         """Validate the flags and the agent, create the directory, and return the agent's version.
@@ -113,7 +113,7 @@ class _Capture:
         output = f"{self._directory}.tar.gz" if archive else str(self._directory)
         context.print_line("==> Starting debugger and capturing static information...")
         for name, value in (
-            ("Agent Version", self._version),
+            ("Agent Version", self._agent_version),
             ("Interval", format_duration(self._interval)),
             ("Duration", format_duration(self._duration)),
             ("Output", output),
@@ -131,7 +131,7 @@ class _Capture:
             "index.json",
             {
                 "Version": INDEX_VERSION,
-                "AgentVersion": self._version,
+                "AgentVersion": self._agent_version,
                 "Interval": format_duration(self._interval),
                 "Duration": format_duration(self._duration + GRACE_NS),
                 "Targets": self._targets,
@@ -139,7 +139,7 @@ class _Capture:
         )
         if archive:
             try:
-                self._pack(Path(output))
+                self._create_archive(Path(output))
             except OSError as error:
                 self._warn(f"Archive creation failed: {error}")
                 return 1
@@ -220,7 +220,7 @@ class _Capture:
             with _create_private_file(self._directory / folder / name) as file:
                 file.write(data)
 
-    def _pack(self, output: Path) -> None:
+    def _create_archive(self, output: Path) -> None:
         """Replace the directory with an archive, which is created atomically."""
         import tarfile
 

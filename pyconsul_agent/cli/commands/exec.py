@@ -113,7 +113,7 @@ class _Job:
         threading.Thread(target=self._renew, daemon=True).start()
         self._print_verbose(f"Created remote execution session: {self._session}")
         try:
-            return self._with_session(spec)
+            return self._run_with_session(spec)
         except _Stopped:
             return 1
         finally:
@@ -129,7 +129,7 @@ class _Job:
         except APIError:
             return
 
-    def _with_session(self, spec: bytes) -> int:
+    def _run_with_session(self, spec: bytes) -> int:
         context = self._context
         try:
             write = call(write_key, f"{self._job_prefix}job", spec, 0, {}, acquire=self._session)
@@ -141,12 +141,12 @@ class _Job:
         # Nodes read the job from any server, so let it replicate before they receive the event.
         time.sleep(parse_duration(context.text("wait-repl")) / 1e9)
         try:
-            fired = self._fire()
+            fired = self._fire_event()
         except APIError as error:
             return context.print_error(f"Failed to fire event: {error}")
         self._print_verbose(f"Fired remote execution event: {fired}")
         threading.Thread(target=self._watch_results, daemon=True).start()
-        return self._report()
+        return self._print_results()
 
     def _new_session(self) -> str:
         body: dict[str, Any] = {"Name": "Remote Exec", "Behavior": "delete", "TTL": SESSION_TTL}
@@ -171,7 +171,7 @@ class _Job:
                     self._context.print_error(f"Session renew failed: {error}")
                 return
 
-    def _fire(self) -> str:
+    def _fire_event(self) -> str:
         payload = json.dumps({"Prefix": self._prefix, "Session": self._session}, separators=(",", ":")).encode()
         firing = call(Events.fire, EVENT, payload).with_query(recipient_filters(self._context))
         return str(self._api.json(firing)["ID"])
@@ -222,7 +222,7 @@ class _Job:
                 return
             self._messages.put(_Message("exit", name.removesuffix("/exit"), code=int(digits)))
 
-    def _report(self) -> int:
+    def _print_results(self) -> int:
         """Print the nodes' output until they are silent for the -wait time (doubled while some are still working)."""
         say, started_at = self._context.print_line, time.monotonic()
         acknowledged = finished = bad = 0

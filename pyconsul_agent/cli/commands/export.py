@@ -87,7 +87,7 @@ def _export(context: Context, root: Path) -> int:
     contents = Contents.from_directory(directory, errors)
     if errors:
         return report_errors(context, errors)
-    manifest = _manifest(context, directory.manifest)
+    manifest = _scope_with_flags(context, directory.manifest)
     api, export, scope = context.api(), Export(), manifest or EVERYTHING
     for file in contents.files_out_of_scope(scope):
         export.notes.append(f"Warning: {file.shown}: {OUTSIDE}")
@@ -104,7 +104,7 @@ def _export(context: Context, root: Path) -> int:
         if scope.kinds:
             _add_entries(api, contents.entries, scope, export)
         if (scope.policies or scope.roles) and "policies and roles" not in hidden:
-            _add_access(api, contents.access, scope, export)
+            _add_policies_and_roles(api, contents.access, scope, export)
     context.err.writelines(f"{printable(note)}\n" for note in export.notes + gaps)
     outdated = _outdated_files(context, contents, export, is_partial=bool(hidden))
     try:
@@ -119,7 +119,7 @@ def _export(context: Context, root: Path) -> int:
     return 0
 
 
-def _manifest(context: Context, existing: Scope | None) -> Scope | None:
+def _scope_with_flags(context: Context, existing: Scope | None) -> Scope | None:
     """Return the directory's scope with the additions from the flags, or None if neither states one. Raises Failure."""
     given = Scope(*(tuple(context.flag_values(flag)) for flag in ("prefix", "exclude", "kind", "policy", "role")))
     if given == Scope():
@@ -184,7 +184,7 @@ def _add_entries(api: API, existing: entries.ParsedEntries, scope: Scope, export
     export.add(CONFIG, "config entry", files)
 
 
-def _add_access(api: API, existing: access.AccessFiles, scope: Scope, export: Export) -> None:
+def _add_policies_and_roles(api: API, existing: access.AccessFiles, scope: Scope, export: Export) -> None:
     if (policies := cluster.read_policies(api, scope)) is None:
         return
     files = {}

@@ -39,8 +39,8 @@ NAMES_SHOWN = 20
 TEXT_CHARACTERS = 100
 UNATTRIBUTED = "The list is incomplete, because some changes have no known actor. Use -actor=unknown to show them\n"
 OUTCOME_UNKNOWN = "\nThe change may have been applied anyway"
-_KEY_WORDS = {"lock": "locked", "release": "released", "delete": "deleted"}
-_WORDS = {
+_KEY_OPERATION_LABELS = {"lock": "locked", "release": "released", "delete": "deleted"}
+_OPERATION_LABELS = {
     "create": "created",
     "update": "changed",
     "delete": "deleted",
@@ -77,7 +77,7 @@ def _time_text(moment: datetime | None) -> str:
     return "-" if moment is None else moment.astimezone().isoformat(timespec="seconds")
 
 
-def _json(row: Change | Version | ConfigVersion) -> str:
+def _to_json(row: Change | Version | ConfigVersion) -> str:
     def plain(value: Any) -> str:
         return base64.b64encode(value).decode() if isinstance(value, bytes) else str(value.isoformat())
 
@@ -97,19 +97,19 @@ def show_changes(context: Context, arguments: Sequence[str], consul: BlockingCli
     actors = names if with_actors and not as_json else None
     rows = [(*HEAD[:5], *("Actor",) * with_actors, HEAD[5]), *(_fields(change, actors) for change in found)]
     if as_json:
-        context.out.writelines(f"{_json(change)}\n" for change in found)
+        context.out.writelines(f"{_to_json(change)}\n" for change in found)
     elif found:
         context.print_line(columnize(rows))
     elif not context.on("follow"):
         context.err.write(f"No changes since {_time_text(found.since_time)}, or none that the token can read\n")
-    context.err.writelines(_gaps(found, options))
+    context.err.writelines(_omission_notes(found, options))
     if context.on("follow"):
         widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
         context.out.flush()
         try:
             for change in consul.watch_changes(found.index, **(options | {"history": found.history})):
                 line = "  ".join(map(str.ljust, _fields(change, actors), widths)).rstrip()
-                context.print_line(_json(change) if as_json else line)
+                context.print_line(_to_json(change) if as_json else line)
                 context.out.flush()
         except KeyboardInterrupt:
             return 0
@@ -159,7 +159,7 @@ def _parse_time(flag: str, text: str) -> datetime:
         ) from None
 
 
-def _gaps(found: Changes, options: ChangeOptions) -> list[str]:
+def _omission_notes(found: Changes, options: ChangeOptions) -> list[str]:
     """Return notes about what the search results leave out."""
     lines = [UNATTRIBUTED] * found.unattributed
     if not (options.get("actor") or "since" in options or "until" in options):
@@ -183,7 +183,10 @@ def _fields(change: Change, actors: ActorNames | None) -> tuple[str, ...]:
     if change.type:
         name = f"{change.type}/{change.id or change.name}" + (f" ({change.name})" if change.id and change.name else "")
     head = (str(change.index), _time_text(change.time), change.kind, change.node or "-", name)
-    details = [*map(_field, change.fields), *([_truncate(change.output)] if change.output.strip() else [])]
+    details = [
+        *map(_format_changed_field, change.fields),
+        *([_truncate(change.output)] if change.output.strip() else []),
+    ]
     what = _describe_change(change) + (f": {'; '.join(details)}" if details else "")
     actor = () if actors is None else (actors.name_for_change(change),)
     return tuple(map(printable, (*head, *actor, what)))
@@ -194,7 +197,7 @@ def _truncate(text: str) -> str:
     return line if len(line) <= TEXT_CHARACTERS else f"{line[:TEXT_CHARACTERS]}..."
 
 
-def _field(field: ChangedField) -> str:
+def _format_changed_field(field: ChangedField) -> str:
     if not field.has_values:
         return field.name
     old, new = (
@@ -207,10 +210,10 @@ def _field(field: ChangedField) -> str:
 def _describe_change(change: Change) -> str:
     if change.kind == "kv":
         session = change.session if change.action == "lock" else change.previous_session
-        word = "deleted" if change.op == "delete" else _KEY_WORDS.get(change.action, "set")
+        word = "deleted" if change.op == "delete" else _KEY_OPERATION_LABELS.get(change.action, "set")
         return f"{word}, session {session}" if session else word
     if change.type:
-        return _WORDS[change.action]
+        return _OPERATION_LABELS[change.action]
     if change.op == "delete":
         return "deregistered"
     if change.kind != "check":
@@ -230,25 +233,25 @@ def show_versions(context: Context, arguments: Sequence[str], consul: BlockingCl
     if not versions:
         return context.print_error(f"Error! No key exists at {key}, and the journal has no version of it")
     if _is_json(context):
-        context.out.writelines(f"{_json(version)}\n" for version in versions)
+        context.out.writelines(f"{_to_json(version)}\n" for version in versions)
         return 0
     names = ActorNames(consul)
     if context.on("diff"):
         _show_differences(context, versions, names)
     else:
         _show_table(context, versions, names)
-    for change in _newest_event(context, consul, {"kind": "restore"}):
+    for change in _newest_restore_or_forget(context, consul, {"kind": "restore"}):
         if change.index > versions[-1].index:
             context.print_line(
                 f"A snapshot was restored at {_time_text(change.time)}, so the last version may not be the current one"
             )
-    for change in _newest_event(context, consul, {"kind": "forget", "key": key}):
-        by = f" by {printable(names.name_for(change.actor))}" if _is_known(change.actor) else ""
+    for change in _newest_restore_or_forget(context, consul, {"kind": "forget", "key": key}):
+        by = f" by {printable(names.name_for(change.actor))}" if _is_known_actor(change.actor) else ""
         context.print_line(f"Values before index {change.index} were forgotten at {_time_text(change.time)}{by}")
     return 0
 
 
-def _is_known(actor: str) -> bool:
+def _is_known_actor(actor: str) -> bool:
     return actor not in (UNKNOWN, "hidden")
 
 
@@ -261,16 +264,16 @@ def _show_table(context: Context, versions: Sequence[Version], names: ActorNames
             _time_text(version.time),
             printable(names.name_for(version.actor)),
             str(version.flags),
-            _value(version),
+            _format_value(version),
         ]
         for version in versions
     )
-    if not any(_is_known(version.actor) for version in versions):
+    if not any(_is_known_actor(version.actor) for version in versions):
         rows = [row[:2] + row[3:] for row in rows]
     context.print_line(columnize(rows))
 
 
-def _newest_event(context: Context, consul: BlockingClient, selection: ChangeOptions) -> Sequence[Change]:
+def _newest_restore_or_forget(context: Context, consul: BlockingClient, selection: ChangeOptions) -> Sequence[Change]:
     """Return the newest restore, or the newest `kv forget` that covered a key, if there is one."""
     try:
         return consul.changes(newest=True, limit=1, **(selection | {"stale": context.on("stale")})).changes
@@ -280,15 +283,15 @@ def _newest_event(context: Context, consul: BlockingClient, selection: ChangeOpt
         return ()
 
 
-def _value(version: Version) -> str:
+def _format_value(version: Version) -> str:
     return "(deleted)" if version.deleted else "(not kept)" if version.value is None else preview(version.value)
 
 
 def _show_differences(context: Context, versions: Sequence[Version], names: ActorNames) -> None:
     before = b""
     for version in versions:
-        note = f"  {_value(version)}" if version.value is None else ""
-        actor = f"  {printable(names.name_for(version.actor))}" if _is_known(version.actor) else ""
+        note = f"  {_format_value(version)}" if version.value is None else ""
+        actor = f"  {printable(names.name_for(version.actor))}" if _is_known_actor(version.actor) else ""
         context.print_line(f"=== {version.index}  {_time_text(version.time)}{actor}  flags {version.flags}{note}")
         context.out.writelines(f"{line}\n" for line in (() if note else diff_lines(before, version.value or b"")))
         before = version.value or b""
@@ -378,7 +381,7 @@ def show_entry_versions(context: Context, arguments: Sequence[str], consul: Bloc
     before, names = b"", ActorNames(consul)
     for version in versions:
         if _is_json(context):
-            context.print_line(_json(version))
+            context.print_line(_to_json(version))
             continue
         note = "  (deleted)" if version.deleted else "  (not kept)" if version.entry is None else ""
         context.print_line(
@@ -400,8 +403,11 @@ def roll_back_entry(context: Context, arguments: Sequence[str], consul: Blocking
     return 0
 
 
-_ENTRY = (Flag("kind", "string", "Kind of the config entry."), Flag("name", "string", "Name of the config entry."))
-_FORMAT = Flag("format", "string", "Output format: pretty, or json with one object per line.", "pretty")
+_ENTRY_FLAGS = (
+    Flag("kind", "string", "Kind of the config entry."),
+    Flag("name", "string", "Name of the config entry."),
+)
+_FORMAT_FLAG = Flag("format", "string", "Output format: pretty, or json with one object per line.", "pretty")
 
 HISTORY = Command(
     "consul history [options]",
@@ -416,7 +422,7 @@ HISTORY = Command(
         ),
         Flag("actors", "bool", "Show the actor column even if no change was made with a token."),
         Flag("follow", "bool", "Keep running, and show new changes as they happen."),
-        _FORMAT,
+        _FORMAT_FLAG,
         Flag(
             "kind",
             "strings",
@@ -446,7 +452,7 @@ KV_HISTORY = Command(
     _client_command(show_versions, "KEY"),
     (
         Flag("diff", "bool", "Show what each version changed."),
-        _FORMAT,
+        _FORMAT_FLAG,
         Flag("limit", "uint", "Maximum number of versions to show.", 100),
     ),
     shared_flags=(CONNECTION, SERVERS),
@@ -482,7 +488,7 @@ CONFIG_HISTORY = Command(
     "consul config history [options]",
     "Shows the versions of a config entry, oldest first, and who wrote them.",
     _client_command(show_entry_versions),
-    (_FORMAT, _ENTRY[0], Flag("limit", "uint", "Maximum number of versions to show.", 100), _ENTRY[1]),
+    (_FORMAT_FLAG, _ENTRY_FLAGS[0], Flag("limit", "uint", "Maximum number of versions to show.", 100), _ENTRY_FLAGS[1]),
     shared_flags=(CONNECTION, SERVERS),
 )
 CONFIG_ROLLBACK = Command(
@@ -490,6 +496,6 @@ CONFIG_ROLLBACK = Command(
     "Restores version INDEX of a config entry, using check-and-set. "
     "If that version was a deletion, the entry is deleted.",
     _client_command(roll_back_entry, "INDEX"),
-    _ENTRY,
+    _ENTRY_FLAGS,
     shared_flags=(CONNECTION, SERVERS),
 )

@@ -70,7 +70,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         )
     earlier = systemd.installed_text()
     if context.on("remove"):
-        return _remove(context, is_installed=bool(earlier))
+        return _uninstall(context, is_installed=bool(earlier))
     options = _options(context, given)
     if "AssertPathExists=" in earlier and not options.enrolled:
         raise Failure(
@@ -101,8 +101,8 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     _make_account()
     require_runnable(unit.program)
     founds = context.on("init") and not (DATA / IDENTITY_FILE).exists()
-    with interruptible(), _first_start(unit.command, given, options):
-        outcome = _activate(context, options, unit, earlier)
+    with interruptible(), _first_start_drop_in(unit.command, given, options):
+        outcome = _activate_unit(context, options, unit, earlier)
     return report(context, options, outcome, has_founded=founds)
 
 
@@ -111,7 +111,9 @@ def _options(context: Context, given: Mapping[str, Value]) -> Options:
     paths = [*([str(CONFIG)] if CONFIG.is_dir() else []), *context.flag_values("paths")]
     environ = {name: value for name, value in context.environ.items() if name.startswith("PYCONSUL_JOIN_TOKEN")}
     is_enrolled = (DATA / IDENTITY_FILE).exists()
-    as_handed = {name: str(_copy_of(name, given[name])) for name in FIRST_FILES if is_enrolled and name in given}
+    as_handed = {
+        name: str(_service_copy_path(name, given[name])) for name in FIRST_FILES if is_enrolled and name in given
+    }
     if is_enrolled:
         given = _with_piped_token(given)
     sources = agent.sources_from_flags({"data-dir": str(DATA), **given, **as_handed, "paths": paths}, environ)
@@ -248,7 +250,7 @@ def interruptible() -> Iterator[None]:
 
 
 @contextmanager
-def _first_start(command: Sequence[str], given: Mapping[str, Value], options: Options) -> Iterator[None]:
+def _first_start_drop_in(command: Sequence[str], given: Mapping[str, Value], options: Options) -> Iterator[None]:
     """Give the unit the flags for the first start, for the duration of the block."""
     try:
         _forget_first_start()
@@ -279,14 +281,14 @@ def _first_start_flags(given: Mapping[str, Value], join_token: str) -> Iterator[
         yield f"-join-token-file={HANDED / 'join-token'}"
     for name in FIRST_FILES:
         if name in given:
-            copy = _copy_of(name, given[name])
+            copy = _service_copy_path(name, given[name])
             with fail_on_os_error(f"Error: -{name}: "):
                 copy.write_bytes(Path(str(given[name])).read_bytes())  # it may be a pipe
             _make_group_readable(copy)
             yield f"-{name}={copy}"
 
 
-def _copy_of(flag: str, path: Value) -> Path:
+def _service_copy_path(flag: str, path: Value) -> Path:
     """Return the path at which the service reads its copy of a file given by a flag.
 
     The file name is preserved, because the agent uses it to detect a finished restore.
@@ -323,7 +325,7 @@ def replace_unit(context: Context, options: Options, unit: systemd.Unit) -> Outc
         raise
 
 
-def _activate(context: Context, options: Options, unit: systemd.Unit, earlier: str) -> Outcome:
+def _activate_unit(context: Context, options: Options, unit: systemd.Unit, earlier: str) -> Outcome:
     """Start the unit unless it is already running unchanged, and wait. If the agent fails, restore the earlier unit."""
     before, text = systemd.state(), unit.text()
     try:
@@ -407,7 +409,7 @@ def _delete_unit() -> None:
     run_program("systemctl", "daemon-reload")
 
 
-def _remove(context: Context, *, is_installed: bool) -> int:
+def _uninstall(context: Context, *, is_installed: bool) -> int:
     if not is_installed:
         context.print_line(f"Nothing to remove: there is no {systemd.UNIT_FILE}")
     elif context.on("dry-run"):

@@ -33,7 +33,7 @@ def refuse_losing_features(context: Context, options: Options, release: Release)
     """Raise Failure if this machine cannot run `release` without harm."""
     version = ".".join(map(str, release))
     if release < OLDEST_RELEASE:
-        raise Failure(_refusal(f"release {version} cannot share a cluster with this one"))
+        raise Failure(_refusal_message(f"release {version} cannot share a cluster with this one"))
     if options.server and is_older_release(release) and not release_supports(release, Capability.PROBLEMS):
         context.err.write(f"While a {version} server leads, missing services and machines are not reported.\n")
     lacking = {capability for capability in HARMS if not release_supports(release, capability)}
@@ -43,10 +43,10 @@ def refuse_losing_features(context: Context, options: Options, release: Release)
         in_use = enrollment_features_in_use(context.make_env().files, options.data_dir)
     in_use |= _state_features_in_use(context, options, lacking)
     if harms := [harm for capability, harm in HARMS.items() if capability in lacking & in_use]:
-        raise Failure(_refusal(f"a {version} server would {', and '.join(harms)}"))
+        raise Failure(_refusal_message(f"a {version} server would {', and '.join(harms)}"))
 
 
-def _refusal(reason: str) -> str:
+def _refusal_message(reason: str) -> str:
     return f"Error: nothing was changed, because {reason}. -force switches anyway"
 
 
@@ -75,7 +75,7 @@ def _has_expiring_keys(api: API) -> bool:
     return bool(api.json(command_calls.key_expiries(), absent=NOT_FOUND))
 
 
-def _keeps_values(api: API) -> bool:
+def _has_kv_keep_prefixes(api: API) -> bool:
     kept = api.json(command_calls.kept_values(None), absent=NOT_FOUND)
     return bool(kept and kept["Prefixes"] and kept["Source"] != FROM_CONFIGURATION)
 
@@ -86,6 +86,6 @@ def _has_peerings(api: API) -> bool:
 
 _STATE_CHECKS: dict[Capability, Callable[[API], bool]] = {
     Capability.KEY_EXPIRY: _has_expiring_keys,
-    Capability.HISTORY_PREFIXES: _keeps_values,
+    Capability.HISTORY_PREFIXES: _has_kv_keep_prefixes,
     Capability.PEERING: _has_peerings,
 }

@@ -53,7 +53,7 @@ def switch_release(context: Context, program: Sequence[str], environ: Mapping[st
     # Save the rollback target first, because once the unit is written, a reboot would complete the switch.
     previous_before = releases.previous_program()
     if not context.on("rollback"):
-        _store_previous(context, earlier.program)
+        _save_previous_program(context, earlier.program)
     try:
         with install.interruptible():
             outcome = install.replace_unit(context, options, unit)
@@ -65,7 +65,7 @@ def switch_release(context: Context, program: Sequence[str], environ: Mapping[st
                 releases.environment_directory(program), releases.environment_directory(earlier.program)
             )
         else:
-            _store_previous(context, previous_before)
+            _save_previous_program(context, previous_before)
 
     context.print_line(f"Switched from {releases.version_of(earlier.program)} to {releases.version_of(program)}.")
     if outcome is None:
@@ -98,7 +98,7 @@ def _remembered_flags(context: Context, options: Options) -> Iterator[str]:
         yield f"-advertise={options.resolved.advertise}"
 
 
-def _store_previous(context: Context, program: Sequence[str]) -> None:
+def _save_previous_program(context: Context, program: Sequence[str]) -> None:
     path = str(releases.RELEASES / releases.PREVIOUS_FILE)
     context.make_env().files.write_atomic(path, json.dumps(list(program)).encode(), mode=0o644)
 
@@ -110,7 +110,7 @@ def _prepare_server(context: Context, options: Options) -> None:
     has_spoken = False
     while True:
         try:
-            servers = json.loads(_health(api))["Servers"]
+            servers = json.loads(_autopilot_health(api))["Servers"]
             obstacle = quorum_obstacle(servers, options.node_name)
         except APIError as error:
             servers, obstacle = [], f"the health of the servers is unknown: {error}"
@@ -133,7 +133,7 @@ def _prepare_server(context: Context, options: Options) -> None:
             context.err.write(f"Leadership was not transferred, so the restart will cause an election: {error}\n")
 
 
-def _health(api: API) -> bytes:
+def _autopilot_health(api: API) -> bytes:
     """Return autopilot's report, which has the status 429 while any server is unhealthy. Raises APIError."""
     reply = api.reply(call(Operator.health))
     if reply.status not in (HTTPStatus.OK, HTTPStatus.TOO_MANY_REQUESTS) or not reply.body.startswith(b"{"):

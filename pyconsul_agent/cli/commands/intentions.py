@@ -89,7 +89,7 @@ def _from_file(path: str) -> Row:
 
 def _replace_existing(api: API, row: Row) -> bool:
     """Replace the intention with the same source and destination. Returns False if there is none. Raises Failure."""
-    source, destination = _name(row, "Source"), _name(row, "Destination")
+    source, destination = _qualified_name(row, "Source"), _qualified_name(row, "Destination")
     names = f"source {quote(source)} and destination {quote(destination)}"
     with fail_on_error(f"Error looking up intention for replacement with {names}", APIError):
         known = _find_intention(api, source, destination)
@@ -128,7 +128,7 @@ def run_get(context: Context, arguments: Sequence[str]) -> int:
 
 
 def _detail_rows(row: Row) -> list[tuple[str, str]]:
-    facts = [("Source:", _name(row, "Source")), ("Destination:", _name(row, "Destination"))]
+    facts = [("Source:", _qualified_name(row, "Source")), ("Destination:", _qualified_name(row, "Destination"))]
     facts += [(f"{name}:", str(row[name])) for name in ("Action", "ID", "Description") if row.get(name)]
     facts += [(f"Meta[{key}]:", str(value)) for key, value in sorted((row.get("Meta") or {}).items())]
     return [*facts, ("Created At:", _local_time(str(row.get("CreatedAt", ""))))]
@@ -153,10 +153,10 @@ def _find_intention(api: API, *names: str) -> Row | None:
     if answer.status != 200:
         text = answer.body.decode("utf-8", "replace")
         raise APIError(f"Unexpected response {answer.status}: {text}", answer.status)
-    return _object(decode_body(answer.body))
+    return _require_object(decode_body(answer.body))
 
 
-def _object(value: Any) -> Row:
+def _require_object(value: Any) -> Row:
     """Return a JSON object from a response. Raises APIError for any other type."""
     if not isinstance(value, dict):
         raise APIError("invalid JSON in response: not an object")
@@ -167,7 +167,7 @@ def run_list(context: Context, arguments: Sequence[str]) -> int:
     """List all intentions, highest precedence first."""
     failed = "Failed to retrieve the intentions list"
     with fail_on_error(failed, APIError):
-        rows = [_object(row) for row in read_listing(context, failed, call(Intentions.all)) or ()]
+        rows = [_require_object(row) for row in read_listing(context, failed, call(Intentions.all)) or ()]
     if context.wants_json():
         context.print_json(rows)
         return 0 if rows else 2
@@ -188,8 +188,8 @@ def run_match(context: Context, arguments: Sequence[str]) -> int:
         return context.print_error("Error: only one of -source or -destination may be specified")
     matching = call(Intentions.matching, arguments[0], by="source" if context.on("source") else "destination")
     with fail_on_error("Error matching the connection", APIError):
-        matches = _object(context.api().json(matching))
-        rows = [_object(row) for row in matches.get(arguments[0]) or ()]
+        matches = _require_object(context.api().json(matching))
+        rows = [_require_object(row) for row in matches.get(arguments[0]) or ()]
     if context.wants_json():
         context.print_json(rows)
         return 0
@@ -205,7 +205,7 @@ def run_check(context: Context, arguments: Sequence[str]) -> int:
         return CHECK_FAILED
     check = call(Intentions.allows, *arguments).with_query({"source-type": "consul"})
     try:
-        allowed = _object(context.api().json(check)).get("Allowed") is True
+        allowed = _require_object(context.api().json(check)).get("Allowed") is True
     except APIError as error:
         context.print_error(f"Error checking the connection: {error}")
         return CHECK_FAILED
@@ -237,10 +237,10 @@ def _describe_intention(row: Mapping[str, Any]) -> str:
     """Describe an intention, as in `web => db (allow)`."""
     count = len(row.get("Permissions") or ())
     detail = f"{count} permission{'s' * (count > 1)}" if count else row.get("Action", "")
-    return f"{_name(row, 'Source')} => {_name(row, 'Destination')} ({detail})"
+    return f"{_qualified_name(row, 'Source')} => {_qualified_name(row, 'Destination')} ({detail})"
 
 
-def _name(row: Mapping[str, Any], side: str) -> str:
+def _qualified_name(row: Mapping[str, Any], side: str) -> str:
     """Return one side's name, prefixed with its namespace unless that is the default."""
     namespace, name = row.get(f"{side}NS") or DEFAULT_NAMESPACE, row.get(f"{side}Name", "")
     return name if namespace == DEFAULT_NAMESPACE else f"{namespace}/{name}"

@@ -40,7 +40,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     if context.on("local-only") and action not in LISTS:
         return context.print_error("Error validating local-only: local-only can only be set for list requests")
     if address := context.rpc_address():
-        return _legacy(context, address, action)
+        return _run_legacy(context, address, action)
     query = {"relay-factor": context.number("relay-factor") or None, "local-only": context.on("local-only")}
     with fail_on_error("error", APIError):
         if action in LISTS:
@@ -51,7 +51,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     return 0
 
 
-def _legacy(context: Context, address: str, action: str) -> int:
+def _run_legacy(context: Context, address: str, action: str) -> int:
     from pyconsul_agent.cli import legacy
 
     if action == "list-primary" or context.on("local-only"):

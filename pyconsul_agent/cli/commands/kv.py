@@ -70,9 +70,9 @@ def run_get(context: Context, arguments: Sequence[str]) -> int:
     elif not rows:
         return context.print_error(f"Error! No key exists at: {key}")
     elif context.on("detailed"):
-        context.out.write(_details(context, rows[0]))
+        context.out.write(_format_details(context, rows[0]))
     else:
-        context.print_line(_value(context, rows[0]))
+        context.print_line(_format_value(context, rows[0]))
     if many:
         _warn_of_hidden_keys(context, api, key, reply)
     return 0
@@ -136,21 +136,21 @@ def _hidden_keys_reason(api: API, prefix: str) -> str:
 def _print_tree(context: Context, pairs: Sequence[Pair]) -> None:
     for index, pair in enumerate(pairs):
         if not context.on("detailed"):
-            context.print_line(f"{pair['Key']}:{_value(context, pair)}")
+            context.print_line(f"{pair['Key']}:{_format_value(context, pair)}")
             continue
         if index:
             context.print_line()
-        context.out.write(_details(context, pair))
+        context.out.write(_format_details(context, pair))
 
 
-def _value(context: Context, pair: Pair) -> str:
+def _format_value(context: Context, pair: Pair) -> str:
     encoded = pair.get("Value") or ""
     if context.on("base64"):
         return str(encoded)
     return base64.b64decode(encoded).decode("utf-8", "surrogateescape")
 
 
-def _details(context: Context, pair: Pair) -> str:
+def _format_details(context: Context, pair: Pair) -> str:
     rows = [
         ("CreateIndex", str(pair["CreateIndex"])),
         ("Flags", str(pair["Flags"])),
@@ -158,7 +158,7 @@ def _details(context: Context, pair: Pair) -> str:
         ("LockIndex", str(pair["LockIndex"])),
         ("ModifyIndex", str(pair["ModifyIndex"])),
         ("Session", str(pair.get("Session") or "-")),
-        ("Value", _value(context, pair)),
+        ("Value", _format_value(context, pair)),
     ]
     return f"{align_to_tab_stops(rows)}\n"
 

@@ -51,7 +51,7 @@ def run_import(context: Context, arguments: Sequence[str]) -> int:
     if not (data := read_data_argument(context, arguments[0])):
         return context.print_error("Error! Empty DATA argument")
     with fail_on_error("Cannot unmarshal data", ValueError, DecodeError):
-        entries = _entries(data)
+        entries = _parse_entries(data)
     api = context.api()
     prefix = context.text("prefix").rstrip("/")
     keyed = [(f"{prefix}/{entry.key.removeprefix('/')}" if prefix else entry.key, entry) for entry in entries]
@@ -141,7 +141,7 @@ def _current_entry(api: API, key: str) -> Pair | None:
     return pair
 
 
-def _entries(data: bytes) -> list[Entry]:
+def _parse_entries(data: bytes) -> list[Entry]:
     """Parse the entries of an export. Raises ValueError or DecodeError."""
     doubts: list[str] = []
     value = read(decode_text(data), "json", doubts)
@@ -149,10 +149,10 @@ def _entries(data: bytes) -> list[Entry]:
         raise ValueError(doubts[0])  # one of two values would be lost
     if not isinstance(value, list | None):
         raise type_mismatch_error(value, "", "[]*impexp.Entry")
-    return [_entry(item, number) for number, item in enumerate(value or (), 1)]
+    return [_parse_entry(item, number) for number, item in enumerate(value or (), 1)]
 
 
-def _entry(item: object, number: int) -> Entry:
+def _parse_entry(item: object, number: int) -> Entry:
     """Parse one entry of an export. Raises ValueError with the entry's number."""
     try:
         entry = decode(Entry, item, lenient=True)
@@ -189,14 +189,14 @@ def oversized_keys(api: API, values: Sizes, transactions: Sizes) -> Iterator[tup
     for key, size in values:
         if size > most:
             yield key, f"its value is {size} bytes, but limits.kv_max_value_size is {most}{doubt}"
-    if shown and _is_strict(shown.get("Version") or ""):
+    if shown and _has_strict_txn_limit(shown.get("Version") or ""):
         most = max(most, shown.get("TxnMaxReqLen") or 0)
         for key, size in transactions:
             if size > most:
                 yield key, f"its transaction is {size} bytes, but limits.txn_max_req_len is {most}"
 
 
-def _is_strict(version: str) -> bool:
+def _has_strict_txn_limit(version: str) -> bool:
     """Return True if this version's transaction limit makes no allowance for base64 encoding the largest value."""
     match = re.match(r"(\d+)\.(\d+)\.(\d+)", version)
     return match is not None and presented_for_release((int(match[1]), int(match[2]), int(match[3]))).strict_txn_size

@@ -21,7 +21,7 @@ SOURCES = {
 
 def run_keep(context: Context, arguments: Sequence[str]) -> int:
     """Show or replace the list of prefixes whose earlier values are kept."""
-    as_json, body = context.wants_json(), _body(context, arguments)
+    as_json, body = context.wants_json(), _request_body(context, arguments)
     api = context.api()
     needed = "operator:read" if body is None else "operator:write"
     with fail_on_api_error(api, needed, "Error! Cannot read or change which values are kept"):
@@ -49,7 +49,7 @@ def run_keep(context: Context, arguments: Sequence[str]) -> int:
     return 0
 
 
-def _body(context: Context, arguments: Sequence[str]) -> dict[str, object] | None:
+def _request_body(context: Context, arguments: Sequence[str]) -> dict[str, object] | None:
     """Return the request body for the requested change, or None if no change is requested. Raises Failure."""
     choices = [bool(arguments), *map(context.on, ("all", "none", "reset"))]
     if sum(choices) > 1:

@@ -65,11 +65,11 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     name = context.text("name") or f"Consul lock for '{' '.join(words)}' at '{prefix}'"
     terms = LockSettings(name, SESSION_TTL_S, timeout_s or None, KILL_GRACE_S + KILL_S, context.number("monitor-retry"))
     with fail_on_error("Lock setup failed", ValueError):
-        one_run = _Run(context, api, prefix, limit, terms)
+        one_run = _LockRun(context, api, prefix, limit, terms)
     return one_run.run(words)
 
 
-class _Run:
+class _LockRun:
     """A single run of `lock`.
 
     A background thread keeps the lock alive, while the main thread monitors the lock, the child program and signals.
@@ -94,7 +94,7 @@ class _Run:
             self._context.print_line(text)
             self._context.out.flush()
 
-    def _stop(self, number: int, frame: object) -> None:
+    def _on_stop_signal(self, number: int, frame: object) -> None:
         self._is_interrupted |= number == signal.SIGINT
         self._is_stopped = True
         if self._is_waiting:
@@ -127,7 +127,7 @@ class _Run:
     def _acquire(self) -> None:
         self._is_waiting = True
         try:
-            children.on_signals(self._stop, signal.SIGINT, signal.SIGTERM)
+            children.on_signals(self._on_stop_signal, signal.SIGINT, signal.SIGTERM)
             run_blocking(self._hold.acquire())
         finally:
             self._is_waiting = False

@@ -23,7 +23,7 @@ STATUS_COLUMN = re.compile(rf"^(.* {{2,}}\S+:\d+ {{2,}})({'|'.join(COLORS)})\b",
 
 def run(context: Context, arguments: Sequence[str]) -> int:
     """Print the member table. The exit code is 2 if no members match."""
-    wanted = _status_test(context.text("status"))
+    wanted = _status_matcher(context.text("status"))
     if address := context.rpc_address():
         if context.text("filter"):
             return context.print_error(
@@ -40,10 +40,10 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     members = read_listing(context, "Error retrieving members", listing.with_query(more))
     if isinstance(members, dict):  # Nomad has the same route
         return context.print_error(f"Error retrieving members: {NOT_AN_AGENT}")
-    shown = [m for m in map(_with_segment, members or []) if wanted(_status(m))]
+    shown = [m for m in map(_with_segment, members or []) if wanted(_status_name(m))]
     shown.sort(key=lambda m: (m["Tags"]["segment"], m["Name"]))
     if context.wants_json():
-        context.print_json([{**member, "Status": _status(member)} for member in shown])
+        context.print_json([{**member, "Status": _status_name(member)} for member in shown])
         return 0 if shown else NOTHING_TO_SHOW
     if not shown:
         return NOTHING_TO_SHOW
@@ -57,7 +57,7 @@ def _colorize(table: str) -> str:
     return STATUS_COLUMN.sub(lambda found: found[1] + colorize(found[2], COLORS[found[2]]), table)
 
 
-def _status_test(pattern: str) -> Callable[[str], bool]:
+def _status_matcher(pattern: str) -> Callable[[str], bool]:
     """Return a matcher for -status. The default, which matches everything, avoids importing RE2. Raises Failure."""
     if pattern in ("", ".*"):
         return lambda status: True
@@ -76,7 +76,7 @@ def _with_segment(member: Mapping[str, Any]) -> dict[str, Any]:
     return {**member, "Tags": tags}
 
 
-def _status(member: Mapping[str, Any]) -> str:
+def _status_name(member: Mapping[str, Any]) -> str:
     status = member.get("Status", 0)
     is_known = isinstance(status, int) and 0 <= status < len(MEMBER_STATUSES)
     return MEMBER_STATUSES[status] if is_known else f"unknown: {status}"
@@ -92,7 +92,7 @@ def _standard_rows(members: Sequence[Mapping[str, Any]]) -> list[list[str]]:
     for member in members:
         tags = member["Tags"]
         build = tags.get("build", "").partition(":")[0] if tags.get("build") else "< 0.3"
-        row = [member["Name"], _address(member), _status(member)]
+        row = [member["Name"], _address(member), _status_name(member)]
         if tags.get("role") in kinds:
             row += [kinds[tags["role"]], build, tags.get("vsn", ""), tags.get("dc", ""), tags["segment"]]
         else:
@@ -105,7 +105,7 @@ def _detailed_rows(members: Sequence[Mapping[str, Any]]) -> list[list[str]]:
     rows = [["Node", "Address", "Status", "Tags"]]
     for member in members:
         tags = ",".join(f"{key}={value}" for key, value in sorted(member["Tags"].items()))
-        rows.append([member["Name"], _address(member), _status(member), tags])
+        rows.append([member["Name"], _address(member), _status_name(member), tags])
     return rows
 
 

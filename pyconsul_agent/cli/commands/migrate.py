@@ -49,7 +49,7 @@ def run_check(context: Context, paths: Sequence[str]) -> int:
             found = unsupported_features(store, options.services)
         except ConfigError as error:
             refusals.append(f"the agent would not start with this configuration: {error}")
-    stops = [_line(what, names) for what, names in found.items()] + refusals
+    stops = [_format_finding(what, names) for what, names in found.items()] + refusals
     if enabled_at(store.tables, VIRTUAL_IPS):
         notes.append(
             'The servers run a Consul version newer than 1.10: set present_version = "1.16.4" (or "1.22" after 1.21).'
@@ -69,12 +69,12 @@ def run_check(context: Context, paths: Sequence[str]) -> int:
 def _read(context: Context) -> Store:
     if path := context.text("snapshot"):
         with open(path, "rb") as file:
-            return _state(iter(partial(file.read, PIECE_BYTES), b""))
+            return _restore_state(iter(partial(file.read, PIECE_BYTES), b""))
     with context.api().download(call(Snapshots.save)) as (_, pieces):
-        return _state(pieces)
+        return _restore_state(pieces)
 
 
-def _state(archive: Iterable[bytes]) -> Store:
+def _restore_state(archive: Iterable[bytes]) -> Store:
     """Return the state as a pyconsul server would restore it. Raises DecodeError."""
     with tempfile.TemporaryFile() as state:
         reader = ArchiveReader(state.write)
@@ -85,7 +85,7 @@ def _state(archive: Iterable[bytes]) -> Store:
         return snapshot.read(iter(partial(state.read, PIECE_BYTES), b""))[0]
 
 
-def _line(what: str, names: list[str]) -> str:
+def _format_finding(what: str, names: list[str]) -> str:
     more = [f"{len(names) - NAMES_SHOWN} more"] if len(names) > NAMES_SHOWN else []
     return f"{what} ({', '.join(names[:NAMES_SHOWN] + more)})" if names else what
 

@@ -36,7 +36,7 @@ FILE_NAME_CHARACTERS_MAX = 255
 
 def run_generate(context: Context, arguments: Sequence[str]) -> int:
     """Generate a peering token, and print only the token to standard output."""
-    name, exported = _name(context, arguments), names_in(context.text("export"), "export")
+    name, exported = _peer_name(context, arguments), names_in(context.text("export"), "export")
     api, as_json = admin_client(context), context.wants_json()
     external = names_in(context.text("server-external-addresses"), "server-external-addresses")
     body = {"PeerName": name, "Meta": context.flag_pairs("meta"), "ServerExternalAddresses": external}
@@ -49,15 +49,15 @@ def run_generate(context: Context, arguments: Sequence[str]) -> int:
         token = decode_token(reply["PeeringToken"])
     addresses = ", ".join(token.manual_server_addresses or token.server_addresses or ())
     context.err.write(f"{REACH_NOTICE} {addresses}.\n")
-    _export(api, exported, name)
+    _export_services(api, exported, name)
     return 0
 
 
 def run_establish(context: Context, arguments: Sequence[str]) -> int:
     """Peer with the cluster that generated a token, and print the services that it exports."""
-    name, exported = _name(context, arguments), names_in(context.text("export"), "export")
+    name, exported = _peer_name(context, arguments), names_in(context.text("export"), "export")
     api, as_json = admin_client(context), context.wants_json()
-    body = {"PeerName": name, "PeeringToken": _token(context), "Meta": context.flag_pairs("meta")}
+    body = {"PeerName": name, "PeeringToken": _read_peering_token(context), "Meta": context.flag_pairs("meta")}
     try:
         reply = api.json(command_calls.peering_write("establish", body))
     except APIError as error:
@@ -67,13 +67,13 @@ def run_establish(context: Context, arguments: Sequence[str]) -> int:
         context.print_json(reply)
     else:
         context.print_line(f"Successfully established peering connection with {name}")
-    _export(api, exported, name)
+    _export_services(api, exported, name)
     if not as_json:
-        context.print_line(_report(name, _read(api, name)))
+        context.print_line(_describe_imports(name, _read(api, name)))
     return 0
 
 
-def _token(context: Context) -> str:
+def _read_peering_token(context: Context) -> str:
     token, path = context.text("peering-token"), context.text("peering-token-file")
     if token and path:
         raise Failure("Specify either -peering-token or -peering-token-file")
@@ -90,7 +90,7 @@ def _token(context: Context) -> str:
     return "".join(re.sub(f"{REACH_NOTICE}.*", "", token).split())
 
 
-def _report(name: str, peering: Row) -> str:
+def _describe_imports(name: str, peering: Row) -> str:
     status = peering.get("StreamStatus") or {}
     services = [printable(service) for service in status.get("ImportedServices") or ()]
     if peering.get("State") != "ACTIVE":
@@ -105,7 +105,7 @@ def _report(name: str, peering: Row) -> str:
     )
 
 
-def _export(api: API, services: Sequence[str], peer: str) -> None:
+def _export_services(api: API, services: Sequence[str], peer: str) -> None:
     if services:
         try:
             add_exports(api, services, [peer])
@@ -138,13 +138,13 @@ def _list_row(peering: Row) -> list[str]:
         str(len(status["ImportedServices"] or ())),
         str(len(status["ExportedServices"] or ())),
         ",".join(f"{key}={value}" for key, value in (peering.get("Meta") or {}).items()),
-        _age(status.get("Since")),
+        _format_age(status.get("Since")),
         status.get("Cause", ""),
     )
     return [printable(cell) for cell in cells]
 
 
-def _age(since: str | None) -> str:
+def _format_age(since: str | None) -> str:
     if not since:
         return ""
     seconds = max(0, int((datetime.now(UTC) - datetime.fromisoformat(since)).total_seconds()))
@@ -156,12 +156,12 @@ def _age(since: str | None) -> str:
 
 def run_read(context: Context, arguments: Sequence[str]) -> int:
     """Print one peering."""
-    name, as_json = _name(context, arguments), context.wants_json()
+    name, as_json = _peer_name(context, arguments), context.wants_json()
     peering = _read(admin_client(context), name)
     if as_json:
         context.print_json(peering)
     else:
-        context.print_line("\n".join(map(printable, _details(peering))))
+        context.print_line("\n".join(map(printable, _detail_lines(peering))))
     return 0
 
 
@@ -173,7 +173,7 @@ def _read(api: API, name: str) -> Row:
     return peering
 
 
-def _details(peering: Row) -> Iterator[str]:
+def _detail_lines(peering: Row) -> Iterator[str]:
     status = peering["StreamStatus"]
     yield f"Name:         {peering['Name']}"
     yield f"ID:           {peering['ID']}"
@@ -205,7 +205,7 @@ def _details(peering: Row) -> Iterator[str]:
 
 def run_delete(context: Context, arguments: Sequence[str]) -> int:
     """Delete a peering. As in Consul, a missing peering is not an error, but a note is printed."""
-    name, api = _name(context, arguments), admin_client(context)
+    name, api = _peer_name(context, arguments), admin_client(context)
     with fail_on_error(f"Error deleting peering for {name}", APIError):
         if api.json(command_calls.peering("GET", name), absent=404) is None:
             context.print_error(f"There is no peering with the name {quote(name)}, so nothing was deleted.")
@@ -217,7 +217,7 @@ def run_delete(context: Context, arguments: Sequence[str]) -> int:
 
 def run_export(context: Context, arguments: Sequence[str]) -> int:
     """Export a service to peers."""
-    name, peers = _name(context, arguments), names_in(context.text("consumer-peers"), "consumer-peers")
+    name, peers = _peer_name(context, arguments), names_in(context.text("consumer-peers"), "consumer-peers")
     if context.text("consumer-partitions"):
         raise Failure("Partitions are a Consul Enterprise feature")
     if not peers:
@@ -252,7 +252,7 @@ def run_exports(context: Context, arguments: Sequence[str]) -> int:
     return 0
 
 
-def _name(context: Context, arguments: Sequence[str]) -> str:
+def _peer_name(context: Context, arguments: Sequence[str]) -> str:
     check_max_arguments(arguments, 0)
     if not context.text("name"):
         raise Failure("Missing the required -name flag")

@@ -50,7 +50,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         reason = format_os_error(error) if isinstance(error, OSError) else error
         return context.print_error(f"Error reading a data directory: {reason}. Pass the directories of stopped servers")
     best = max(survivors, key=lambda one: one.progress)
-    _show(context, survivors, best, compared_all=not others)
+    _show_survivors(context, survivors, best, compared_all=not others)
     if wrong := _refusal_reason(survivors, best, others):
         return context.print_error(wrong)
     lost = [
@@ -107,7 +107,7 @@ def _examine_data_dir(context: Context, env: Env, path: str) -> Survivor:
         return asyncio.run(look())
 
 
-def _show(context: Context, survivors: Sequence[Survivor], best: Survivor, *, compared_all: bool) -> None:
+def _show_survivors(context: Context, survivors: Sequence[Survivor], best: Survivor, *, compared_all: bool) -> None:
     rows = [["Data directory", "ID", "Address", "Term", "Index", ""]]
     first = "not compared with -peer" if not compared_all else "most data" if len(survivors) > 1 else "not compared"
     for candidate in survivors:

@@ -33,7 +33,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     for name, coordinate in zip(names, found, strict=True):
         if coordinate is None:
             return context.print_error(f"Could not find a coordinate for node {quote(name)}")
-    first, second = (_coordinate(row) for row in found if row is not None)
+    first, second = (_parse_coordinate(row) for row in found if row is not None)
     milliseconds = distance_s(first, second) * 1000.0
     where = "WAN" if wan else "LAN"
     if context.wants_json():
@@ -78,7 +78,7 @@ def _wan_coordinates(api: API, names: Sequence[str]) -> list[Found]:
     return [area[shared[0]] for area in areas] if shared else [None, None]
 
 
-def _coordinate(value: Mapping[str, Any]) -> VivaldiCoordinate:
+def _parse_coordinate(value: Mapping[str, Any]) -> VivaldiCoordinate:
     return VivaldiCoordinate(
         vec=tuple(value.get("Vec") or ()),
         error=value.get("Error", 0.0),

@@ -55,12 +55,12 @@ def _from_flags(context: Context) -> Body:
         "Address": context.text("address"),
         "SocketPath": context.text("socket"),
         "Meta": context.flag_pairs("meta"),
-        "TaggedAddresses": {key: _address(text) for key, text in context.flag_pairs("tagged-address").items()},
+        "TaggedAddresses": {key: _parse_address(text) for key, text in context.flag_pairs("tagged-address").items()},
     }
     return {key: value for key, value in body.items() if value}
 
 
-def _address(text: str) -> Body:
+def _parse_address(text: str) -> Body:
     """Parse `host`, `host:port` or `[v6]:port`. Raises ValueError."""
     if text.startswith("["):
         host, bracket, rest = text[1:].partition("]")
@@ -88,7 +88,7 @@ def _from_files(context: Context, files: Sequence[str]) -> Iterator[Body]:
 
 def to_request_body(definition: ServiceDefinition) -> Body:
     """Convert a definition to an HTTP API request body, with the fields it sets under their Go names."""
-    return {name: _body(item) for name, item in _non_default_fields(definition).items()}
+    return {name: _to_request_body(item) for name, item in _non_default_fields(definition).items()}
 
 
 def _non_default_fields(value: Any) -> Body:
@@ -97,12 +97,12 @@ def _non_default_fields(value: Any) -> Body:
     return {name: item for name, item, unset in rows if item != unset}
 
 
-def _body(value: Any) -> Any:
+def _to_request_body(value: Any) -> Any:
     if is_record(value):
         value = _non_default_fields(value)
     if isinstance(value, tuple):
-        return [_body(item) for item in value]
-    return {name: _body(item) for name, item in value.items()} if isinstance(value, Mapping) else value
+        return [_to_request_body(item) for item in value]
+    return {name: _to_request_body(item) for name, item in value.items()} if isinstance(value, Mapping) else value
 
 
 # --- deregister ----------------------------------------------------------------------------------------------------
@@ -126,7 +126,7 @@ def run_deregister(context: Context, files: Sequence[str]) -> int:
             submit_node_operation(
                 context, failed, command_calls.node_operation("deregister", {"node": node, "service": each})
             )
-        elif not _deregister_here(api, failed, each):
+        elif not _deregister_locally(api, failed, each):
             context.print_error(
                 f"Nothing was deregistered: this agent has no service with the ID {quote(each)}. For a service on "
                 "another machine, add -node."
@@ -136,7 +136,7 @@ def run_deregister(context: Context, files: Sequence[str]) -> int:
     return 0
 
 
-def _deregister_here(api: API, failed: str, service_id: str) -> bool:
+def _deregister_locally(api: API, failed: str, service_id: str) -> bool:
     """Deregister a service, and return whether it was registered. Consul 1.10 and earlier ignore an unknown ID."""
     with fail_on_error(failed, APIError):
         is_unknown = bool(service_id) and api.reply(call(LocalAgent.service, service_id)).status == HTTPStatus.NOT_FOUND

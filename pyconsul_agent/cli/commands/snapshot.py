@@ -50,7 +50,7 @@ CA_FLAGS_CONFLICT = "-ca-in-clear cannot be used with -ca-key-file"
 
 def run_save(context: Context, arguments: Sequence[str]) -> int:
     """Save a snapshot to the given file."""
-    path = _file_of(arguments)
+    path = _file_argument(arguments)
     if context.on("ca-in-clear") and context.text("ca-key-file"):
         return context.print_error(CA_FLAGS_CONFLICT)
     if parts := [part.strip() for part in context.text("append-filename").split(",") if part.strip()]:
@@ -80,7 +80,7 @@ def save_to(context: Context, path: str, *, hints: bool = True) -> int:
     except APIError as error:
         return context.print_error(f"Error saving snapshot: {error}")
     finally:
-        _remove(unverified)
+        _remove_if_exists(unverified)
 
 
 def _append_to_filename(api: API, path: str, parts: Sequence[str], datacenter: str) -> str:
@@ -109,7 +109,7 @@ def _verify_saved(context: Context, unverified: str, path: str, index: str, *, h
         return context.print_error(f"Error verifying snapshot file: {error}")
     if not context.on("ca-in-clear"):
         try:
-            _seal(context, unverified, hints=hints)
+            _encrypt_ca(context, unverified, hints=hints)
         except (OSError, ValueError, DecodeError) as error:
             reason = _format_error(error) if isinstance(error, OSError) else error
             return context.print_error(
@@ -126,13 +126,13 @@ def _verify_saved(context: Context, unverified: str, path: str, index: str, *, h
 
 def run_restore(context: Context, arguments: Sequence[str]) -> int:
     """Upload an archive for the servers to restore."""
-    path = _file_of(arguments)
+    path = _file_argument(arguments)
     with open_archive(context, path) as file, ExitStack() as temporary:
         try:
-            sent = _unsealed(context, file, path, temporary)
+            sent = _open_for_upload(context, file, path, temporary)
         except (OSError, ValueError) as error:
             reason = _format_error(error) if isinstance(error, OSError) else error
-            return context.print_error(f"Error decrypting the Connect CA with {_key_path(context, path)}: {reason}")
+            return context.print_error(f"Error decrypting the Connect CA with {_ca_key_path(context, path)}: {reason}")
         with (
             fail_on_error("Error restoring snapshot", APIError),
             Progress(context.err, "Sending", os.fstat(sent.fileno()).st_size) as progress,
@@ -165,7 +165,7 @@ def run_decrypt(context: Context, arguments: Sequence[str]) -> int:
                 index = read_archive_meta(unverified).index
             os.replace(unverified, out)
         finally:
-            _remove(unverified)
+            _remove_if_exists(unverified)
     context.print_line(
         f"Wrote and verified snapshot to index {index}. It contains all of the cluster's secrets, unencrypted"
     )
@@ -186,7 +186,7 @@ def _with_state(
     context: Context, arguments: Sequence[str], show: Callable[[Context, SnapshotMeta, Iterator[bytes]], int]
 ) -> int:
     """Verify the whole archive, then pass its state to `show`."""
-    with open_state(context, _file_of(arguments)) as (meta, state):
+    with open_state(context, _file_argument(arguments)) as (meta, state):
         return show(context, meta, state)
 
 
@@ -210,16 +210,16 @@ def _inspect(context: Context, meta: SnapshotMeta, state: Iterator[bytes]) -> in
 # --- the key of Connect's CA -----------------------------------------------------------------------------------
 
 
-def _key_path(context: Context, archive: str) -> str:
+def _ca_key_path(context: Context, archive: str) -> str:
     return context.text("ca-key-file") or os.path.join(os.path.dirname(archive), SHARED_KEY_NAME)
 
 
-def _seal(context: Context, path: str, *, hints: bool) -> None:
+def _encrypt_ca(context: Context, path: str, *, hints: bool) -> None:
     """Rewrite an archive with the CA encrypted, if it contains the CA's key.
 
     Raises OSError, ValueError, DecodeError.
     """
-    key_path = _key_path(context, path)
+    key_path = _ca_key_path(context, path)
     with open(path, "rb") as file:
         found = ArchivedCA(file)
         if not found.has_clear_key:
@@ -246,7 +246,7 @@ def _create_key(path: str) -> bool:
     return True
 
 
-def _unsealed(context: Context, file: IO[bytes], path: str, temporary: ExitStack) -> IO[bytes]:
+def _open_for_upload(context: Context, file: IO[bytes], path: str, temporary: ExitStack) -> IO[bytes]:
     """Return the file to upload for an archive, positioned at its start. Raises OSError, ValueError."""
     if not file.seekable():
         piped, file = file, temporary.enter_context(tempfile.TemporaryFile())  # noqa: SIM115
@@ -256,7 +256,7 @@ def _unsealed(context: Context, file: IO[bytes], path: str, temporary: ExitStack
     except DecodeError:
         found = None  # the server will reject the archive and report the reason
     if found is not None and found.is_sealed:
-        key_path = _key_path(context, path)
+        key_path = _ca_key_path(context, path)
         if context.text("ca-key-file") or os.path.exists(key_path):
             file = temporary.enter_context(tempfile.TemporaryFile())  # noqa: SIM115
             file.writelines(found.opened(read_key(key_path)))
@@ -272,7 +272,7 @@ def _unsealed(context: Context, file: IO[bytes], path: str, temporary: ExitStack
 # --- files -----------------------------------------------------------------------------------------------------
 
 
-def _file_of(arguments: Sequence[str]) -> str:
+def _file_argument(arguments: Sequence[str]) -> str:
     """Return the single FILE argument. Raises Failure if it is missing or there are others."""
     check_max_arguments(arguments, 1)
     if not any(arguments):
@@ -298,7 +298,7 @@ def read_archive_meta(path: str) -> SnapshotMeta:
         return read_archive(file, lambda piece: None)
 
 
-def _remove(path: str) -> None:
+def _remove_if_exists(path: str) -> None:
     if os.path.exists(path):
         os.remove(path)
 

@@ -96,11 +96,11 @@ def restore_if_new(context: Context, folder: str) -> int:
         except (DecodeError, OSError) as error:
             context.print_error(f"{path} cannot be read, trying the previous archive: {error}")
             continue
-        if not _is_new(context, index):
+        if not _is_new_cluster(context, index):
             context.print_line("The cluster already has data, so nothing is restored")
             _warn_if_behind(context, path, index)
             return 0
-        if not _sees_everything(context):
+        if not _has_full_access(context):
             context.print_error(
                 "Skipping the restore: a token without global-management might not see the cluster's existing data"
             )
@@ -111,7 +111,7 @@ def restore_if_new(context: Context, folder: str) -> int:
     return 0
 
 
-def _is_new(context: Context, saved_index: int) -> bool:
+def _is_new_cluster(context: Context, saved_index: int) -> bool:
     """Return True if the cluster has no keys or services, and its index is below the archive's. Raises APIError."""
     api = context.api()
     deadline = time.monotonic() + NEW_CLUSTER_WAIT_S
@@ -143,7 +143,7 @@ def _warn_if_behind(context: Context, path: str, saved_index: int) -> None:
         )
 
 
-def _sees_everything(context: Context) -> bool:
+def _has_full_access(context: Context) -> bool:
     """Return True if ACLs are disabled or the token is a management token, like the bootstrap token.
 
     Raises APIError.
@@ -166,7 +166,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         return context.print_error("-retain must be at least 1")
     if not os.path.isdir(folder):
         return context.print_error(f"-local-path {folder} is not a directory")
-    undo = signal.signal(signal.SIGTERM, _terminate)
+    undo = signal.signal(signal.SIGTERM, _on_sigterm)
     try:
         if context.on("restore") and (code := restore_if_new(context, folder)):
             return code
@@ -189,7 +189,7 @@ def _repeat(work: Callable[[], bool], interval_s: float) -> int:
         time.sleep(max(pause_s - (time.monotonic() - started_at), 0))
 
 
-def _terminate(number: int, frame: FrameType | None) -> None:
+def _on_sigterm(number: int, frame: FrameType | None) -> None:
     raise _Terminated
 
 

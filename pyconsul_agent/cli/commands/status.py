@@ -37,7 +37,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         shown = overview(api, service)
     except APIError as error:
         return context.print_error(_explain_error(api, error))
-    _print(context, shown, as_json=as_json)
+    _print_overview(context, shown, as_json=as_json)
     return int(is_critical(shown))
 
 
@@ -57,7 +57,7 @@ def _watch(context: Context, api: API, service: str, *, as_json: bool) -> int:
             if isinstance(current, str):
                 context.print_error(current)
             else:
-                _print(context, current, as_json=as_json)
+                _print_overview(context, current, as_json=as_json)
             context.out.flush()
         previous = current
         time.sleep(WATCH_INTERVAL_S)
@@ -67,14 +67,14 @@ def _explain_error(api: API, error: APIError) -> str:
     return f"Error reading the status: {error}{denial_advice(api, error.status, 'node:read and service:read')}"
 
 
-def _print(context: Context, shown: Row, *, as_json: bool) -> None:
+def _print_overview(context: Context, shown: Row, *, as_json: bool) -> None:
     if as_json:
         context.print_json(shown)
     else:
-        context.print_line("\n".join(_lines(shown)))
+        context.print_line("\n".join(_overview_lines(shown)))
 
 
-def _lines(shown: Row) -> Iterator[str]:
+def _overview_lines(shown: Row) -> Iterator[str]:
     if shown["Leader"]:
         yield f"Leader: {printable(shown['Leader'])}"
     else:
@@ -82,7 +82,7 @@ def _lines(shown: Row) -> Iterator[str]:
     if shown["CatalogError"]:
         yield f"The health of services is unknown: {printable(shown['CatalogError'])}"
     else:
-        yield _counts(shown)
+        yield _format_counts(shown)
     if shown["Partial"]:
         yield "ACLs hide some nodes or services from this token."
     if shown["Findings"]:
@@ -100,7 +100,7 @@ def _lines(shown: Row) -> Iterator[str]:
         yield "\n" + columnize([header, *map(_failing_row, shown["Failing"])])
 
 
-def _counts(shown: Row) -> str:
+def _format_counts(shown: Row) -> str:
     states = Counter(row["Status"] for row in shown["Failing"] if row["Service"])
     parts = [f"{shown['Instances'] - states.total()} passing", *(f"{states[s]} {s}" for s in ORDER if states[s])]
     return f"Nodes: {shown['Nodes']}  Services: {shown['Services']}  Instances: {', '.join(parts)}"

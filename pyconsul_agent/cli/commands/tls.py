@@ -62,7 +62,7 @@ def run_cert_create(context: Context, arguments: Sequence[str]) -> int:
     kind, domain = kinds[0], context.text("domain")
     if context.text("node") and kind != "server":
         return context.print_error("-node requires -server")
-    certificate, key = _free_names(f"{context.text('dc')}-{kind}-{domain}")
+    certificate, key = _unused_file_names(f"{context.text('dc')}-{kind}-{domain}")
     if not certificate:
         return context.print_error("Could not find a filename that doesn't already exist")
     ca_name = context.text("ca").replace("#DOMAIN#", domain, 1)
@@ -93,7 +93,7 @@ def run_cert_create(context: Context, arguments: Sequence[str]) -> int:
     return 0
 
 
-def _free_names(prefix: str) -> tuple[str, str]:
+def _unused_file_names(prefix: str) -> tuple[str, str]:
     for number in range(NAMES_MAX + 1):
         certificate, key = f"{prefix}-{number}.pem", f"{prefix}-{number}-key.pem"
         if not os.path.lexists(certificate) and not os.path.lexists(key):

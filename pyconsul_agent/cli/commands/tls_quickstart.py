@@ -51,15 +51,15 @@ def run_quickstart(context: Context, arguments: Sequence[str]) -> int:
         return context.print_error(f"{folder} already exists; use -renew to create new certificates in it")
     try:
         authority = (
-            _old_authority(folder) if renew else make_authority(days=AUTHORITY_DAYS, domain=context.text("domain"))
+            _load_existing_ca(folder) if renew else make_authority(days=AUTHORITY_DAYS, domain=context.text("domain"))
         )
-        names = _names(context, folder / "server" / CERTIFICATE)
+        names = _certificate_names(context, folder / "server" / CERTIFICATE)
         made = {kind: sign(kind, *authority, days=context.number("days"), **names) for kind in KINDS}
         ends, authority_ends = _expiry_of(made["server"][0]), _expiry_of(authority[0])
         if not renew:
             _write_authority(folder / "ca", authority)
         for kind, pair in made.items():
-            _write_kind(context, folder / kind, kind, authority[0], pair)
+            _write_machine_files(context, folder / kind, kind, authority[0], pair)
     except (Refused, ValueError) as error:
         return context.print_error(str(error))
     except OSError as error:
@@ -75,7 +75,7 @@ def run_quickstart(context: Context, arguments: Sequence[str]) -> int:
     return 0
 
 
-def _old_authority(folder: Path) -> Pair:
+def _load_existing_ca(folder: Path) -> Pair:
     certificate, key = (folder / "ca" / AUTHORITY).read_bytes(), (folder / "ca" / KEY).read_bytes()
     if (ends := _expiry_of(certificate)) <= datetime.datetime.now(datetime.UTC):
         raise Refused(f"the CA expired on {ends.date()}: create a new directory, without -renew")
@@ -88,7 +88,7 @@ def _expiry_of(certificate: bytes) -> datetime.datetime:
     return load_certificate(plain_text(certificate)).not_valid_after_utc.astimezone()
 
 
-def _names(context: Context, earlier: Path) -> dict[str, Any]:
+def _certificate_names(context: Context, earlier: Path) -> dict[str, Any]:
     """Return the arguments for `sign` from the flags, defaulting to those of the `earlier` server certificate."""
     from cryptography import x509
 
@@ -120,7 +120,7 @@ def _write_authority(folder: Path, authority: Pair) -> None:
     _write(folder / AUTHORITY, authority[0], 0o644)
 
 
-def _write_kind(context: Context, folder: Path, kind: str, ca: bytes, pair: Pair) -> None:
+def _write_machine_files(context: Context, folder: Path, kind: str, ca: bytes, pair: Pair) -> None:
     """Write the files for one kind of machine, with settings that refer to their installed paths."""
     folder.mkdir(exist_ok=True, mode=0o755)
     _write(folder / KEY, pair[1], 0o600)
@@ -132,11 +132,11 @@ def _write_kind(context: Context, folder: Path, kind: str, ca: bytes, pair: Pair
         quoted = {name: shlex.quote(path) for name, path in places.items()}
         _write(folder / "env", VARIABLES.format(here=shlex.quote(str(folder / "env")), **quoted).encode(), 0o644)
     elif context.text("installed") or not (folder / "tls.hcl").exists():  # a renewal leaves the settings alone
-        quoted = {name: _hcl(path) for name, path in places.items()}
+        quoted = {name: _quote_hcl_path(path) for name, path in places.items()}
         _write(folder / "tls.hcl", SETTINGS.format(**quoted).encode(), 0o644)
 
 
-def _hcl(path: str) -> str:
+def _quote_hcl_path(path: str) -> str:
     escaped = path.replace("\\", "\\\\").replace('"', '\\"')
     return f'"{escaped}"'
 

@@ -205,15 +205,15 @@ def query_agent(api: API, dial: Callable[[str, int], str | None]) -> AgentObserv
     name = config["NodeName"]
     listed = api.json(call(LocalAgent.members).with_query({"release": "1"}))
     members = {member["Name"]: member["Status"] for member in listed}
-    diagnosis = _or_none(api, command_calls.diagnosis()) or {}
+    diagnosis = _read_or_none(api, command_calls.diagnosis()) or {}
     living = [member for member in listed if member["Status"] == ALIVE and "Release" in diagnosis]
     is_cut_off = any(
         finding["Kind"] in NO_CALLS and finding["Node"] == name for finding in diagnosis.get("Findings") or ()
     )
     leader, rate_limited = ("", "") if is_cut_off else _leader(api)
-    rows, unread = _nodes(api) if leader else ([], None)
+    rows, unread = _fetch_nodes(api) if leader else ([], None)
     is_refused = unread is not None and unread.status == 403
-    checks = (_or_none(api, call(Health.node_checks, name)) or []) if leader and not unread else []
+    checks = (_read_or_none(api, call(Health.node_checks, name)) or []) if leader and not unread else []
     alone = not any(state == ALIVE for other, state in members.items() if other != name)
     join = [*(debug.get("RetryJoinLAN") or []), *(debug.get("StartJoinAddrsLAN") or [])] if alone else []
     own, port = told.get("Member") or {}, int(debug.get("SerfPortLAN") or 8301)
@@ -239,7 +239,7 @@ def query_agent(api: API, dial: Callable[[str, int], str | None]) -> AgentObserv
         is_follower=told["Stats"].get("raft", {}).get("state") == "Follower",
         divergence=diagnosis.get("Divergence") or (),
         findings=diagnosis.get("Findings"),
-        releases={member["Name"]: _release(member.get("Tags") or {}) for member in living},
+        releases={member["Name"]: _describe_release(member.get("Tags") or {}) for member in living},
         live_servers=sum((member.get("Tags") or {}).get("role") == "consul" for member in living),
     )
 
@@ -252,7 +252,7 @@ def _leader(api: API) -> tuple[str, str]:
         return "", str(error) if error.status == HTTPStatus.TOO_MANY_REQUESTS else ""
 
 
-def _nodes(api: API) -> tuple[Any, APIError | None]:
+def _fetch_nodes(api: API) -> tuple[Any, APIError | None]:
     """Return the catalog's nodes, or an empty list and the error."""
     try:
         return api.json(call(Catalog.nodes)), None
@@ -260,13 +260,13 @@ def _nodes(api: API) -> tuple[Any, APIError | None]:
         return [], error
 
 
-def _release(tags: Mapping[str, str]) -> str:
+def _describe_release(tags: Mapping[str, str]) -> str:
     if release := announced_release(tags):
         return f"pyconsul {release}"
     return "an earlier pyconsul" if is_pyconsul(tags) else f"Consul {tags.get('build', '').partition(':')[0]}"
 
 
-def _or_none(api: API, read: Call[Any]) -> Any:
+def _read_or_none(api: API, read: Call[Any]) -> Any:
     """Return a read's result, or None if it fails, as it may while there is no leader."""
     try:
         return api.json(read)
@@ -349,13 +349,13 @@ def _findings_of(seen: AgentObservations) -> Sequence[Mapping[str, str]]:
     if seen.findings is not None:
         return seen.findings
     summary = "The agent does not report findings, so certificates, tokens, clocks and disks were not checked."
-    unknown = _finding(
+    unknown = _make_finding(
         "agent-unobserved", UNKNOWN, seen.name, summary, "Check the agent's log, or upgrade it to this release."
     )
-    return [unknown, *(_finding("divergence", WARNING, "", line) for line in seen.divergence)]
+    return [unknown, *(_make_finding("divergence", WARNING, "", line) for line in seen.divergence)]
 
 
-def _finding(kind: str, severity: str, node: str, summary: str, action: str = "") -> dict[str, str]:
+def _make_finding(kind: str, severity: str, node: str, summary: str, action: str = "") -> dict[str, str]:
     since = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
     return {"Kind": kind, "Severity": severity, "Node": node, "Summary": summary, "Since": since, "Action": action}
 
@@ -387,7 +387,7 @@ def print_outcome(context: Context, outcome: Outcome) -> int:
 def _print_json(context: Context, outcome: Outcome) -> int:
     seen = outcome.seen
     name = seen.name if seen else ""
-    own = [_finding("not-in-cluster" if seen else "no-answer", CRITICAL, name, fault) for fault in outcome.faults]
+    own = [_make_finding("not-in-cluster" if seen else "no-answer", CRITICAL, name, fault) for fault in outcome.faults]
     findings = sorted([*outcome.findings, *own], key=lambda each: each["Severity"] != CRITICAL)
     releases = dict(seen.releases) if seen else {}
     document = {"Node": name, "Leader": seen.leader if seen else "", "Releases": releases, "Findings": findings}
@@ -438,7 +438,9 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         outcome = replace(outcome, faults=[*outcome.faults, *dict.fromkeys(problems)])
     if (seen := outcome.seen) and seen.leader and not outcome.faults and (wrong := dns_fault(seen)):
         summary = f"The agent is in the cluster, {wrong}"
-        outcome = replace(outcome, findings=[*outcome.findings, _finding("dns-failing", WARNING, seen.name, summary)])
+        outcome = replace(
+            outcome, findings=[*outcome.findings, _make_finding("dns-failing", WARNING, seen.name, summary)]
+        )
     return (_print_json if form == "json" else print_outcome)(context, outcome)
 
 

@@ -37,8 +37,8 @@ def check_certificates(listed: Json, config: EnvoyConfig, now: datetime) -> Iter
         else:
             yield Result("No certificates found", ASK_AGENT)
         return
-    serials = _serials(config)
-    contexts = [context for context in contexts if not _is_replaced(context, serials)] or contexts
+    serials = _active_serial_numbers(config)
+    contexts = [context for context in contexts if not _is_draining_certificate(context, serials)] or contexts
     problems = []
     for key, what in (("ca_cert", "CA certificate"), ("cert_chain", "Certificate chain")):
         for certificate in (certificate for context in contexts for certificate in context.get(key, ())):
@@ -52,7 +52,7 @@ def check_certificates(listed: Json, config: EnvoyConfig, now: datetime) -> Iter
         yield Result("Certificates are valid")
 
 
-def _serials(config: EnvoyConfig) -> set[int]:
+def _active_serial_numbers(config: EnvoyConfig) -> set[int]:
     """Return the serial numbers of the inline certificates in use, or none if one of them cannot be read."""
     from pyconsul_agent.env.issuing import load_certificate
 
@@ -62,7 +62,7 @@ def _serials(config: EnvoyConfig) -> set[int]:
         return set()
 
 
-def _is_replaced(context: Json, serials: set[int]) -> bool:
+def _is_draining_certificate(context: Json, serials: set[int]) -> bool:
     """Return whether only a draining listener has this certificate. Envoy lists it for up to ten more minutes."""
     inline = [certificate for certificate in context.get("cert_chain", ()) if certificate.get("path") == "<inline>"]
     return bool(serials) and any(int(certificate["serial_number"], 16) not in serials for certificate in inline)
@@ -111,13 +111,15 @@ def check_upstream(name: str, paths: Sequence[TrafficPath], config: EnvoyConfig,
         results.append(Result("No clusters found on route or listener", ASK_AGENT))
     hosts = {status["name"]: status.get("host_statuses", ()) for status in statuses.get("cluster_statuses", ())}
     for cluster in clusters:
-        results += _cluster(cluster, of_upstream, config, hosts)
+        results += _check_cluster(cluster, of_upstream, config, hosts)
     yield from results
     if not any(result.action for result in results):
         yield Result("Upstream resources are valid")
 
 
-def _cluster(name: str, of_upstream: str, config: EnvoyConfig, hosts: Mapping[str, Sequence[Json]]) -> Iterator[Result]:
+def _check_cluster(
+    name: str, of_upstream: str, config: EnvoyConfig, hosts: Mapping[str, Sequence[Json]]
+) -> Iterator[Result]:
     cluster = config.clusters.get(name)
     if cluster is None:
         yield Result(f'No cluster "{name}" {of_upstream}', ASK_AGENT)
@@ -148,7 +150,7 @@ def _is_healthy(host: Json) -> bool:
     return is_listed_healthy and not any(status.get(flag) for flag in FAILED_FLAGS)
 
 
-def _admin(context: Context) -> EnvoyAdmin:
+def _admin_client(context: Context) -> EnvoyAdmin:
     address = context.text("envoy-admin-endpoint") or context.environ.get("ENVOY_ADMIN_ENDPOINT") or DEFAULT_ADMIN
     return EnvoyAdmin.from_address(address)
 
@@ -163,7 +165,7 @@ def run_proxy(context: Context, arguments: Sequence[str]) -> int:
     if not identifier and not address:
         context.print_error("-upstream-envoy-id OR -upstream-ip is required.")
         return context.print_error(f"Run `{context.program} troubleshoot upstreams` to list the valid values.")
-    as_json, admin = context.wants_json(), _admin(context)
+    as_json, admin = context.wants_json(), _admin_client(context)
     config = EnvoyConfig(admin.get("/config_dump"))
     if identifier:
         paths = config.paths_of(identifier) + config.gateway_paths(identifier)
@@ -192,11 +194,11 @@ def run_upstreams(context: Context, arguments: Sequence[str]) -> int:
     if arguments:
         return context.print_error("Too many arguments (expected 0)")
     as_json = context.wants_json()
-    config = EnvoyConfig(_admin(context).get("/config_dump"))
+    config = EnvoyConfig(_admin_client(context).get("/config_dump"))
     identifiers, paths = config.upstream_ids(), config.transparent_paths()
     if as_json:
         dialed = [
-            {"IPs": path.addresses, "Virtual": _is_virtual(path), "ClusterNames": path.clusters} for path in paths
+            {"IPs": path.addresses, "Virtual": _has_virtual_ips(path), "ClusterNames": path.clusters} for path in paths
         ]
         context.print_json({"Upstreams": identifiers, "UpstreamIPs": dialed})
         return 0
@@ -205,12 +207,14 @@ def run_upstreams(context: Context, arguments: Sequence[str]) -> int:
         context.print_line(identifier)
     context.print_line(f"\n==> Upstream IPs (transparent proxy only) ({len(paths)})")
     if paths:
-        rows = [[", ".join(path.addresses), str(_is_virtual(path)).lower(), ", ".join(path.clusters)] for path in paths]
+        rows = [
+            [", ".join(path.addresses), str(_has_virtual_ips(path)).lower(), ", ".join(path.clusters)] for path in paths
+        ]
         context.print_line(columnize([["IPs", "Virtual", "Cluster Names"], *rows]))
     return 0
 
 
-def _is_virtual(path: TrafficPath) -> bool:
+def _has_virtual_ips(path: TrafficPath) -> bool:
     """Return whether the path's addresses are virtual IPs that represent a service.
 
     compat: Consul reports whether the protocol is HTTP instead.

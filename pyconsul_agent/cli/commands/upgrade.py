@@ -28,7 +28,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         raise Failure("Error: upgrade needs root: run it again with sudo")
     with fail_on_error("Error", OSError):
         if context.text("switch-to"):  # the caller holds the lock
-            return _switch(context, releases.release_program(Path(context.text("switch-to"))))
+            return _switch_to_program(context, releases.release_program(Path(context.text("switch-to"))))
         if context.on("rollback"):
             if arguments or context.flag_values("with"):
                 raise Failure("Error: -rollback cannot be combined with a source or -with")
@@ -57,16 +57,16 @@ def _active_environment() -> Path | None:
     return releases.environment_directory(unit.program) if unit else releases.linked_environment()
 
 
-def _environ(context: Context) -> Mapping[str, str]:
+def _clean_environ(context: Context) -> Mapping[str, str]:
     return {name: value for name, value in context.environ.items() if name not in FOREIGN_VARIABLES}
 
 
 def _upgrade(context: Context, requirements: Sequence[str]) -> int:
     active = _active_environment()
     context.err.write(f"Installing {requirements[0]}\n")
-    release = releases.build(requirements, active, _environ(context))
+    release = releases.build(requirements, active, _clean_environ(context))
     try:
-        return _activate(context, release, active)
+        return _activate_release(context, release, active)
     finally:
         if _active_environment() == release:
             releases.prune(release)
@@ -74,7 +74,7 @@ def _upgrade(context: Context, requirements: Sequence[str]) -> int:
             releases.discard(release)
 
 
-def _activate(context: Context, release: Path, active: Path | None) -> int:
+def _activate_release(context: Context, release: Path, active: Path | None) -> int:
     program = releases.release_program(release)
     if active is not None and releases.is_same(release, active):
         releases.link_commands(active, active)
@@ -92,11 +92,11 @@ def _activate(context: Context, release: Path, active: Path | None) -> int:
             f"Installed {releases.version_of(program)}. Run `sudo pyconsul install` to set it up as a service."
         )
         return 0
-    if is_older_release(releases.release_of(program, _environ(context))):  # it cannot know what it would lose
-        return _switch(context, program)
+    if is_older_release(releases.release_of(program, _clean_environ(context))):  # it cannot know what it would lose
+        return _switch_to_program(context, program)
     # The new release validates the configuration by its own rules, and writes its own unit.
     flags = [f"-switch-to={release}", f"-wait={context.text('wait')}", f"-force={context.on('force')}"]
-    with subprocess.Popen([*program, "upgrade", *flags], env=_environ(context)) as child:  # noqa: S603 - just built
+    with subprocess.Popen([*program, "upgrade", *flags], env=_clean_environ(context)) as child:  # noqa: S603 - just built
         try:
             return 1 if child.wait() else 0
         except KeyboardInterrupt:
@@ -108,13 +108,13 @@ def _roll_back(context: Context) -> int:
     program = releases.previous_program()
     if not program or releases.environment_directory(program) == _active_environment():
         raise Failure("Error: there is no upgrade to roll back. To install an older release, specify it as the source")
-    return _switch(context, program)
+    return _switch_to_program(context, program)
 
 
-def _switch(context: Context, program: Sequence[str]) -> int:
+def _switch_to_program(context: Context, program: Sequence[str]) -> int:
     from pyconsul_agent.cli.commands.install_switch import switch_release
 
-    return switch_release(context, program, _environ(context))
+    return switch_release(context, program, _clean_environ(context))
 
 
 UPGRADE = Command(

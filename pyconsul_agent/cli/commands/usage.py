@@ -34,9 +34,9 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     if context.wants_json():
         context.print_json(usage)
         return 0
-    sections = [] if context.on("connect") else [_summary(usage), _billable(usage), _nodes(usage)]
+    sections = [] if context.on("connect") else [_summary(usage), _billable_table(usage), _nodes_table(usage)]
     if not context.on("billable"):
-        sections.append(_connect(usage))
+        sections.append(_connect_table(usage))
     context.print_line("\n\n".join(sections))
     return 0
 
@@ -47,17 +47,17 @@ def _summary(usage: Usage) -> str:
     return "\n".join([f"Billable Service Instances Total: {sum(counts.values())}", *lines])
 
 
-def _billable(usage: Usage) -> str:
+def _billable_table(usage: Usage) -> str:
     rows = [(name, usage_row["Services"], usage_row["BillableServiceInstances"]) for name, usage_row in usage.items()]
     return _table("Billable Services", ("Services", "Service instances"), rows, by_datacenter=len(usage) > 1)
 
 
-def _nodes(usage: Usage) -> str:
+def _nodes_table(usage: Usage) -> str:
     rows = [(name, usage_row.get("Nodes", 0)) for name, usage_row in usage.items()]
     return _table("Nodes", ("Count",), rows, by_datacenter=True)
 
 
-def _connect(usage: Usage) -> str:
+def _connect_table(usage: Usage) -> str:
     rows = [
         (name, *pair)
         for name, usage_row in usage.items()

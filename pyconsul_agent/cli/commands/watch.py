@@ -47,7 +47,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     except BadWatch as error:
         return context.print_error(str(error))
     api = context.api()
-    if context.text("filter") and (refusal := _filter_refusal(api)):
+    if context.text("filter") and (refusal := _unsupported_filter_error(api)):
         return context.print_error(refusal)
     try:
         api.body(call(LocalAgent.info))
@@ -68,7 +68,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         return 0
 
 
-def _filter_refusal(api: API) -> str | None:
+def _unsupported_filter_error(api: API) -> str | None:
     """Return an error message if the agent's version does not support `-filter`, or None if it does.
 
     compat: Consul 1.10.11 has no `watch -filter`, and its servers would ignore a filter on a `services` watch.
@@ -88,7 +88,7 @@ def _filter_refusal(api: API) -> str | None:
 
 def _watch_with_handler(context: Context, api: API, plan: Plan, words: Sequence[str]) -> int:
     while True:
-        problem = _handle(context, words, _wait_for_change(context, api, plan))
+        problem = _run_handler(context, words, _wait_for_change(context, api, plan))
         if problem:
             return context.print_error(problem)
 
@@ -122,7 +122,7 @@ def _log(context: Context, kind: str, failure: Failure) -> None:
     context.print_error(f"{now} [ERROR] watch.watch: Watch errored: type={kind} error={quote(text)} retry={wait}")
 
 
-def _handle(context: Context, words: Sequence[str], news: WatchUpdate) -> str | None:
+def _run_handler(context: Context, words: Sequence[str], news: WatchUpdate) -> str | None:
     """Run the handler with the result on its standard input, and return any error message."""
     arguments = children.command_arguments(words, shell=context.on("shell"), environ=context.environ)
     surroundings = environment(context.environ, news.index)

@@ -58,14 +58,14 @@ def read_files(directory: Directory, errors: list[str]) -> AccessFiles:
     """Parse the policy and role files, adding a message to `errors` for each invalid file."""
     found = AccessFiles()
     metas = [file for file in directory.files[POLICIES] if file.name.endswith(META_SUFFIX)]
-    _read_each([file for file in directory.files[POLICIES] if file not in metas], _policy, found.policies, errors)
-    _read_each(directory.files[ROLES], _role, found.roles, errors)
+    _read_each([file for file in directory.files[POLICIES] if file not in metas], _parse_policy, found.policies, errors)
+    _read_each(directory.files[ROLES], _parse_role, found.roles, errors)
     for file in metas:
         name = file.name.removesuffix(META_SUFFIX)
         try:
             if name.lower() not in found.policies:
                 raise ValueError(f"there is no valid file with the rules of the policy {name}")
-            found.policies[name.lower()][1].update(_policy_meta(file))
+            found.policies[name.lower()][1].update(_parse_policy_meta(file))
         except BAD_FILE as error:
             errors.append(file.error(error))
     return found
@@ -82,13 +82,13 @@ def _read_each(files: list[File], parse: Callable[[File, str], Document], into: 
             errors.append(file.error(error))
 
 
-def _policy(file: File, name: str) -> Document:
+def _parse_policy(file: File, name: str) -> Document:
     if not identities.POLICY_NAME.fullmatch(name):
         raise ValueError("a policy name may only contain letters, digits, -, _ and one slash")
     return {"Name": name, "Rules": file.text()}
 
 
-def _document(file: File) -> Document:
+def _parse_document(file: File) -> Document:
     """Parse a file into an object. Its keys may be spelled as `ServiceName` or as `service_name`."""
     doubts: list[str] = []
     document = documents.read(file.text(), "hcl", doubts)
@@ -104,18 +104,18 @@ def _without_underscores(value: Any) -> Any:
     return [_without_underscores(item) for item in value] if isinstance(value, list) else value
 
 
-def _policy_meta(file: File) -> Document:
-    document = _document(file)
+def _parse_policy_meta(file: File) -> Document:
+    document = _parse_document(file)
     if unknown := sorted(document.keys() - map(str.lower, META_FIELDS)):
         raise ValueError(f'unknown key "{unknown[0]}"; the keys are {" and ".join(META_FIELDS)}')
     policy, _ = mapstructure.decode(ACLPolicy, document)
     return {"Description": policy.description, "Datacenters": list(policy.datacenters or ())}
 
 
-def _role(file: File, name: str) -> Document:
+def _parse_role(file: File, name: str) -> Document:
     if not identities.ROLE_NAME.fullmatch(name):
         raise ValueError("a role name may only contain letters, digits, - and _")
-    role = canonical_role({"name": name, **_document(file)})
+    role = canonical_role({"name": name, **_parse_document(file)})
     if role["Name"] != name:
         raise ValueError(f'the role\'s "Name" must match its file name, {name}')
     return role
@@ -182,17 +182,17 @@ class _Planner:
         token: Document = self._api.json(call(ACL.own_token))
         return token
 
-    def _uses(self, token: Document, stored: Document) -> bool:
+    def _token_uses(self, token: Document, stored: Document) -> bool:
         """Return whether a token has a policy or role, directly or through one of its roles."""
-        granting = {role["ID"] for role in self.roles.values() if stored["ID"] in _links(role)}
-        return not _links(token).isdisjoint({stored["ID"], *granting})
+        granting = {role["ID"] for role in self.roles.values() if stored["ID"] in _linked_ids(role)}
+        return not _linked_ids(token).isdisjoint({stored["ID"], *granting})
 
-    def _require_consent(self, verb: str, change: Change, stored: Document) -> None:
+    def _require_force_if_used(self, verb: str, change: Change, stored: Document) -> None:
         """Refuse to prune or empty a policy or role that tokens use, unless -force was given."""
-        users = [_token_name(token) for token in self._tokens if self._uses(token, stored)]
+        users = [_token_name(token) for token in self._tokens if self._token_uses(token, stored)]
         if not users:
             return
-        if self._uses(self._own_token, stored):
+        if self._token_uses(self._own_token, stored):
             self._plan.errors.append(f"Cannot {verb} {change}: the token used by this command uses it")
             return
         loss = f"that takes permissions from {len(users)} token(s): {format_names(users)}"
@@ -220,7 +220,7 @@ class _Planner:
                 if warnings:
                     raise RPCError("none of the policy's rules has any effect")
                 if stored is not None:
-                    self._require_consent("empty", change, stored)
+                    self._require_force_if_used("empty", change, stored)
                 if not self._force:
                     raise RPCError("the policy has no rules. If that is intended, pass -force")
         except RPCError as error:
@@ -240,7 +240,7 @@ class _Planner:
         old = b"" if stored is None else json_file(stored_role(stored))
         change = Change(CREATE if stored is None else UPDATE, "role", role["Name"], old, json_file(role))
         if stored is not None and any(map(stored.get, ROLE_GRANTS)) and not any(map(role.get, ROLE_GRANTS)):
-            self._require_consent("empty", change, stored)
+            self._require_force_if_used("empty", change, stored)
         body = {**role, "Policies": [{"Name": name} for name in role.get("Policies", ())]}
         plan.writes.append(Step([change], partial(_apply_change, self._api, change, body, stored)))
 
@@ -256,18 +256,18 @@ class _Planner:
             self._plan.leave_alone("policies", (name for name in names if not scope.owns_policy(name)))
         for role in roles:
             if scope.owns_role(role["Name"]):
-                self._delete(Change(DELETE, "role", role["Name"], json_file(stored_role(role))), role)
+                self._plan_deletion(Change(DELETE, "role", role["Name"], json_file(stored_role(role))), role)
         policies = [policy for policy in policies if scope.owns_policy(policy["Name"])]
         for policy in policies:
             change = Change(DELETE, "policy", policy["Name"], _policy_text(policy))
             for role in other_roles:
-                if policy["ID"] in _links(role):
+                if policy["ID"] in _linked_ids(role):
                     self._plan.errors.append(f"Cannot prune {change}: the role {role['Name']} uses it")
-            self._delete(change, policy)
+            self._plan_deletion(change, policy)
         return {policy["Name"].lower() for policy in policies}
 
-    def _delete(self, change: Change, stored: Document) -> None:
-        self._require_consent("prune", change, stored)
+    def _plan_deletion(self, change: Change, stored: Document) -> None:
+        self._require_force_if_used("prune", change, stored)
         self._plan.deletions.append(Step([change], partial(_apply_change, self._api, change, None, stored)))
 
 
@@ -301,7 +301,7 @@ def plan_access(
         plan.deny("Policies or roles differ, but the token lacks acl:write", blocks_dry_run=False)
 
 
-def _links(holder: Document) -> set[str]:
+def _linked_ids(holder: Document) -> set[str]:
     """Return the IDs of the policies and roles that a token or role has."""
     return {link["ID"] for name in ("Policies", "Roles") for link in holder.get(name) or ()}
 

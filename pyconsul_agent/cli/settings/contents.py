@@ -40,7 +40,7 @@ class Contents:
         )
 
     @cached_property
-    def _identities(self) -> dict[str, Identity]:
+    def _entry_identities(self) -> dict[str, Identity]:
         return {file.name: identity for identity, (file, _) in self.entries.items()}
 
     def setting_of(self, path: str) -> ChangeOptions:
@@ -49,7 +49,7 @@ class Contents:
         if section == KV:
             return {"kind": "kv", "key": name}
         if section == CONFIG:
-            kind, entry_name = self._identities[name]
+            kind, entry_name = self._entry_identities[name]
             return {"kind": "config", "type": kind, "name": entry_name}
         is_meta = section == POLICIES and name.endswith(access.META_SUFFIX)
         stem = name.removesuffix(access.META_SUFFIX) if is_meta else name.rpartition(".")[0]

@@ -92,7 +92,7 @@ def read_directory(root: Path) -> Directory:
     found = Directory(root)
     for entry in _list_directory(root):
         if entry.name in SECTIONS and entry.is_dir(follow_symlinks=False):
-            found.files[entry.name] += _files(found, entry.name, Path(entry.path), "")
+            found.files[entry.name] += _walk_files(found, entry.name, Path(entry.path), "")
         elif entry.name in SECTIONS:
             found.errors.append(f"{_display_path(entry)}: this must be a directory, not a file or a symbolic link")
         elif entry.name == MANIFEST:
@@ -124,7 +124,7 @@ def _display_path(entry: os.DirEntry[str]) -> str:
     return printable(os.path.normpath(entry.path))
 
 
-def _files(found: Directory, section: str, path: Path, prefix: str) -> Iterator[File]:
+def _walk_files(found: Directory, section: str, path: Path, prefix: str) -> Iterator[File]:
     for entry in _list_directory(path):
         name, shown = prefix + entry.name, _display_path(entry)
         is_document = entry.name.lower().endswith(DOCUMENT_SUFFIXES)
@@ -137,7 +137,7 @@ def _files(found: Directory, section: str, path: Path, prefix: str) -> Iterator[
         elif entry.is_dir() and name.count("/") >= DEPTH_MAX:
             found.errors.append(f"{shown}: the directories are nested too deeply")
         elif entry.is_dir():
-            inside = list(_files(found, section, Path(entry.path), f"{name}/"))
+            inside = list(_walk_files(found, section, Path(entry.path), f"{name}/"))
             if section == KV and _is_key_prefix(found, entry, f"{name}/", inside):
                 found.key_prefixes.append(f"{name}/")
             yield from inside

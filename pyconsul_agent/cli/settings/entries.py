@@ -48,7 +48,7 @@ ParsedEntries = dict[Identity, tuple[File, Document]]
 
 
 @dataclass(frozen=True)
-class _Write:
+class _EntryWrite:
     """A change to one config entry. `entry` and `file` are None for a deletion."""
 
     change: Change
@@ -68,12 +68,12 @@ def identity(document: Document) -> Identity:
 def to_exported_form(document: Document) -> Document:
     """Return an entry without the fields that the servers derive, or that only the older intention API can write."""
     plain = {name: value for name, value in document.items() if name not in DERIVED_FIELDS}
-    if sources := _sources(document):
+    if sources := _intention_sources(document):
         plain["Sources"] = [{name: source[name] for name in source if name not in LEGACY} for source in sources]
     return plain
 
 
-def _sources(document: Document) -> list[Document]:
+def _intention_sources(document: Document) -> list[Document]:
     """Return the sources of an intentions entry in the form that the API and `export` use, if it has that form."""
     sources = document.get("Sources")
     return sources if isinstance(sources, list) and all(isinstance(source, dict) for source in sources) else []
@@ -144,14 +144,14 @@ def plan_entries(api: API, written: ParsedEntries, scope: Scope, plan: Plan, *, 
     writes.sort(key=lambda write: (*FIRST_KINDS, write.document["Kind"]).index(write.document["Kind"]))
     if prune:
         surplus = [document for key, document in stored.items() if key not in written]
-        writes += _deletions(api, scope, surplus, plan)
+        writes += _plan_deletions(api, scope, surplus, plan)
         if not is_stated:
             plan.leave_alone(
-                "config entries", (_name(entry) for entry in surplus if not scope.owns_kind(entry["Kind"]))
+                "config entries", (_entry_label(entry) for entry in surplus if not scope.owns_kind(entry["Kind"]))
             )
     if not writes or len(plan.errors) > errors_before:
         return
-    _check_rights(api, writes, stored, plan)
+    _check_permissions(api, writes, stored, plan)
     ordered, refused = _in_valid_order(list(stored.values()), writes)
     # An entry that is hidden from the token can make a write valid. Then only the servers can decide.
     if refused and cluster.may_read_all_entries(api, "service-defaults"):
@@ -160,7 +160,7 @@ def plan_entries(api: API, written: ParsedEntries, scope: Scope, plan: Plan, *, 
     plan.writes += (Step([write.change], partial(_apply_change, api, write)) for write in ordered)
 
 
-def _write(file: File, document: Document, stored: Document | None, plan: Plan) -> _Write | None:
+def _write(file: File, document: Document, stored: Document | None, plan: Plan) -> _EntryWrite | None:
     if stored is not None and is_same(document, stored):
         plan.unchanged += 1
         return None
@@ -171,16 +171,18 @@ def _write(file: File, document: Document, stored: Document | None, plan: Plan) 
         plan.errors.append(file.error(error))
         return None
     if stored is None:
-        change = Change(CREATE, ENTRY, _name(document), new=_comparable(document))
-        return _Write(change, document, entry, file)
-    if any(source.get("LegacyID") for source in _sources(stored)):
-        plan.notes.append(f"Warning: writing {_name(stored)} removes the IDs and Meta of its individual intentions")
+        change = Change(CREATE, ENTRY, _entry_label(document), new=_comparable(document))
+        return _EntryWrite(change, document, entry, file)
+    if any(source.get("LegacyID") for source in _intention_sources(stored)):
+        plan.notes.append(
+            f"Warning: writing {_entry_label(stored)} removes the IDs and Meta of its individual intentions"
+        )
     old, new = _comparable(stored), _comparable(document)
-    change = Change(UPDATE, ENTRY, _name(document), old, new, replaced_index=stored["ModifyIndex"])
-    return _Write(change, document, entry, file)
+    change = Change(UPDATE, ENTRY, _entry_label(document), old, new, replaced_index=stored["ModifyIndex"])
+    return _EntryWrite(change, document, entry, file)
 
 
-def _deletions(api: API, scope: Scope, surplus: list[Document], plan: Plan) -> list[_Write]:
+def _plan_deletions(api: API, scope: Scope, surplus: list[Document], plan: Plan) -> list[_EntryWrite]:
     for kind in filter(scope.owns_kind, config_entries.KINDS):
         if not cluster.may_read_all_entries(api, kind):
             plan.deny(f"Cannot prune {kind}: the token may not read all entries of this kind", blocks_dry_run=True)
@@ -188,16 +190,16 @@ def _deletions(api: API, scope: Scope, surplus: list[Document], plan: Plan) -> l
     for stored in surplus:
         if scope.owns_kind(stored["Kind"]):
             index = stored["ModifyIndex"]
-            change = Change(DELETE, ENTRY, _name(stored), old=_comparable(stored), replaced_index=index)
-            writes.append(_Write(change, stored))
+            change = Change(DELETE, ENTRY, _entry_label(stored), old=_comparable(stored), replaced_index=index)
+            writes.append(_EntryWrite(change, stored))
     return writes
 
 
-def _name(document: Document) -> str:
+def _entry_label(document: Document) -> str:
     return f"{document['Kind']}/{document['Name']}"
 
 
-def _check_rights(api: API, writes: Sequence[_Write], stored: dict[Identity, Document], plan: Plan) -> None:
+def _check_permissions(api: API, writes: Sequence[_EntryWrite], stored: dict[Identity, Document], plan: Plan) -> None:
     """Run the servers' permission rules on each write."""
     authorizer = cast(Authorizer, AgentAuthorizer(api))
     for write in writes:
@@ -221,7 +223,9 @@ def _is_readable(authorizer: Authorizer, kind: str, name: str) -> bool:
     return can_read_config_entry(authorizer, kind, name)
 
 
-def _in_valid_order(stored: Sequence[Document], writes: list[_Write]) -> tuple[list[_Write], list[tuple[_Write, str]]]:
+def _in_valid_order(
+    stored: Sequence[Document], writes: list[_EntryWrite]
+) -> tuple[list[_EntryWrite], list[tuple[_EntryWrite, str]]]:
     """Order the writes so that each is valid when applied.
 
     Also return the writes that are invalid in any order, each with the reason.
@@ -230,7 +234,7 @@ def _in_valid_order(stored: Sequence[Document], writes: list[_Write]) -> tuple[l
     for document in stored:
         with suppress(ValueError), store.begin(1) as txn:  # skip entries from a later version
             config_entry.insert(txn, decode_entry(to_exported_form(document)))
-    ordered: list[_Write] = []
+    ordered: list[_EntryWrite] = []
     while True:
         refused = []
         for write in writes:
@@ -248,7 +252,7 @@ def _in_valid_order(stored: Sequence[Document], writes: list[_Write]) -> tuple[l
         writes = [write for write, _ in refused]
 
 
-def _apply_change(api: API, write: _Write) -> None:
+def _apply_change(api: API, write: _EntryWrite) -> None:
     kind, name = write.document["Kind"], write.document["Name"]
     if write.entry is None:
         request = call(ConfigEntries.delete, kind, name)

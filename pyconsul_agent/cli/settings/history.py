@@ -44,7 +44,7 @@ def undo_commands(api: API, scope: Scope, changes: Sequence[Change], index: int)
     commands: list[Words] = []
     covered: set[Change] = set()
     keys = {change.name: change for change in changes if change.kind == KEY}
-    trees = list(_trees(scope, sorted(keys), 0))
+    trees = list(_group_by_prefix(scope, sorted(keys), 0))
     for prefix, names in trees if len(trees) <= ROLLBACKS_MAX else ():
         if command := _verified_rollback(api, prefix, names, index):
             commands.append(command)
@@ -63,7 +63,7 @@ def undo_commands(api: API, scope: Scope, changes: Sequence[Change], index: int)
     return commands, [change for change in changes if change not in covered]
 
 
-def _trees(scope: Scope, keys: list[str], depth: int) -> Iterator[tuple[str, list[str]]]:
+def _group_by_prefix(scope: Scope, keys: list[str], depth: int) -> Iterator[tuple[str, list[str]]]:
     """Group sorted keys under the narrowest prefixes that contain nothing outside the scope."""
     for _, grouped in groupby(keys, key=lambda key: key.split("/")[: depth + 1]):
         names = list(grouped)
@@ -74,7 +74,7 @@ def _trees(scope: Scope, keys: list[str], depth: int) -> Iterator[tuple[str, lis
         elif prefix.count("/") > depth and scope.owns_key(prefix) and not scope.has_exclusion_under(prefix):
             yield prefix, names
         else:
-            yield from _trees(scope, names, depth + 1)
+            yield from _group_by_prefix(scope, names, depth + 1)
 
 
 def _verified_rollback(api: API, prefix: str, keys: list[str], index: int) -> Words | None:

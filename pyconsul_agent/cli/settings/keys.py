@@ -43,7 +43,7 @@ class ProgramStateFilter:
     def __init__(self, api: API, stored: StoredKeys, directory: Directory, manifest: Scope | None) -> None:
         self._api, self._stored, self._manifest = api, stored, manifest
         files = {file.name: file.data for file in directory.files[KV]}
-        self._finder = ProgramFinder(self._cluster_value, files.get)
+        self._program_finder = ProgramFinder(self._cluster_value, files.get)
         self._prefixes = manifest.prefixes if manifest else ()
         self._notes: set[str] = set()
 
@@ -60,7 +60,7 @@ class ProgramStateFilter:
 
     def is_excluded(self, key: str) -> bool:
         """Return whether a key is part of a program's state that no prefix in the manifest names. Raises APIError."""
-        state = self._finder.state_of(key)
+        state = self._program_finder.state_of(key)
         if state is None:
             return False
         if any(key.startswith(prefix) and state.is_named_by(prefix) for prefix in self._prefixes):
@@ -92,7 +92,7 @@ def plan_keys(api: API, directory: Directory, scope: Scope, plan: Plan, *, prune
     if prune:
         surplus = {key: pair for key, pair in stored.items() if key not in files and not programs.is_excluded(key)}
         _require_readable(api, scope, plan)
-        deletions += _deletions(scope, Tree(files), surplus, expiring, plan)
+        deletions += _plan_deletions(scope, Tree(files), surplus, expiring, plan)
         if directory.manifest is None:
             plan.leave_alone("keys", _keys_outside_scope(api, directory, scope, surplus))
     plan.notes += programs.notes
@@ -119,13 +119,13 @@ def read_with_expiries(api: API, roots: Sequence[str], scope: Scope) -> tuple[St
     return stored, expiring | cluster.expiring_keys(api, roots)
 
 
-def _top_level(directory: Directory) -> set[str]:
+def _top_level_names(directory: Directory) -> set[str]:
     """Return the names of the keys and directories directly in `kv/`."""
     names = (*directory.key_prefixes, *(file.name for file in directory.files[KV]))
-    return {_head(name, 0) for name in names}
+    return {_prefix_at_depth(name, 0) for name in names}
 
 
-def _head(key: str, depth: int) -> str:
+def _prefix_at_depth(key: str, depth: int) -> str:
     """Return the directory of a key that is `depth` levels below the top, or the key itself if it is not that deep."""
     parts = key.split("/")
     return "/".join(parts[: depth + 1]) + "/" if len(parts) > depth + 1 else key
@@ -135,7 +135,7 @@ def _read_stored(api: API, directory: Directory, scope: Scope) -> tuple[StoredKe
     if directory.manifest is not None:
         return read_with_expiries(api, scope.roots, scope)
     # Read whole top-level trees, because the files may be only a part of a program's state.
-    roots = sorted(name for name in _top_level(directory) if not name_problem(name.removesuffix("/")))
+    roots = sorted(name for name in _top_level_names(directory) if not name_problem(name.removesuffix("/")))
     try:
         return read_with_expiries(api, roots if len(roots) <= TOP_LEVEL_READS_MAX else [""], scope)
     except APIError as error:
@@ -151,9 +151,9 @@ def _keys_outside_scope(api: API, directory: Directory, scope: Scope, surplus: S
     found = set()
     for key in surplus:
         if not scope.owns_key(key):
-            found.add(_head(key, sum(f"{parent}/" in present for parent in parents(key))))
+            found.add(_prefix_at_depth(key, sum(f"{parent}/" in present for parent in parents(key))))
     try:
-        return found | (set(cluster.key_names(api, "")) - _top_level(directory) - set(AGENT_PREFIXES))
+        return found | (set(cluster.key_names(api, "")) - _top_level_names(directory) - set(AGENT_PREFIXES))
     except APIError as error:
         if error.status != 403:
             raise
@@ -187,7 +187,7 @@ def _write(file: File, stored: StoredKeys, expiring: set[str], plan: Plan) -> Ch
     return Change(UPDATE, KEY, file.name, value_of(pair), file.data, note)
 
 
-def _deletions(scope: Scope, files: Tree, surplus: StoredKeys, expiring: set[str], plan: Plan) -> Iterator[Change]:
+def _plan_deletions(scope: Scope, files: Tree, surplus: StoredKeys, expiring: set[str], plan: Plan) -> Iterator[Change]:
     """Yield the deletions of the keys in the scope that have no file, except those that an export leaves out."""
     for key, pair in surplus.items():
         if not scope.owns_key(key):
@@ -224,7 +224,7 @@ def _batches(changes: Sequence[Change]) -> Iterator[list[Change]]:
 
 def _commit(api: API, batch: Sequence[Change], stored: StoredKeys) -> None:
     """Write a batch if none of its keys has changed since `stored` was read. Keys keep their flags."""
-    operations = [_operation(change, stored.get(change.name, {})) for change in batch]
+    operations = [_txn_operation(change, stored.get(change.name, {})) for change in batch]
     # A large value is alone in its batch, and might exceed the transaction limit once base64-encoded.
     if len(batch[0].new) > BATCH_BYTES_MAX:
         write = call(replace_any_key, batch[0].name, operations[0]["Index"], batch[0].new, operations[0]["Flags"], {})
@@ -241,7 +241,7 @@ def _commit(api: API, batch: Sequence[Change], stored: StoredKeys) -> None:
     raise APIError(f"{batch[errors[0]['OpIndex']]}: {errors[0]['What']}", reply.status)
 
 
-def _operation(change: Change, pair: Document) -> Document:
+def _txn_operation(change: Change, pair: Document) -> Document:
     return {
         "Verb": "delete-cas" if change.action == DELETE else "cas",
         "Key": change.name,

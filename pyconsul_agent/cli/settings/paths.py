@@ -21,7 +21,7 @@ TOOL_FILES = frozenset(
 )
 """The lowercase names of files and directories created by version control, editors and file managers."""
 BACKUP_PATTERNS = ("*~", "#*#", ".#*", "._*", ".*.sw[a-p]", "*.swp", "*.bak", "*.orig", "*.rej", "*.tmp", "~$*", ".~*")
-_BACKUP = pattern("|".join(map(translate, BACKUP_PATTERNS)))
+_BACKUP_FILE_PATTERN = pattern("|".join(map(translate, BACKUP_PATTERNS)))
 _NOT_ON_WINDOWS = pattern(r'[\\:*?"<>|]|[. ]$')
 
 
@@ -32,7 +32,7 @@ def is_tool_file(name: str) -> bool:
 
 def is_backup(name: str) -> bool:
     """Return whether a name belongs to an editor's backup or temporary file."""
-    return _BACKUP.match(name.lower()) is not None
+    return _BACKUP_FILE_PATTERN.match(name.lower()) is not None
 
 
 def name_problem(path: str) -> str | None:
@@ -64,7 +64,7 @@ def parents(path: str) -> Iterator[str]:
         yield "/".join(parts[:length])
 
 
-def _folded(path: str) -> str:
+def _casefold_path(path: str) -> str:
     """Normalize a path the way macOS and Windows do when comparing names."""
     return unicodedata.normalize("NFD", path).casefold()
 
@@ -82,7 +82,7 @@ class Tree:
         """Add a file and its directories."""
         self._directories.update(parents(path))
         for ancestor in (*parents(path), path):
-            self._spellings.setdefault(_folded(ancestor), ancestor)
+            self._spellings.setdefault(_casefold_path(ancestor), ancestor)
 
     def problem(self, path: str) -> str | None:
         """Return why a file cannot be added, or None if it can.
@@ -94,7 +94,7 @@ class Tree:
         if path in self._directories:
             return "a directory has the same name"
         for ancestor in (*parents(path), path):
-            other = self._spellings.get(_folded(ancestor), ancestor)
+            other = self._spellings.get(_casefold_path(ancestor), ancestor)
             if other != ancestor:
                 return f'the name collides with "{other}" on file systems that ignore case'
         return None

@@ -118,9 +118,9 @@ def _delete(context: Context, arguments: Sequence[str]) -> None:
     delete(context, "auth method", required_flag(context, "name", WHICH))
 
 
-_NAME = Flag("name", "string", "Name of the auth method.")
+_NAME_FLAG = Flag("name", "string", "Name of the auth method.")
 _CONTENT_FLAGS = (
-    _NAME,
+    _NAME_FLAG,
     DESCRIPTION,
     Flag("config", "string", "Configuration of the auth method in JSON: the text, @FILE, or - for standard input."),
     Flag("display-name", "string", "Name to show in user interfaces."),
@@ -143,7 +143,7 @@ CREATE = command(
     *_CONTENT_FLAGS,
     Flag("type", "string", "Type of the auth method: jwt or kubernetes."),
 )
-READ = command("acl auth-method read -name NAME [options]", "Shows an auth method.", _read, *OUTPUT, _NAME)
+READ = command("acl auth-method read -name NAME [options]", "Shows an auth method.", _read, *OUTPUT, _NAME_FLAG)
 LIST = command("acl auth-method list [options]", "Lists all auth methods.", _list, *OUTPUT)
 UPDATE = command(
     "acl auth-method update -name NAME [options]",
@@ -157,5 +157,5 @@ DELETE = command(
     "acl auth-method delete -name NAME [options]",
     "Deletes an auth method along with its binding rules and tokens.",
     _delete,
-    _NAME,
+    _NAME_FLAG,
 )

@@ -29,7 +29,7 @@ from pyconsul_agent.wire.go.gotypes import quote
 FIELDS = {"Description": "description", "BindType": "bind-type", "BindName": "bind-name"}
 
 
-def _details(rule: Row, meta: bool) -> list[tuple[str, object]]:
+def _detail_fields(rule: Row, meta: bool) -> list[tuple[str, object]]:
     variables = ", ".join(f"{name}={value}" for name, value in rule.get("BindVars", {}).items())
     pairs = pick_fields(rule, "AuthMethod", "Description", "BindType", "BindName")
     return [*pairs, ("BindVars", variables or None), *pick_fields(rule, "Selector"), *metadata(rule, meta)]
@@ -37,9 +37,11 @@ def _details(rule: Row, meta: bool) -> list[tuple[str, object]]:
 
 ONE = Layout(
     "ID Description AuthMethod Selector BindType BindName BindVars? CreateIndex ModifyIndex",
-    lambda rule, meta: format_labeled(pick_fields(rule, "ID") + _details(rule, meta)),
+    lambda rule, meta: format_labeled(pick_fields(rule, "ID") + _detail_fields(rule, meta)),
 )
-LISTED = Layout(ONE.fields, lambda rule, meta: f"{rule['ID']}:\n{format_labeled(_details(rule, meta), indent='   ')}")
+LISTED = Layout(
+    ONE.fields, lambda rule, meta: f"{rule['ID']}:\n{format_labeled(_detail_fields(rule, meta), indent='   ')}"
+)
 
 
 def _apply_flags(context: Context, rule: Row) -> Row:
@@ -52,17 +54,17 @@ def _apply_flags(context: Context, rule: Row) -> Row:
     return rule
 
 
-def _new(context: Context, method: str) -> Row:
+def _new_rule(context: Context, method: str) -> Row:
     binding = {"BindType": required_flag(context, "bind-type"), "BindName": required_flag(context, "bind-name")}
     return _apply_flags(context, {"AuthMethod": method, **binding})
 
 
 def _create(context: Context, arguments: Sequence[str]) -> None:
-    rule = _new(context, required_flag(context, "method"))
+    rule = _new_rule(context, required_flag(context, "method"))
     ONE.show(context, request_json(context, "Failed to create new binding rule", write_of("binding-rule", None, rule)))
 
 
-def _id(context: Context, missing: str) -> str:
+def _resolve_rule_id(context: Context, missing: str) -> str:
     return BINDING_RULE.full_id(context, required_flag(context, "id", missing))
 
 
@@ -72,7 +74,7 @@ def _read_stored(context: Context, rule_id: str, failed: str) -> Row:
 
 
 def _read(context: Context, arguments: Sequence[str]) -> None:
-    rule_id = _id(context, "Must specify the -id parameter.")
+    rule_id = _resolve_rule_id(context, "Must specify the -id parameter.")
     ONE.show(context, _read_stored(context, rule_id, f"Error reading binding rule {quote(rule_id)}"))
 
 
@@ -82,19 +84,19 @@ def _list(context: Context, arguments: Sequence[str]) -> None:
 
 
 def _update(context: Context, arguments: Sequence[str]) -> None:
-    rule_id = _id(context, "Cannot update a binding rule without specifying the -id parameter")
+    rule_id = _resolve_rule_id(context, "Cannot update a binding rule without specifying the -id parameter")
     stored = _read_stored(context, rule_id, "Error when retrieving current binding rule")
-    rule = _new(context, stored["AuthMethod"]) if context.on("no-merge") else _apply_flags(context, stored)
+    rule = _new_rule(context, stored["AuthMethod"]) if context.on("no-merge") else _apply_flags(context, stored)
     failed = f"Error updating binding rule {quote(rule_id)}"
     ONE.show(context, request_json(context, failed, write_of("binding-rule", rule_id, rule)))
 
 
 def _delete(context: Context, arguments: Sequence[str]) -> None:
-    delete(context, "binding rule", _id(context, "Must specify the -id parameter"))
+    delete(context, "binding rule", _resolve_rule_id(context, "Must specify the -id parameter"))
 
 
-_ID = BINDING_RULE.id_flag()
-_METHOD = Flag("method", "string", "Name of the auth method.")
+_ID_FLAG = BINDING_RULE.id_flag()
+_METHOD_FLAG = Flag("method", "string", "Name of the auth method.")
 _CONTENT_FLAGS = (
     DESCRIPTION,
     Flag(
@@ -111,24 +113,24 @@ CREATE = command(
     "Creates a binding rule, which grants permissions to matching logins through an auth method.",
     _create,
     *OUTPUT,
-    _METHOD,
+    _METHOD_FLAG,
     *_CONTENT_FLAGS,
 )
-READ = command("acl binding-rule read -id ID [options]", "Shows a binding rule.", _read, *OUTPUT, _ID)
+READ = command("acl binding-rule read -id ID [options]", "Shows a binding rule.", _read, *OUTPUT, _ID_FLAG)
 LIST = command(
     "acl binding-rule list [options]",
     "Lists all binding rules, or only those of the auth method specified by -method.",
     _list,
     *OUTPUT,
-    _METHOD,
+    _METHOD_FLAG,
 )
 UPDATE = command(
     "acl binding-rule update -id ID [options]",
     "Updates a binding rule. Always specify -bind-type: as in Consul, omitting it resets the type to service.",
     _update,
     *OUTPUT,
-    _ID,
+    _ID_FLAG,
     *_CONTENT_FLAGS,
     NO_MERGE,
 )
-DELETE = command("acl binding-rule delete -id ID [options]", "Deletes a binding rule.", _delete, _ID)
+DELETE = command("acl binding-rule delete -id ID [options]", "Deletes a binding rule.", _delete, _ID_FLAG)

@@ -17,16 +17,16 @@ Grants = dict[str, list[Row]]
 """Lists of grants, keyed by their field name in the HTTP API."""
 
 FIELDS = "Policies? Roles? ServiceIdentities? NodeIdentities? TemplatedPolicies?"
-_REPEATS = " May be given several times."
+_REPEATABLE_HELP = " May be given several times."
 FLAGS = (
-    Flag("policy-id", "strings", f"ID of a policy, or a unique prefix of it.{_REPEATS}"),
-    Flag("policy-name", "strings", f"Name of a policy.{_REPEATS}"),
-    Flag("service-identity", "strings", f"A service identity: NAME or NAME:DC1,DC2.{_REPEATS}"),
-    Flag("node-identity", "strings", f"A node identity: NODE:DATACENTER.{_REPEATS}"),
+    Flag("policy-id", "strings", f"ID of a policy, or a unique prefix of it.{_REPEATABLE_HELP}"),
+    Flag("policy-name", "strings", f"Name of a policy.{_REPEATABLE_HELP}"),
+    Flag("service-identity", "strings", f"A service identity: NAME or NAME:DC1,DC2.{_REPEATABLE_HELP}"),
+    Flag("node-identity", "strings", f"A node identity: NODE:DATACENTER.{_REPEATABLE_HELP}"),
 )
 ROLE_FLAGS = (
-    Flag("role-id", "strings", f"ID of a role, or a unique prefix of it.{_REPEATS}"),
-    Flag("role-name", "strings", f"Name of a role.{_REPEATS}"),
+    Flag("role-id", "strings", f"ID of a role, or a unique prefix of it.{_REPEATABLE_HELP}"),
+    Flag("role-name", "strings", f"Name of a role.{_REPEATABLE_HELP}"),
 )
 VAR = Flag("var", "strings", "A variable of the templated policy, as in name:web.")
 TEMPLATE_FLAGS = (
@@ -94,14 +94,18 @@ def templates(context: Context, name_flag: str, file_flag: str) -> list[Row]:
     if name := context.text(name_flag):
         if bad := [text for text in context.flag_values("var") if ":" not in text]:
             raise Failure(f"Malformed -var argument: {quote(bad[0])}, expected the form name:web")
-        rows.append(_template(name, dict(text.split(":", 1) for text in context.flag_values("var"))))
+        rows.append(_templated_policy(name, dict(text.split(":", 1) for text in context.flag_values("var"))))
     if path := context.text(file_flag):
         text, doubts = file_text(path), list[str]()
         with fail_on_error(path, DecodeError):
             blocks = [
-                block for key, block in _items(read(text, detect_language(text, "hcl"), doubts)) if _is_block(key)
+                block
+                for key, block in _block_items(read(text, detect_language(text, "hcl"), doubts))
+                if _is_templated_policy_key(key)
             ]
-            found = [_template(name, use) for name, uses in _items(blocks) for use in _objects(uses)]
+            found = [
+                _templated_policy(name, use) for name, uses in _block_items(blocks) for use in _block_objects(uses)
+            ]
         if not found:
             raise Failure(f'{path}: expected a block like TemplatedPolicy "builtin/service" {{ Name = "web" }}')
         for doubt in doubts:
@@ -110,25 +114,25 @@ def templates(context: Context, name_flag: str, file_flag: str) -> list[Row]:
     return rows
 
 
-def _is_block(key: str) -> bool:
+def _is_templated_policy_key(key: str) -> bool:
     return key.lower().replace("_", "") == "templatedpolicy"
 
 
-def _objects(value: object) -> Iterator[Row]:
+def _block_objects(value: object) -> Iterator[Row]:
     """Yield the objects in a value. HCL produces lists of blocks where JSON may have a single object."""
     if isinstance(value, list):
-        yield from (row for item in value for row in _objects(item))
+        yield from (row for item in value for row in _block_objects(item))
     elif isinstance(value, dict):
         yield value
     else:
         raise DecodeError(f"expected a block, not {value!r}")
 
 
-def _items(value: object) -> list[tuple[str, Any]]:
-    return [item for row in _objects(value) for item in row.items()]
+def _block_items(value: object) -> list[tuple[str, Any]]:
+    return [item for row in _block_objects(value) for item in row.items()]
 
 
-def _template(name: str, values: Row) -> Row:
+def _templated_policy(name: str, values: Row) -> Row:
     return {"TemplateName": name, "TemplateVariables": variables(values)}
 
 
@@ -151,19 +155,19 @@ def merge_grants(row: Row, more: Grants) -> Row:
     return row | {field: kept[field] + more[field] for field in more}
 
 
-def _datacenters(row: Row) -> str:
+def _format_datacenters(row: Row) -> str:
     return f"Datacenters: {', '.join(row.get('Datacenters') or ['all'])}"
 
 
 def _template_lines(row: Row) -> list[str]:
     name = (row.get("TemplateVariables") or {}).get("name")
-    return [row["TemplateName"], *([f"   Name: {name}"] if name else []), f"   {_datacenters(row)}"]
+    return [row["TemplateName"], *([f"   Name: {name}"] if name else []), f"   {_format_datacenters(row)}"]
 
 
-_SECTIONS: Sequence[tuple[str, Callable[[Row], list[str]]]] = (
+_SECTION_FORMATTERS: Sequence[tuple[str, Callable[[Row], list[str]]]] = (
     ("Policies", lambda row: [f"{row['ID']} - {row['Name']}"]),
     ("Roles", lambda row: [f"{row['ID']} - {row['Name']}"]),
-    ("Service Identities", lambda row: [f"{row['ServiceName']} ({_datacenters(row)})"]),
+    ("Service Identities", lambda row: [f"{row['ServiceName']} ({_format_datacenters(row)})"]),
     ("Node Identities", lambda row: [f"{row['NodeName']} (Datacenter: {row['Datacenter']})"]),
     ("Templated Policies", _template_lines),
 )
@@ -172,7 +176,7 @@ _SECTIONS: Sequence[tuple[str, Callable[[Row], list[str]]]] = (
 def format_grants(row: Row, indent: str = "") -> str:
     """Format the grants of a token or role, with one section per kind."""
     lines = []
-    for title, lines_of in _SECTIONS:
+    for title, lines_of in _SECTION_FORMATTERS:
         if entries := row.get(title.replace(" ", "")):
             lines += [f"{title}:", *(f"   {line}" for entry in entries for line in lines_of(entry))]
     return "".join(f"{indent}{line}\n" for line in lines)

@@ -11,8 +11,8 @@ from pyconsul_agent.cli.commands.acl.shared import Row
 from pyconsul_agent.record import Record
 from pyconsul_agent.wire.go import gojson
 
-_ZEROS = {"Datacenters": None, "Config": None, "Hash": None, "Local": False, "Legacy": False}
-_TIME = re.compile(r"(.+)T([\d:.]+)(?:Z|([+-]\d\d):(\d\d))")
+_ZERO_VALUES = {"Datacenters": None, "Config": None, "Hash": None, "Local": False, "Legacy": False}
+_TIMESTAMP_PATTERN = re.compile(r"(.+)T([\d:.]+)(?:Z|([+-]\d\d):(\d\d))")
 
 
 class Layout(Record):
@@ -28,25 +28,25 @@ class Layout(Record):
     def show(self, context: Context, row: Row) -> None:
         """Print one object."""
         pretty = context.text("format") == "pretty"
-        context.print_line(self._text(context, row) if pretty else json_text(self._plain(row)))
+        context.print_line(self._format_text(context, row) if pretty else json_text(self._json_fields(row)))
 
     def show_all(self, context: Context, rows: Sequence[Row]) -> None:
         """Print a list of objects."""
         if context.text("format") == "json":
-            context.print_line(json_text([self._plain(row) for row in rows]))
+            context.print_line(json_text([self._json_fields(row) for row in rows]))
         elif rows:
-            context.print_line(self.between.join(self._text(context, row) for row in rows))
+            context.print_line(self.between.join(self._format_text(context, row) for row in rows))
 
-    def _text(self, context: Context, row: Row) -> str:
+    def _format_text(self, context: Context, row: Row) -> str:
         return self.lines(row, context.values.get("meta") is True)
 
     def lines(self, row: Row, meta: bool) -> str:
         """Format one object from the agent's response as text."""
-        return self.text(self._plain(row), meta)
+        return self.text(self._json_fields(row), meta)
 
-    def _plain(self, row: Row) -> Row:
+    def _json_fields(self, row: Row) -> Row:
         names = [name.rstrip("?") for name in self.fields.split() if not name.endswith("?") or row.get(name[:-1])]
-        return {name: row.get(name, _ZEROS.get(name, "")) for name in names}
+        return {name: row.get(name, _ZERO_VALUES.get(name, "")) for name in names}
 
 
 def json_text(plain: object, blanks: int = 4) -> str:
@@ -83,7 +83,7 @@ def time_text(stamp: str | None) -> str | None:
     >>> time_text("2026-01-02T03:04:05.6Z"), time_text("2026-01-02T03:04:05-07:30")
     ('2026-01-02 03:04:05.6 +0000 UTC', '2026-01-02 03:04:05 -0730 -0730')
     """
-    parts = _TIME.fullmatch(stamp or "")
+    parts = _TIMESTAMP_PATTERN.fullmatch(stamp or "")
     if parts is None:
         return stamp
     day, clock, hours, minutes = parts.groups()

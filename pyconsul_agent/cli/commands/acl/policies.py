@@ -34,17 +34,21 @@ FIELDS = {"Name": "name", "Description": "description", "Datacenters": "valid-da
 WHICH = "Must specify either the -id or -name parameters"
 
 
-def _details(policy: Row, meta: bool) -> list[tuple[str, object]]:
+def _detail_fields(policy: Row, meta: bool) -> list[tuple[str, object]]:
     datacenters = ", ".join(policy["Datacenters"] or ())
     return [*pick_fields(policy, "Description"), ("Datacenters", datacenters), *metadata(policy, meta)]
 
 
 def _format_details(policy: Row, meta: bool) -> str:
-    return format_labeled(pick_fields(policy, "ID", "Name") + _details(policy, meta)) + f"Rules:\n{policy['Rules']}"
+    return (
+        format_labeled(pick_fields(policy, "ID", "Name") + _detail_fields(policy, meta)) + f"Rules:\n{policy['Rules']}"
+    )
 
 
 def _format_list_entry(policy: Row, meta: bool) -> str:
-    return f"{policy['Name']}:\n" + format_labeled(pick_fields(policy, "ID") + _details(policy, meta), indent="   ")
+    return f"{policy['Name']}:\n" + format_labeled(
+        pick_fields(policy, "ID") + _detail_fields(policy, meta), indent="   "
+    )
 
 
 ONE = Layout("ID Name Description Rules Datacenters Hash CreateIndex ModifyIndex", _format_details)
@@ -101,8 +105,8 @@ def _delete(context: Context, arguments: Sequence[str]) -> None:
     delete(context, "policy", POLICY.chosen_id(context, WHICH))
 
 
-_NAME = Flag("name", "string", "Name of the policy.")
-_SELECTOR_FLAGS = (POLICY.id_flag(), _NAME)
+_NAME_FLAG = Flag("name", "string", "Name of the policy.")
+_SELECTOR_FLAGS = (POLICY.id_flag(), _NAME_FLAG)
 _CONTENT_FLAGS = (
     DESCRIPTION,
     Flag("rules", "string", "Rules in HCL or JSON: the text, @FILE, or - for standard input."),
@@ -117,7 +121,7 @@ CREATE = command(
     "Creates a policy.",
     _create,
     *OUTPUT,
-    _NAME,
+    _NAME_FLAG,
     *_CONTENT_FLAGS,
     TOKEN_SECRET,
     Flag("from-token", "string", "Copy the rules from this legacy token: its AccessorID, @FILE, or -."),

@@ -92,14 +92,14 @@ def _delete(context: Context, arguments: Sequence[str]) -> None:
     delete(context, "role", ROLE.chosen_id(context, "Must specify the -id or -name parameters"))
 
 
-_NAME = Flag("name", "string", "Name of the role.")
-_SELECTOR_FLAGS = (ROLE.id_flag(), _NAME)
+_NAME_FLAG = Flag("name", "string", "Name of the role.")
+_SELECTOR_FLAGS = (ROLE.id_flag(), _NAME_FLAG)
 CREATE = command(
     "acl role create -name NAME [options]",
     "Creates a role, which is a set of policies and identities that tokens can share.",
     _create,
     *OUTPUT,
-    _NAME,
+    _NAME_FLAG,
     DESCRIPTION,
     *grants.FLAGS,
     *grants.TEMPLATE_FLAGS,

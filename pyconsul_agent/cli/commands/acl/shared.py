@@ -90,7 +90,7 @@ def read_input(context: Context, source: str, failed: str) -> str:
     """Return `source` itself, the contents of `@file`, or standard input for `-`."""
     if source.startswith("@"):
         return file_text(source[1:], f"{failed}Failed to read file: ")
-    return _text(context.stdin.read(INPUT_BYTES_MAX + 1), failed) if source == "-" else source
+    return _decode_input(context.stdin.read(INPUT_BYTES_MAX + 1), failed) if source == "-" else source
 
 
 def read_nonempty_input(context: Context, source: str, failed: str) -> str:
@@ -108,10 +108,10 @@ def read_nonempty_input(context: Context, source: str, failed: str) -> str:
 def file_text(path: str, failed: str = "") -> str:
     """Return a file's contents. `failed` prefixes any error."""
     with fail_on_os_error(failed), Path(path).open("rb") as file:
-        return _text(file.read(INPUT_BYTES_MAX + 1), failed)
+        return _decode_input(file.read(INPUT_BYTES_MAX + 1), failed)
 
 
-def _text(data: bytes, failed: str) -> str:
+def _decode_input(data: bytes, failed: str) -> str:
     if len(data) > INPUT_BYTES_MAX:
         raise Failure(f"{failed}the input is more than {INPUT_BYTES_MAX} bytes")
     try:

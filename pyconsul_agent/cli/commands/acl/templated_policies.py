@@ -15,7 +15,7 @@ from pyconsul_agent.cli.http_api import call
 from pyconsul_agent.wire.go.gotypes import quote
 
 
-def _text(template: Row, meta: bool) -> str:
+def _format_template(template: Row, meta: bool) -> str:
     name, schema = template["TemplateName"], template["Schema"]
     variables, example = ("\n\tName: String - Required", " -var name:NAME") if schema else (" None", "")
     text = format_labeled([("Name", name), ("Description", template["Description"])], 17)
@@ -27,7 +27,7 @@ def _text(template: Row, meta: bool) -> str:
     return text
 
 
-ONE = Layout("TemplateName Schema Template Description", _text)
+ONE = Layout("TemplateName Schema Template Description", _format_template)
 
 
 def _list(context: Context, arguments: Sequence[str]) -> None:
@@ -49,14 +49,14 @@ def _preview(context: Context, arguments: Sequence[str]) -> None:
     policies.ONE.show(context, request_json(context, "Failed to generate the templated policy preview", preview))
 
 
-_NAME = Flag("name", "string", "Name of the templated policy, such as builtin/service.")
+_NAME_FLAG = Flag("name", "string", "Name of the templated policy, such as builtin/service.")
 LIST = command("acl templated-policy list [options]", "Lists the templated policies.", _list, FORMAT)
 READ = command(
     "acl templated-policy read -name NAME [options]",
     "Shows a templated policy and its variables.",
     _read,
     FORMAT,
-    _NAME,
+    _NAME_FLAG,
     Flag("meta", "bool", "Also show the schema and the template."),
 )
 PREVIEW = command(
@@ -64,7 +64,7 @@ PREVIEW = command(
     "Shows the rules that a templated policy generates for the given variables.",
     _preview,
     FORMAT,
-    _NAME,
+    _NAME_FLAG,
     grants.VAR,
     Flag("file", "string", "File with one templated policy, in HCL or JSON."),
 )
