@@ -80,18 +80,18 @@ class AutoEncrypt:
         find: Callable[[Sequence[str]], Awaitable[Sequence[str]]] | None = None,
     ) -> None:
         """Create the renewer. `find` resolves cloud auto-join strings to addresses, or raises NetError."""
-        self._find = find
+        self._resolve_addresses = find
         self._members = members
         self._token = token
-        self._wanted = wanted
+        self._certificate_request = wanted
         self._dialer = dialer
         self._resolver = resolver
         self._clock = clock
         self._random = rng
         self._log = log
-        self._take = take
+        self._on_certificate = take
         self._expires_at_s = 0.0
-        self._signed_by = self._root_id = ""
+        self._signer_key_id = self._root_id = ""
         self._renewed = asyncio.Event()
 
     async def obtain(self) -> None:
@@ -118,13 +118,13 @@ class AutoEncrypt:
         certificate.
         """
         index = failures = 0
-        request = DCSpecificRequest(datacenter=self._wanted.datacenter, max_query_time=ROOTS_WAIT)
+        request = DCSpecificRequest(datacenter=self._certificate_request.datacenter, max_query_time=ROOTS_WAIT)
         while True:
             await sleep(ROOTS_PAUSE_S if index else FAILED_PAUSE_S)
             spread_s = SPREAD_S
             try:
                 found = await roots(replace(request, min_query_index=index))
-                index, failures, outdated = found.index, 0, _signing_key(found) != self._signed_by
+                index, failures, outdated = found.index, 0, _signing_key_id(found) != self._signer_key_id
                 if all(root.id != self._root_id for root in found.roots or ()):
                     spread_s = ROOTS_PAUSE_S  # after a restore: servers refuse every new connection
             except ConsulError as error:
@@ -149,9 +149,9 @@ class AutoEncrypt:
         living = [member.address for member in members if member.status is MemberStatus.ALIVE and parse_server(member)]
         for address in dict.fromkeys(living):
             yield address
-        named = self._wanted.servers
+        named = self._certificate_request.servers
         try:  # resolve these last, so that a renewal makes no cloud API calls while a live server responds
-            found = await self._find(named) if self._find else named
+            found = await self._resolve_addresses(named) if self._resolve_addresses else named
         except NetError as error:
             self._log.error("AutoEncrypt.Sign RPC failed", error=str(error))
             return
@@ -160,7 +160,7 @@ class AutoEncrypt:
                 yield address
 
     async def _try_servers(self) -> bool:
-        wanted = self._wanted
+        wanted = self._certificate_request
         # The servers fill in the trust domain.
         uri = Identity("unknown", wanted.datacenter, wanted.node_name, is_agent=True).uri
         request, key = request_certificate(
@@ -185,12 +185,14 @@ class AutoEncrypt:
                 return msgpack.decode(SignedResponse, await self._call(host, body))
         except (ConsulError, OSError, TimeoutError) as error:
             reason = str(error) or "i/o timeout"
-            self._log.error("AutoEncrypt.Sign RPC failed", addr=f"{host}:{self._wanted.server_port}", error=reason)
+            self._log.error(
+                "AutoEncrypt.Sign RPC failed", addr=f"{host}:{self._certificate_request.server_port}", error=reason
+            )
             return None
 
     async def _call(self, host: str, body: bytes) -> bytes:
         """Make one call on a new connection, and return the reply. Raises RPCError with the server's error message."""
-        reader, writer = await self._dialer.open(FirstByte.TLS_INSECURE, host, self._wanted.server_port)
+        reader, writer = await self._dialer.open(FirstByte.TLS_INSECURE, host, self._certificate_request.server_port)
         try:
             writer.write(netrpc.encode_request(1, SIGN, body))
             messages = MessageReader(ResponseHeader)
@@ -221,13 +223,13 @@ class AutoEncrypt:
         )
         if not issued.chain:
             raise ValueError("the response has no certificate")
-        self._take(issued)
-        self._signed_by = _signing_key(signed.connect_ca_roots)
+        self._on_certificate(issued)
+        self._signer_key_id = _signing_key_id(signed.connect_ca_roots)
         self._root_id = signed.connect_ca_roots.active_root_id
         self._renewed.set()
         self._expires_at_s = float(signed.issued_cert.valid_before.unix_seconds)
         self._log.info("automatically upgraded to TLS")
 
 
-def _signing_key(found: IndexedCARoots) -> str:
+def _signing_key_id(found: IndexedCARoots) -> str:
     return next((root.signing_key_id for root in found.roots or () if root.active), "")

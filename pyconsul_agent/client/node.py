@@ -95,7 +95,7 @@ class ClientNode(LanMember):
             release=VERSION,
             acls=(ACLS_OFF if config.acl is None else ACLS_ON) if config.has_acls_tag else "",
         )
-        shown = client_tags(tags, reconnect_timeout=_reconnect_text(config.reconnect_timeout_s))
+        shown = client_tags(tags, reconnect_timeout=_reconnect_timeout_tag(config.reconnect_timeout_s))
         lan = lan_pool(config, env, log, meters.gossip, shown)
         super().__init__(config, lan, env, log, lambda: bool(self._router.servers))
         self._bucket = TokenBucket(config.rpc_rate, config.rpc_burst, env.clock.monotonic())
@@ -108,15 +108,17 @@ class ClientNode(LanMember):
             admit=lambda: self._bucket.take(env.clock.monotonic()),
             hold_timeout_s=config.hold_timeout_s,
         )
-        self._waits = SharedBlockingQueries(self._router.call, env.random)
+        self._blocking_queries = SharedBlockingQueries(self._router.call, env.random)
         self.reads = ClientReads(self._pool, self._router, self._bucket, meters.rpc, log, config.datacenter)
         self.writes = ClientWrites(self._pool, self._router, self._bucket, meters.rpc, log, config.datacenter)
         self.unheld = FailFastCalls(self._router, self._meter, config.datacenter)
-        self._acls = self._make_acls(env, tokens or OwnTokens())
-        self.tokens: TokenResolver = self._acls or UnrestrictedResolver()
-        self._streams = StreamingClient(self._dialer, env.clock, log.named("grpc"), lambda: self._router.servers)
+        self._token_resolver = self._make_token_resolver(env, tokens or OwnTokens())
+        self.tokens: TokenResolver = self._token_resolver or UnrestrictedResolver()
+        self._streaming_client = StreamingClient(
+            self._dialer, env.clock, log.named("grpc"), lambda: self._router.servers
+        )
 
-    def _make_acls(self, env: Env, own: OwnTokens) -> ClientTokens | None:
+    def _make_token_resolver(self, env: Env, own: OwnTokens) -> ClientTokens | None:
         config = self._config
         if config.acl is None:
             return None
@@ -146,10 +148,10 @@ class ClientNode(LanMember):
         await self._tasks.close()
         await self._search.stop()
         await self._lan.stop()
-        if self._acls is not None:
-            await self._acls.close()
+        if self._token_resolver is not None:
+            await self._token_resolver.close()
         await self._router.close()
-        await self._streams.close()
+        await self._streaming_client.close()
         await self._pool.close()
 
     async def leave(self) -> None:
@@ -191,7 +193,7 @@ class ClientNode(LanMember):
         else:
             self._log.event("server_removed", **fields)
             self._router.server_left(info.name)
-            self._streams.forget(ServerAddress(info.name, info.address, info.port, info.datacenter))
+            self._streaming_client.forget(ServerAddress(info.name, info.address, info.port, info.datacenter))
 
     def set_call_timeout(self, timeout_s: float) -> None:
         """Set the timeout for calls that are not blocking queries."""
@@ -207,7 +209,7 @@ class ClientNode(LanMember):
         """Call a server."""
         failed, exceeded = True, False
         try:
-            reply: ReplyT = await self._waits.call(method, request)
+            reply: ReplyT = await self._blocking_queries.call(method, request)
             failed = False
             return reply
         except RPCRateExceeded:
@@ -218,18 +220,18 @@ class ClientNode(LanMember):
 
     async def transfer_leader(self, request: TransferLeaderRequest) -> None:
         by_rpc = self.call(OPERATOR_RAFT_TRANSFER_LEADER, request)
-        await self._streams.transfer_leader(by_rpc, request)
+        await self._streaming_client.transfer_leader(by_rpc, request)
 
     async def call_peering(self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
         try:
             return await self.call(method, request)
         except UnknownMethod as unknown:
-            reply: ReplyT = await self._streams.retry_over_grpc(unknown, method, request)
+            reply: ReplyT = await self._streaming_client.retry_over_grpc(unknown, method, request)
             return reply
 
     def subscribe(self, request: SubscribeRequest) -> AsyncGenerator[bytes, None]:
         """Open a subscription on a server, for `agent.cache`."""
-        return self._streams.subscribe(request)
+        return self._streaming_client.subscribe(request)
 
     async def snapshot(self, request: SnapshotRequest, archive: Archive) -> SnapshotAnswer:
         """Ask a server to save or restore the state."""
@@ -289,7 +291,7 @@ class ClientNode(LanMember):
         return [
             server
             for server in self._router.servers
-            if server in chosen or self._pool.has_calls(server) or self._streams.has_calls(server)
+            if server in chosen or self._pool.has_calls(server) or self._streaming_client.has_calls(server)
         ]
 
     def unreachable_servers(self) -> Sequence[ServerAddress]:
@@ -300,7 +302,7 @@ class ClientNode(LanMember):
         """Deprioritize the given servers, which have just failed a probe."""
         for server in self._router.unreachable:
             if server in unreachable:  # its subscriptions would look current while they receive nothing
-                self._streams.forget(server)
+                self._streaming_client.forget(server)
         self._router.avoid(unreachable)
 
     async def call_server(self, server: ServerAddress, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
@@ -321,7 +323,7 @@ class ClientNode(LanMember):
     def stats(self) -> Mapping[str, Mapping[str, str]]:
         return {
             "consul": {
-                "acl": "disabled" if self._acls is None else "enabled",
+                "acl": "disabled" if self._token_resolver is None else "enabled",
                 "known_servers": str(len(self._router.servers)),
                 "server": "false",
             },
@@ -329,6 +331,6 @@ class ClientNode(LanMember):
         }
 
 
-def _reconnect_text(seconds: float) -> str:
+def _reconnect_timeout_tag(seconds: float) -> str:
     """Return the value of the gossip tag `rc_tm`, or "" to omit it."""
     return format_duration(duration(seconds)) if seconds else ""

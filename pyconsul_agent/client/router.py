@@ -71,12 +71,12 @@ class Router:
         self._random = random
         self._log = log
         self._node_count = node_count
-        self._admit = admit
+        self._admit_call = admit
         self._hold_timeout_s = hold_timeout_s
         self.limit_log = LimitLog(clock.monotonic, log.warn, "RPC rate limit exceeded")
         self._list = ServerList(random)
-        self._hint = LeaderHint(self._list, self._ask_leader, log)
-        self.probable_leader = self._hint.server
+        self._leader_hint = LeaderHint(self._list, self._ask_leader, log)
+        self.probable_leader = self._leader_hint.server
         """Returns the server for a call that only the leader can serve."""
         self._tasks = TaskOwner(log)
         self.lacks_leader = False
@@ -90,7 +90,7 @@ class Router:
     @property
     def hinted_leader(self) -> ServerAddress | None:
         """The server that receives calls for the leader, if it is known."""
-        return self._hint.leader
+        return self._leader_hint.leader
 
     @property
     def unreachable(self) -> tuple[ServerAddress, ...]:
@@ -109,7 +109,7 @@ class Router:
                 self._pool.abort_if_silent(endpoint(server.host, server.port))
         self._list.avoid(unreachable)
         for server in unreachable:
-            self._hint.drop(server)
+            self._leader_hint.drop(server)
 
     def leader_elected(self, name: str) -> None:
         """Stop calling the previous leader when gossip reports a new one.
@@ -118,9 +118,9 @@ class Router:
         responds to a probe, and pending calls to it fail unless it responds to a ping. A follower does the same with
         the calls that it has forwarded.
         """
-        previous = self._hint.last_known
+        previous = self._leader_hint.last_known
         if previous is not None and previous.name != name:
-            self._hint.drop(previous)
+            self._leader_hint.drop(previous)
             self._list.deprioritize(previous)
             self._pool.abort_if_silent(endpoint(previous.host, previous.port))
 
@@ -129,7 +129,7 @@ class Router:
 
     def start(self) -> None:
         """Start the background tasks that rebalance servers and track the leader."""
-        self._tasks.start(self._hint.run(), "leader hint")
+        self._tasks.start(self._leader_hint.run(), "leader hint")
         self._tasks.start(self._rebalance_forever(), "rebalance servers")
 
     async def close(self) -> None:
@@ -140,7 +140,7 @@ class Router:
         """Add a server that gossip reports as alive, or update its address."""
         for known in self._list.servers:
             if known.name == server.name and known != server:
-                self._hint.drop(known)
+                self._leader_hint.drop(known)
                 self._pool.forget(known)
         self._list.add(server)
 
@@ -148,7 +148,7 @@ class Router:
         """Remove a server that gossip reports as failed or left."""
         server = self._list.remove(name)
         if server is not None:
-            self._hint.drop(server)
+            self._leader_hint.drop(server)
             self._pool.forget(server)
 
     async def call(self, method: Method[RequestT, ReplyT], request: RequestT, *, holds: bool = True) -> ReplyT:
@@ -200,7 +200,7 @@ class Router:
         return next((server for server in self._list.servers if server not in others), None)
 
     def _count_call(self) -> None:
-        if not self._admit():
+        if not self._admit_call():
             self.limit_log.record_hit("this agent", "limits.rpc_rate")
             raise RPCRateExceeded
 
@@ -210,9 +210,9 @@ class Router:
         if _is_own_connection_lost(error):
             self._list.deprioritize(server)
         if _is_about_the_server(error):
-            self._hint.drop(server)
+            self._leader_hint.drop(server)
         else:  # one caller's bad requests must not slow all the others down
-            self._hint.check_again()
+            self._leader_hint.check_again()
         if isinstance(error, NoLeader) and held_s >= self._hold_timeout_s:
             self.lacks_leader = True
         return error.may_retry(is_read=is_read) and held_s < self._hold_timeout_s
@@ -240,7 +240,7 @@ class Router:
         await sleep(REBALANCE_MIN_S)
         while True:
             await self.rebalance()
-            self._hint.check_again()  # gossip can drop the new-leader event
+            self._leader_hint.check_again()  # gossip can drop the new-leader event
             await sleep(self._list.rebalance_after_s(self._node_count()))
 
     async def rebalance(self) -> bool:

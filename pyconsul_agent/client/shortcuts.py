@@ -23,8 +23,8 @@ class ClientReads:
     ) -> None:
         relay = partial(Relay, pool, log, retries=router.should_retry, count=meter.own_calls, shared=True)
         self.datacenter = datacenter
-        self._to_leader = relay(server=router.probable_leader)
-        self._to_any = relay(server=router.first)
+        self._leader_relay = relay(server=router.probable_leader)
+        self._any_server_relay = relay(server=router.first)
         self._bucket = bucket
         self._router = router
         self.decode = pool.decoder.decode
@@ -33,7 +33,7 @@ class ClientReads:
         return self._bucket.unlimited and (stale or not self._router.lacks_leader)
 
     def forward(self, name: str, body: bytes, stale: bool, answered: ReplyCallback) -> None:
-        relay = self._to_any if stale else self._to_leader
+        relay = self._any_server_relay if stale else self._leader_relay
         relay.forward(name, body, answered)
 
     def key(self, key: bytes, secret: str, stale: bool) -> None:

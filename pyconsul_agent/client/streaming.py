@@ -38,7 +38,7 @@ class StreamingClient:
         self._clock = clock
         self._log = log
         self._servers = servers
-        self._refused: dict[ServerAddress, float] = {}
+        self._servers_without_grpc: dict[ServerAddress, float] = {}
         self._pool: GRPCPool | None = None
 
     async def subscribe(self, request: SubscribeRequest) -> AsyncGenerator[bytes, None]:
@@ -47,7 +47,7 @@ class StreamingClient:
         told = False
         if not self._servers():
             raise NoServers
-        for server in self._candidates():
+        for server in self._candidate_servers():
             try:
                 async with aclosing(self._subscribe_at(server, request)) as messages:
                     async for message in messages:
@@ -55,7 +55,7 @@ class StreamingClient:
                         yield message
                 return
             except NotOffered as error:
-                self._refused[server] = self._clock.monotonic()
+                self._servers_without_grpc[server] = self._clock.monotonic()
                 self._log.debug(
                     "server does not support gRPC, falling back to RPC", server=str(server), reason=str(error)
                 )
@@ -70,14 +70,14 @@ class StreamingClient:
         """Ask the leader, whether pyconsul or Consul, to transfer leadership. Raises RPCError."""
         from pyconsul_agent.runtime.rpc.grpc_transfer import transfer
 
-        await transfer(by_rpc, request, self._connections(), lambda: next(iter(self._candidates()), None))
+        await transfer(by_rpc, request, self._connections(), lambda: next(iter(self._candidate_servers()), None))
 
     async def retry_over_grpc(self, unknown: UnknownMethod, method: Method[Any, Any], request: object) -> Any:
         """Retry a peering call over gRPC, which is how Consul servers offer it. Raises RPCError."""
         from pyconsul_agent.runtime.rpc.grpc_peering import retry_over_grpc
 
         return await retry_over_grpc(
-            unknown, method, request, self._connections(), next(iter(self._candidates()), None)
+            unknown, method, request, self._connections(), next(iter(self._candidate_servers()), None)
         )
 
     def has_calls(self, server: ServerAddress) -> bool:
@@ -86,7 +86,7 @@ class StreamingClient:
 
     def forget(self, server: ServerAddress) -> None:
         """Drop the connection to a server that has left or is unreachable."""
-        self._refused.pop(server, None)
+        self._servers_without_grpc.pop(server, None)
         if self._pool is not None:
             self._pool.forget(server)
 
@@ -95,10 +95,12 @@ class StreamingClient:
         if self._pool is not None:
             await self._pool.close()
 
-    def _candidates(self) -> list[ServerAddress]:
+    def _candidate_servers(self) -> list[ServerAddress]:
         now = self._clock.monotonic()
-        self._refused = {server: at for server, at in self._refused.items() if now - at < REFUSED_S}
-        return [server for server in self._servers() if server not in self._refused]
+        self._servers_without_grpc = {
+            server: at for server, at in self._servers_without_grpc.items() if now - at < REFUSED_S
+        }
+        return [server for server in self._servers() if server not in self._servers_without_grpc]
 
     def _subscribe_at(self, server: ServerAddress, request: SubscribeRequest) -> AsyncGenerator[bytes, None]:
         return self._connections().call(server, subscribe.PATH, subscribe.REQUEST.encode(request))

@@ -24,8 +24,8 @@ class ClientTokens:
     def __init__(
         self, call: Call, own: OwnTokens, settings: ACLSettings, clock: Clock, log: Log, *, datacenter: str, node: str
     ) -> None:
-        self._own = own
-        self._recovery = ResolvedToken(recovery_authorizer(node), alias=f"agent-recovery:{node}")
+        self._own_tokens = own
+        self._recovery_token = ResolvedToken(recovery_authorizer(node), alias=f"agent-recovery:{node}")
         authorizers = AuthorizerCache(default_allow=settings.default_allow)
         source = TokenSource(call, settings, authorizers, clock, datacenter=datacenter, asks=datacenter)
         self._tokens = RemoteTokens(source.look_up, settings, authorizers, clock, log, opens_with_servers=True)
@@ -38,15 +38,19 @@ class ClientTokens:
 
     def resolve_nowait(self, secret: str) -> ResolvedToken | None:
         """Resolve a secret without contacting a server, or return None if that is not possible."""
-        return self._recovery if self._own.is_recovery(secret) else self._tokens.resolve_nowait(secret)
+        return self._recovery_token if self._own_tokens.is_recovery(secret) else self._tokens.resolve_nowait(secret)
 
     async def resolve(self, secret: str) -> ResolvedToken:
         """Resolve a secret to its token, asking the servers if necessary."""
-        return self._recovery if self._own.is_recovery(secret) else await self._tokens.resolve(secret)
+        return self._recovery_token if self._own_tokens.is_recovery(secret) else await self._tokens.resolve(secret)
 
     async def resolve_promptly(self, secret: str) -> ResolvedToken:
         """Resolve a secret without waiting for unresponsive servers, unless `down_policy` would deny the request."""
-        return self._recovery if self._own.is_recovery(secret) else await self._tokens.resolve_promptly(secret)
+        return (
+            self._recovery_token
+            if self._own_tokens.is_recovery(secret)
+            else await self._tokens.resolve_promptly(secret)
+        )
 
     def run_while_authorized(self, secret: str, holds: PermissionCheck, work: Awaitable[T]) -> Awaitable[T]:
         """Await `work`, but cancel it if the token stops satisfying `holds`."""
