@@ -157,7 +157,7 @@ def check(raw: Raw) -> tuple[dict[str, Any], list[str]]:
     _move_deprecated_keys(source, warnings)
     outcome = DecodeResult()
     unknown, wrong = outcome.unused, outcome.errors
-    defined = _definitions(source, outcome, warnings)
+    defined = _extract_definitions(source, outcome, warnings)
     kept = _check_section(source, _schema(Options), "", unknown, wrong, warnings) | defined
     if unknown:
         raise ConfigError(multi_error([f"invalid config key {path}" for path in unknown]))
@@ -223,7 +223,7 @@ def _schema(section: type[Any]) -> dict[str, Field]:
     return {f.metadata["key"] or f.name: f for f in fields(section) if f.metadata["kind"] != "derived"}
 
 
-def _definitions(source: dict[str, Any], outcome: DecodeResult, warnings: list[str]) -> dict[str, Any]:
+def _extract_definitions(source: dict[str, Any], outcome: DecodeResult, warnings: list[str]) -> dict[str, Any]:
     """Remove the services and checks from `source`, and return them as lists of structs."""
     forms = {name: field.metadata["form"] for name, field in _schema(Options).items() if "form" in field.metadata}
     defined: dict[str, list[Any]] = {}
@@ -268,7 +268,7 @@ def _check_section(
                 for index, block in enumerate(_check_blocks(path, value, wrong))
             ]
         else:
-            kept[key] = _CHECKERS[option.metadata["kind"]](path, value, wrong)
+            kept[key] = _TYPE_CHECKERS[option.metadata["kind"]](path, value, wrong)
             if VALUES_WITHOUT_EFFECT.get(path) is value:
                 warnings.append(f'"{path}" has no effect in this agent')
     return kept
@@ -338,7 +338,7 @@ def _is_number(value: Any) -> bool:
     return isinstance(value, int | float) and not isinstance(value, bool)
 
 
-def _check_texts(path: str, value: Any, wrong: list[str]) -> Any:
+def _check_string_list(path: str, value: Any, wrong: list[str]) -> Any:
     if not isinstance(value, list):
         wrong.append(f"'{path}': source data must be an array or slice, got {_go_kind(value)}")
         return []
@@ -378,15 +378,15 @@ def _check_block(path: str, value: Any, wrong: list[str]) -> Any:
     return dict(block)
 
 
-_TEXT = _type_checker("string", lambda value: isinstance(value, str))
+_STRING_CHECKER = _type_checker("string", lambda value: isinstance(value, str))
 
-_CHECKERS: dict[str, Callable[[str, Any, list[str]], Any]] = {
-    "text": _TEXT,
-    "duration": _TEXT,
+_TYPE_CHECKERS: dict[str, Callable[[str, Any, list[str]], Any]] = {
+    "text": _STRING_CHECKER,
+    "duration": _STRING_CHECKER,
     "flag": _type_checker("bool", lambda value: isinstance(value, bool)),
     "integer": _type_checker("int", _is_integer),
     "number": _type_checker("float64", _is_number),
-    "texts": _check_texts,
+    "texts": _check_string_list,
     "text_map": _check_text_map,
     "duration_map": _check_text_map,
     "blocks": _check_blocks,
@@ -413,11 +413,11 @@ def _section_values(raw: Raw, section: type[Any], prefix: str, wrong: list[str])
         key = option.metadata.get("key") or option.name
         if kind == "derived" or key not in raw:
             continue
-        values[option.name] = _convert(kind, raw[key], option, f"{prefix}{key}", wrong)
+        values[option.name] = _convert_value(kind, raw[key], option, f"{prefix}{key}", wrong)
     return values
 
 
-def _convert(kind: str, value: Any, option: Field, path: str, wrong: list[str]) -> Any:
+def _convert_value(kind: str, value: Any, option: Field, path: str, wrong: list[str]) -> Any:
     if kind == "section":
         default: Any = option.default
         return replace(default, **_section_values(value, type(default), f"{path}.", wrong))
@@ -426,9 +426,9 @@ def _convert(kind: str, value: Any, option: Field, path: str, wrong: list[str]) 
             element(**_section_values(block, element, f"{path}[{index}].", wrong)) for index, block in enumerate(value)
         )
     if kind == "duration":
-        return _seconds(value, path, wrong)
+        return _parse_seconds(value, path, wrong)
     if kind == "duration_map":
-        return {key: _seconds(element, f"{path}[{quote(key)}]", wrong) for key, element in value.items()}
+        return {key: _parse_seconds(element, f"{path}[{quote(key)}]", wrong) for key, element in value.items()}
     if kind in ("texts", "blocks"):
         return tuple(value)
     if kind == "integer":
@@ -436,7 +436,7 @@ def _convert(kind: str, value: Any, option: Field, path: str, wrong: list[str]) 
     return float(value) if kind == "number" else value
 
 
-def _seconds(text: str, path: str, wrong: list[str]) -> float:
+def _parse_seconds(text: str, path: str, wrong: list[str]) -> float:
     try:
         return seconds(parse_duration(text))
     except ValueError as error:

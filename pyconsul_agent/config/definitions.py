@@ -66,7 +66,7 @@ def _read(form: type[T], path: str, block: Any, outcome: DecodeResult, old_scrip
     if not isinstance(block, dict):
         return decode_file(form, block, path, outcome)
     if form is CheckDefinition:
-        return decode_file(form, _with_args(block, path, old_scripts), path, outcome)
+        return decode_file(form, _script_to_args(block, path, old_scripts), path, outcome)
     block = {key: _checks_with_args(key, item, path, old_scripts) for key, item in block.items()}
     definition = cast(ServiceDefinition, decode_file(form, block, path, outcome))
     if any(key.lower() == "check" and item is not None for key, item in block.items()):
@@ -83,11 +83,11 @@ def _checks_with_args(key: str, value: Any, path: str, old_scripts: list[str]) -
     where = f"{path}.{key.lower()}"
     value = unwrap_single(value) if key.lower() == "check" else value
     if not isinstance(value, list):
-        return _with_args(value, where, old_scripts)
-    return [_with_args(definition, f"{where}[{number}]", old_scripts) for number, definition in enumerate(value)]
+        return _script_to_args(value, where, old_scripts)
+    return [_script_to_args(definition, f"{where}[{number}]", old_scripts) for number, definition in enumerate(value)]
 
 
-def _with_args(check: Any, path: str, old_scripts: list[str]) -> Any:
+def _script_to_args(check: Any, path: str, old_scripts: list[str]) -> Any:
     """Convert a check's `script` (a shell command) to `args`, the form used since Consul 1.0."""
     if not isinstance(check, dict):
         return check

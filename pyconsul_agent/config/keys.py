@@ -38,7 +38,7 @@ def all_keys() -> list[Key]:
     """Return every key that holds a value, in the order of `Options`."""
     return [
         Key(name, TYPES.get(kind, kind), _format_value(kind, value), reloads)
-        for name, kind, value, reloads in _keys_of(Options())
+        for name, kind, value, reloads in _walk_keys(Options())
     ]
 
 
@@ -58,18 +58,18 @@ def similar_keys(name: str) -> list[str]:
 
 def keys_needing_restart(running: Options, fresh: Options) -> list[str]:
     """Return the changed keys that a reload does not apply."""
-    old = {name: value for name, _, value, _ in _keys_of(running)}
-    return [name for name, _, value, reloads in _keys_of(fresh) if not reloads and value != old[name]]
+    old = {name: value for name, _, value, _ in _walk_keys(running)}
+    return [name for name, _, value, reloads in _walk_keys(fresh) if not reloads and value != old[name]]
 
 
-def _keys_of(section: Any, prefix: str = "", *, reloads: bool = False) -> Iterator[tuple[str, str, Any, bool]]:
+def _walk_keys(section: Any, prefix: str = "", *, reloads: bool = False) -> Iterator[tuple[str, str, Any, bool]]:
     """Yield each key's name, kind and value, and whether it is reloadable."""
     for option in fields(section):
         kind, value = option.metadata["kind"], getattr(section, option.name)
         name = prefix + (option.metadata["key"] or option.name)
         is_reloaded = reloads or option.metadata.get("reloads", False) or name.startswith(OLDER_TLS)
         if kind == "section":
-            yield from _keys_of(value, f"{name}.", reloads=is_reloaded)
+            yield from _walk_keys(value, f"{name}.", reloads=is_reloaded)
         elif kind != "derived":
             yield name, kind, value, is_reloaded and name != READ_ONCE
 

@@ -33,7 +33,7 @@ def stored_address(files: Files, data_dir: str) -> KnownAddress | None:
 def store_address(files: Files, options: Options, interfaces: Sequence[InterfaceAddress]) -> None:
     """Store the address in use, or forget the earlier one if this address is not worth remembering. Raises OSError."""
     path = f"{options.data_dir}/{ADDRESS_FILE}"
-    known = _describe(options, interfaces)
+    known = _to_known_address(options, interfaces)
     if known is None:
         if files.exists(path):
             files.remove(path)
@@ -41,7 +41,7 @@ def store_address(files: Files, options: Options, interfaces: Sequence[Interface
         files.write_atomic(path, msgspec.json.encode(known) + b"\n")
 
 
-def _describe(options: Options, interfaces: Sequence[InterfaceAddress]) -> KnownAddress | None:
+def _to_known_address(options: Options, interfaces: Sequence[InterfaceAddress]) -> KnownAddress | None:
     """Describe the advertised address, or return None if it should not be remembered.
 
     An address that is not on this host, such as a NAT address, would be wrong if the disk were moved.

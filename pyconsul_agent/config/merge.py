@@ -11,21 +11,21 @@ from typing import Any
 
 from pyconsul_agent.config.fields import Raw
 
-_SINGULAR = {"service": "services", "check": "checks"}
+_PLURAL_BY_SINGULAR = {"service": "services", "check": "checks"}
 
 
 def merge(sources: Iterable[Raw]) -> dict[str, Any]:
     """Merge the sources into one block. Later sources take precedence."""
     result: dict[str, Any] = {}
     for source in sources:
-        _merge_into(result, _without_singulars(source))
+        _merge_into(result, _fold_singular_keys(source))
     return result
 
 
-def _without_singulars(source: Raw) -> dict[str, Any]:
+def _fold_singular_keys(source: Raw) -> dict[str, Any]:
     """Return `source` with `service` and `check` appended to `services` and `checks`."""
-    plural = {key: value for key, value in source.items() if key not in _SINGULAR}
-    for singular, many in _SINGULAR.items():
+    plural = {key: value for key, value in source.items() if key not in _PLURAL_BY_SINGULAR}
+    for singular, many in _PLURAL_BY_SINGULAR.items():
         if singular in source:
             value = source[singular]
             plural[many] = [*_as_list(plural.get(many, [])), *_as_list(value)]

@@ -34,11 +34,11 @@ MESSAGE_KEYS: tuple[tuple[str, tuple[str, ...]], ...] = (
 )
 """The prefixes of errors that do not name their key, and the keys that each refers to."""
 
-_SINGULAR = {"services": "service", "checks": "check"}
-_KEY = patterns.pattern(r"(?<![\w./-])[a-z][a-z0-9_]*+(?:\.[a-z0-9_]++)*+(?![\w\[/])")
+_SINGULAR_BY_PLURAL = {"services": "service", "checks": "check"}
+_KEY_PATTERN = patterns.pattern(r"(?<![\w./-])[a-z][a-z0-9_]*+(?:\.[a-z0-9_]++)*+(?![\w\[/])")
 """Matches a word that may be a key, excluding path components and flags."""
-_ELEMENT = patterns.pattern(r"\b(services|checks|watches|config_entries\.bootstrap)\[(\d+)\]")
-_TOKEN = patterns.pattern(
+_LIST_ELEMENT_PATTERN = patterns.pattern(r"\b(services|checks|watches|config_entries\.bootstrap)\[(\d+)\]")
+_TOKEN_PATTERN = patterns.pattern(
     r"""(?P<blank>\s++|\#[^\n]*+|//[^\n]*+|/\*.*?(?:\*/|\Z))
       | (?P<heredoc><<-?(?P<end>\w+)\n.*?(?:\n[ \t]*+(?P=end)(?=\n|\Z)|\Z))
       | "(?P<quoted>(?>\\.|\$\{[^}\n]{0,200}+\}|[^"\\])*+)(?:"|\\?\Z)
@@ -75,16 +75,16 @@ def add_error_locations(origins: Origins) -> Iterator[None]:
 
 
 def _with_location(line: str, found: Sequence[tuple[str, Mapping[str, list[int]]]]) -> str:
-    places = [place for key in _keys_of(line) if (place := _last_location(key, found))]
-    for name, number in _ELEMENT.findall(line):
+    places = [place for key in _mentioned_keys(line) if (place := _last_location(key, found))]
+    for name, number in _LIST_ELEMENT_PATTERN.findall(line):
         places += _element_location(name, int(number), found)
     shown = ", ".join(list(dict.fromkeys(places))[:PLACES_MAX])
     return f"{line} ({shown})" if shown else line
 
 
-def _keys_of(line: str) -> list[str]:
+def _mentioned_keys(line: str) -> list[str]:
     spoken = [key for words, keys in MESSAGE_KEYS if words in line for key in keys]
-    return [*spoken, *_KEY.findall(line)]
+    return [*spoken, *_KEY_PATTERN.findall(line)]
 
 
 def _last_location(key: str, found: Sequence[tuple[str, Mapping[str, list[int]]]]) -> str:
@@ -98,7 +98,7 @@ def _last_location(key: str, found: Sequence[tuple[str, Mapping[str, list[int]]]
 def _element_location(wanted: str, number: int, found: Sequence[tuple[str, Mapping[str, list[int]]]]) -> list[str]:
     """Return the location of an element of a merged list. Within each file, single blocks come after the list."""
     for name, places in found:
-        lines = [*places.get(f"{wanted}[]", ()), *places.get(f"{_SINGULAR.get(wanted, '')}[]", ())]
+        lines = [*places.get(f"{wanted}[]", ()), *places.get(f"{_SINGULAR_BY_PLURAL.get(wanted, '')}[]", ())]
         if number < len(lines):
             return [f"{name}:{lines[number]}"]
         number -= len(lines)
@@ -113,7 +113,7 @@ Token = tuple[str, str, int]
 
 def _tokens(text: str) -> Iterator[Token]:
     line = 1
-    for match in _TOKEN.finditer(text):
+    for match in _TOKEN_PATTERN.finditer(text):
         if match["quoted"] is not None:
             yield "name", match["quoted"], line
         elif match["word"] is not None:
@@ -127,13 +127,13 @@ def _tokens(text: str) -> Iterator[Token]:
 
 def _key_lines(text: str) -> dict[str, list[int]]:
     """Return the lines of each dotted key in already parsed JSON or HCL. `services[]` has the lines of the elements."""
-    reader = _Reader(list(_tokens(text)))
+    reader = _KeyLocator(list(_tokens(text)))
     with suppress(RecursionError):  # at worst, a location is missing
         reader.block("")
     return reader.places
 
 
-class _Reader:
+class _KeyLocator:
     """Walks blocks and lists, skipping unexpected tokens."""
 
     def __init__(self, tokens: Sequence[Token]) -> None:
@@ -141,7 +141,7 @@ class _Reader:
         self._position = 0
         self.places: dict[str, list[int]] = {}
 
-    def _kind(self) -> str:
+    def _peek_kind(self) -> str:
         return self._tokens[self._position][0] if self._position < len(self._tokens) else ""
 
     def _record_line(self, path: str) -> None:
@@ -149,31 +149,31 @@ class _Reader:
 
     def block(self, prefix: str) -> None:
         """Read keys and their values up to the end of the block."""
-        while kind := self._kind():
+        while kind := self._peek_kind():
             if kind == "name":
                 path = prefix + self._tokens[self._position][1].lower()
                 self._record_line(path)
-                while self._kind() == "name":  # HCL's labels
+                while self._peek_kind() == "name":  # HCL's labels
                     self._position += 1
-                if self._kind() in ("=", ":"):
+                if self._peek_kind() in ("=", ":"):
                     self._position += 1
-                self._value(path)
+                self._read_value(path)
                 continue
             self._position += 1
             if kind == "}" and prefix:
                 return
 
-    def _value(self, path: str) -> None:
-        kind = self._kind()
+    def _read_value(self, path: str) -> None:
+        kind = self._peek_kind()
         if kind == "{":
             self._record_line(f"{path}[]")
             self._position += 1
             self.block(f"{path}.")
         elif kind == "[":
             self._position += 1
-            while (kind := self._kind()) not in ("]", ""):
+            while (kind := self._peek_kind()) not in ("]", ""):
                 if kind in "{[":
-                    self._value(path)
+                    self._read_value(path)
                 else:
                     self._position += 1
             self._position += 1

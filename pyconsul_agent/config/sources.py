@@ -96,7 +96,7 @@ def load(sources: Sources, files: Files) -> Options:
         parts.append(DEV_DEFAULTS)
     parts.append(sources.list_flags)
     read = []
-    for name, text, kind in _files(sources, files, warnings):
+    for name, text, kind in _read_files(sources, files, warnings):
         read.append((name, text))
         checked, more = parse_file(name, text, kind)
         parts.append(checked)
@@ -110,8 +110,8 @@ def load(sources: Sources, files: Files) -> Options:
     origins = Origins(tuple(read), tuple(sources.paths), sources.config_format)
     with add_error_locations(origins):
         options = build(_merge_sources(parts, sources.dev_mode), warnings=tuple(warnings), dev_mode=sources.dev_mode)
-        if _enrolls(sources, options.data_dir, files):
-            options = _as_enrolled(options, parts, sources, files)
+        if _uses_enrollment(sources, options.data_dir, files):
+            options = _with_enrolled_defaults(options, parts, sources, files)
         elif options.backup != BackupOptions():
             unused = "`backup` has no effect without enrollment (-init, -join-token): use `snapshot agent`"
             options = replace(options, warnings=(*options.warnings, unused))
@@ -121,10 +121,10 @@ def load(sources: Sources, files: Files) -> Options:
 def current_files(origins: Origins, files: Files) -> tuple[tuple[str, str], ...]:
     """Reread the configuration files without parsing them, in the format of `origins.files`. Raises ConfigError."""
     sources = Sources(paths=origins.paths, config_format=origins.config_format)
-    return tuple((name, text) for name, text, _ in _files(sources, files, []))
+    return tuple((name, text) for name, text, _ in _read_files(sources, files, []))
 
 
-def _enrolls(sources: Sources, data_dir: str, files: Files) -> bool:
+def _uses_enrollment(sources: Sources, data_dir: str, files: Files) -> bool:
     for flag, path, needed, is_given in (
         ("-init-file", sources.init_file, "-init", sources.init),
         ("-restore", sources.restore, "-init without -init-file", sources.init and sources.init_file is None),
@@ -141,7 +141,9 @@ def _enrolls(sources: Sources, data_dir: str, files: Files) -> bool:
     return bool(data_dir) and files.exists(f"{data_dir}/{IDENTITY_FILE}")
 
 
-def _as_enrolled(plain: Options, parts: Sequence[Mapping[str, Any]], sources: Sources, files: Files) -> Options:
+def _with_enrolled_defaults(
+    plain: Options, parts: Sequence[Mapping[str, Any]], sources: Sources, files: Files
+) -> Options:
     """Rebuild the options on top of the defaults for the machine's role."""
     from pyconsul_agent.config.enrolled import defaults, load_enrollment, refuse_conflicts, remembered_names
     from pyconsul_agent.config.trial import restrict_to_loopback
@@ -186,7 +188,7 @@ def parse_file(name: str, text: str, format: str) -> tuple[dict[str, Any], list[
     return kept, [f"{name}: {doubt}" for doubt in doubts] + warnings
 
 
-def _files(sources: Sources, files: Files, warnings: list[str]) -> Iterable[tuple[str, str, str]]:
+def _read_files(sources: Sources, files: Files, warnings: list[str]) -> Iterable[tuple[str, str, str]]:
     """Yield the name, text and format of every file, in order."""
     for path in sources.paths:
         if files.is_dir(path):

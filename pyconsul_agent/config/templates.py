@@ -18,9 +18,9 @@ from pyconsul_agent.record import replace
 from pyconsul_agent.wire.go.gotypes import quote
 from pyconsul_agent.wire.go.regexp import BadRegexp, compile_regexp
 
-_TEMPLATE = patterns.pattern(r"(?:\s*\{\{-\s|\{\{)(.*?)(?:\s-\}\}\s*|\}\})", re.DOTALL)
+_TEMPLATE_PATTERN = patterns.pattern(r"(?:\s*\{\{-\s|\{\{)(.*?)(?:\s-\}\}\s*|\}\})", re.DOTALL)
 """Matches a template. `{{- ` and ` -}}` also consume the adjacent whitespace."""
-_WORD = patterns.pattern(r'\s*(?:"((?:[^"\\]|\\.)*)"|`([^`]*)`|([A-Za-z]\w*)|([+-]?\d+)|(\|))')
+_WORD_PATTERN = patterns.pattern(r'\s*(?:"((?:[^"\\]|\\.)*)"|`([^`]*)`|([A-Za-z]\w*)|([+-]?\d+)|(\|))')
 TEMPLATE_CHARACTERS_MAX = 4096
 
 NETWORKS = {
@@ -77,9 +77,9 @@ def expand(text: str, addresses: Sequence[InterfaceAddress]) -> str:
     if len(text) > TEMPLATE_CHARACTERS_MAX:
         raise ConfigError("address template is too long")
     try:
-        if "{{" in _TEMPLATE.sub("", text):
+        if "{{" in _TEMPLATE_PATTERN.sub("", text):
             raise Refused("unexpected unclosed action in command")
-        return _TEMPLATE.sub(lambda match: _evaluate(match.group(1).strip(), _by_interface(addresses)), text)
+        return _TEMPLATE_PATTERN.sub(lambda match: _evaluate(match.group(1).strip(), _by_interface(addresses)), text)
     except Refused as reason:
         shown = quote(text)
         raise ConfigError(
@@ -96,13 +96,13 @@ def _by_interface(addresses: Sequence[InterfaceAddress]) -> list[Candidate]:
 def _evaluate(expression: str, addresses: list[Candidate]) -> str:
     value: list[Candidate] | str | None = None
     for name, *arguments in _pipeline(expression):
-        if name not in _SOURCES and name not in _STEPS:
+        if name not in _SOURCE_FUNCTIONS and name not in _PIPELINE_FUNCTIONS:
             raise Refused(f"function {quote(name)} not defined")
         try:
-            if value is None and name in _SOURCES:
-                value = _SOURCES[name](addresses, *arguments)
-            elif isinstance(value, list) and name in _STEPS:
-                value = _STEPS[name](value, *arguments)
+            if value is None and name in _SOURCE_FUNCTIONS:
+                value = _SOURCE_FUNCTIONS[name](addresses, *arguments)
+            elif isinstance(value, list) and name in _PIPELINE_FUNCTIONS:
+                value = _PIPELINE_FUNCTIONS[name](value, *arguments)
             else:
                 raise Refused(f"{name} is not allowed here")
         except TypeError:
@@ -116,7 +116,7 @@ def _pipeline(expression: str) -> list[list[str]]:
     steps: list[list[str]] = [[]]
     at = 0
     while at < len(expression):
-        match = _WORD.match(expression, at)
+        match = _WORD_PATTERN.match(expression, at)
         if match is None:
             raise Refused(f"unexpected {quote(expression[at:].strip()[:20])} in command")
         quoted, raw, word, digits, pipe = match.groups()
@@ -142,35 +142,35 @@ def _sort_by_preference(found: list[Candidate]) -> list[Candidate]:
     return _sort(found, "default,type,size")
 
 
-def _private(addresses: list[Candidate]) -> list[Candidate]:
+def _private_addresses(addresses: list[Candidate]) -> list[Candidate]:
     return _sort_by_preference(
         [candidate for candidate in addresses if candidate.forwardable and candidate.is_in(NETWORKS["6890"])]
     )
 
 
-def _public(addresses: list[Candidate]) -> list[Candidate]:
+def _public_addresses(addresses: list[Candidate]) -> list[Candidate]:
     return _sort_by_preference(
         [candidate for candidate in addresses if candidate.forwardable and not candidate.is_in(NETWORKS["6890"])]
     )
 
 
-def _on_interface(addresses: list[Candidate], name: str) -> list[Candidate]:
+def _interface_addresses(addresses: list[Candidate], name: str) -> list[Candidate]:
     return _sort(
         [candidate for candidate in addresses if candidate.forwardable and candidate.given.interface == name],
         "type,size",
     )
 
 
-_SOURCES: dict[str, Callable[..., list[Candidate]]] = {
-    "GetPrivateIP": lambda addresses: _first(_private(addresses)),
-    "GetPrivateIPs": _private,
-    "GetPublicIP": lambda addresses: _first(_public(addresses)),
-    "GetPublicIPs": _public,
-    "GetInterfaceIP": lambda addresses, name: _first(_on_interface(addresses, name)),
-    "GetInterfaceIPs": _on_interface,
+_SOURCE_FUNCTIONS: dict[str, Callable[..., list[Candidate]]] = {
+    "GetPrivateIP": lambda addresses: _first(_private_addresses(addresses)),
+    "GetPrivateIPs": _private_addresses,
+    "GetPublicIP": lambda addresses: _first(_public_addresses(addresses)),
+    "GetPublicIPs": _public_addresses,
+    "GetInterfaceIP": lambda addresses, name: _first(_interface_addresses(addresses, name)),
+    "GetInterfaceIPs": _interface_addresses,
     "GetAllInterfaces": list,
-    "GetPrivateInterfaces": _private,
-    "GetPublicInterfaces": _public,
+    "GetPrivateInterfaces": _private_addresses,
+    "GetPublicInterfaces": _public_addresses,
     "GetDefaultInterfaces": lambda addresses: [
         candidate for candidate in addresses if candidate.given.is_default_route
     ],
@@ -230,7 +230,7 @@ def _exclude(addresses: list[Candidate], selector: str, pattern: str) -> list[Ca
     return [candidate for candidate in addresses if not _matches(candidate, selector, pattern)]
 
 
-_ORDERS: dict[str, Callable[[Candidate], tuple[object, ...]]] = {
+_SORT_KEYS: dict[str, Callable[[Candidate], tuple[object, ...]]] = {
     "name": lambda each: (each.given.interface,),
     "address": lambda each: (each.ip.version, int(each.ip.ip)),
     "default": lambda each: (not each.given.is_default_route,),
@@ -246,14 +246,14 @@ def _sort(addresses: list[Candidate], selectors: str) -> list[Candidate]:
     result = list(addresses)
     for selector in reversed(selectors.split(",")):
         name = selector.strip().lstrip("+-").lower()
-        if name not in _ORDERS:
+        if name not in _SORT_KEYS:
             raise Refused(f"unsupported sort clause {quote(selector)}")
-        ordered = sorted(result, key=_ORDERS[name], reverse=selector.strip().startswith("-"))
-        result = _within_families(result, ordered) if name == "size" else ordered
+        ordered = sorted(result, key=_SORT_KEYS[name], reverse=selector.strip().startswith("-"))
+        result = _keep_family_positions(result, ordered) if name == "size" else ordered
     return result
 
 
-def _within_families(before: list[Candidate], ordered: list[Candidate]) -> list[Candidate]:
+def _keep_family_positions(before: list[Candidate], ordered: list[Candidate]) -> list[Candidate]:
     """Return `ordered`, but keep the IPv4 and IPv6 positions of `before`: go-sockaddr does not compare their sizes."""
     families = {
         version: iter([candidate for candidate in ordered if candidate.ip.version == version]) for version in (4, 6)
@@ -263,10 +263,10 @@ def _within_families(before: list[Candidate], ordered: list[Candidate]) -> list[
 
 def _unique(addresses: list[Candidate], name: str) -> list[Candidate]:
     """Return the first address for each interface name or IP."""
-    return list({_text(candidate, name): candidate for candidate in reversed(addresses)}.values())[::-1]
+    return list({_attribute_text(candidate, name): candidate for candidate in reversed(addresses)}.values())[::-1]
 
 
-def _text(each: Candidate, name: str) -> str:
+def _attribute_text(each: Candidate, name: str) -> str:
     texts = {"address": each.given.ip, "name": each.given.interface}
     if name not in texts:
         raise Refused(f"unsupported attribute name {quote(name)}")
@@ -278,20 +278,20 @@ def _attribute(addresses: list[Candidate], name: str) -> str:
 
 
 def _join(addresses: list[Candidate], name: str, separator: str) -> str:
-    return separator.join(_text(candidate, name) for candidate in addresses)
+    return separator.join(_attribute_text(candidate, name) for candidate in addresses)
 
 
 def _limit(addresses: list[Candidate], count: str) -> list[Candidate]:
-    return addresses[: _number(count)]
+    return addresses[: _parse_number(count)]
 
 
 def _offset(addresses: list[Candidate], count: str) -> list[Candidate]:
-    if abs(_number(count)) > len(addresses):
+    if abs(_parse_number(count)) > len(addresses):
         raise Refused(f"offset ({count}) exceeds the number of interfaces ({len(addresses)})")
-    return addresses[_number(count) :]
+    return addresses[_parse_number(count) :]
 
 
-def _number(text: str) -> int:
+def _parse_number(text: str) -> int:
     if not re.fullmatch(r"[+-]?\d{1,9}", text):
         raise Refused(f"expected integer; found {quote(text)}")
     return int(text)
@@ -301,23 +301,23 @@ def _math(addresses: list[Candidate], what: str, change: str) -> list[Candidate]
     """Return the addresses at an offset from each address, or from the boundary of its network."""
     if what not in ("address", "network"):
         raise Refused(f"unsupported math operation: {quote(what)}")
-    steps = _number(change)
+    steps = _parse_number(change)
     try:
         return [
-            Candidate(replace(candidate.given, ip=str(_base(candidate, what, steps) + steps)))
+            Candidate(replace(candidate.given, ip=str(_math_base_address(candidate, what, steps) + steps)))
             for candidate in addresses
         ]
     except ValueError:
         raise Refused(f"applying the offset {change} does not produce a valid address") from None
 
 
-def _base(each: Candidate, what: str, steps: int) -> IPv4Address | IPv6Address:
+def _math_base_address(each: Candidate, what: str, steps: int) -> IPv4Address | IPv6Address:
     """Return the address that `math` counts from. Negative network offsets count back from the end."""
     network = each.ip.network
     return each.ip.ip if what == "address" else network[0] if steps >= 0 else network[-1] + 1
 
 
-_STEPS: dict[str, Callable[..., list[Candidate] | str]] = {
+_PIPELINE_FUNCTIONS: dict[str, Callable[..., list[Candidate] | str]] = {
     "include": _include,
     "exclude": _exclude,
     "sort": _sort,

@@ -92,7 +92,7 @@ def start_warnings(options: Options) -> list[str]:
     return [*warnings, *startup_warnings(options.services, options.checks, scripts=scripts)]
 
 
-def _warn(options: Options, text: str) -> Options:
+def _with_warning(options: Options, text: str) -> Options:
     return replace(options, warnings=(*options.warnings, text))
 
 
@@ -128,13 +128,13 @@ def _validate_identity(options: Options, hostname: str) -> Options:
         node_id=options.node_id.lower(),
     )
     if not re.fullmatch(r"[A-Za-z0-9\-]+", name):
-        options = _warn(
+        options = _with_warning(
             options,
             f'Node name "{name}" will not be discoverable via DNS due to invalid characters. '
             "Valid characters include all alpha-numerics and dashes.",
         )
     elif len(name) > 63:
-        options = _warn(
+        options = _with_warning(
             options,
             f'Node name "{name}" will not be discoverable via DNS due to it being too long. '
             "Valid lengths are between 1 and 63 bytes.",
@@ -163,7 +163,7 @@ def _validate_definitions(options: Options) -> None:
 # --- addresses -----------------------------------------------------------------------------------------------------
 
 
-class _Expander:
+class _AddressExpander:
     """Reads address options, expanding their templates against this host's interfaces."""
 
     def __init__(self, interfaces: Sequence[InterfaceAddress]) -> None:
@@ -217,7 +217,7 @@ class _Expander:
         return found[0]
 
 
-def _own_address(
+def _choose_default_address(
     options: Options, bind: str, interfaces: Sequence[InterfaceAddress], warn: Callable[[str], None]
 ) -> tuple[str, str, str]:
     """Choose `bind`, `advertise` and `missing_network` for an agent that has no address configured."""
@@ -234,7 +234,7 @@ def _own_address(
 
 
 def _resolve_addresses(options: Options, interfaces: Sequence[InterfaceAddress]) -> Options:
-    expander = _Expander(interfaces)
+    expander = _AddressExpander(interfaces)
     single, listeners = expander.single, expander.listeners
     bind = expander.bind(options.bind_addr)
     family = "ipv6" if ":" in bind else "ipv4"
@@ -245,7 +245,7 @@ def _resolve_addresses(options: Options, interfaces: Sequence[InterfaceAddress])
     if advertise in ANY_ADDRESSES:
         if expander.texts("advertise_addr", options.advertise_addr):
             raise ConfigError("Advertise address cannot be 0.0.0.0, :: or [::]")
-        bind, advertise, missing_network = _own_address(options, bind, interfaces, expander.warnings.append)
+        bind, advertise, missing_network = _choose_default_address(options, bind, interfaces, expander.warnings.append)
     advertise_wan = single(
         "advertise_addr_wan",
         options.advertise_addr_wan,
@@ -325,14 +325,14 @@ def _validate_bootstrap(options: Options) -> Options:
     if expect > 0 and options.bootstrap and not options.dev_mode:
         raise ConfigError("'bootstrap_expect > 0' and 'bootstrap = true' are mutually exclusive")
     if expect == 1:
-        return replace(_warn(options, BOOTSTRAP_EXPECT_1), bootstrap=True, bootstrap_expect=0)
+        return replace(_with_warning(options, BOOTSTRAP_EXPECT_1), bootstrap=True, bootstrap_expect=0)
     if expect == 2:
-        return _warn(
+        return _with_warning(
             options,
             f"bootstrap_expect = 2: A cluster with 2 servers will provide no failure tolerance. {DOCUMENTATION}",
         )
     if expect > 2 and expect % 2 == 0:
-        return _warn(
+        return _with_warning(
             options,
             "bootstrap_expect is even number: A cluster with an even number of servers does not achieve optimum "
             f"fault tolerance. {DOCUMENTATION}",
@@ -461,11 +461,11 @@ def _apply_defaults(options: Options) -> Options:
         log_format="json" if options.log_json else options.log_format,
         log_json=options.log_json or options.log_format == "json",
         log_level=options.log_level.upper(),
-        performance=_performance(options),
+        performance=_scaled_performance(options),
     )
 
 
-def _performance(options: Options) -> Performance:
+def _scaled_performance(options: Options) -> Performance:
     multiplier = options.performance.raft_multiplier
     times = DEV_RAFT_S if options.dev_mode else (RAFT_HEARTBEAT_S, RAFT_ELECTION_S, RAFT_LEASE_S)
     return replace(
