@@ -123,7 +123,7 @@ class Cluster:
         if self._thread is None or self._thread.is_inherited:
             return
         try:
-            await self._run_on_loop(self._end())
+            await self._run_on_loop(self._stop_members())
         finally:
             self._close()
 
@@ -169,7 +169,7 @@ class Cluster:
 
         They can still reach each other, and programs can still reach every agent.
         """
-        inside = self._names(agents)
+        inside = self._agent_names(agents)
         outside = [member.name for member in self._members if member.name not in inside]
         if not inside or not outside:
             raise ValueError("a partition needs agents on both sides")
@@ -185,7 +185,7 @@ class Cluster:
 
         `loss` is the fraction of their UDP datagrams to drop.
         """
-        names, delay_s = self._names((one, other)), to_seconds(delay)
+        names, delay_s = self._agent_names((one, other)), to_seconds(delay)
         if one is other:
             raise ValueError(f"a link needs two different agents: both are {one.name}")
         if not 0 <= loss <= 1:
@@ -208,7 +208,7 @@ class Cluster:
 
         await self._inject("heal all", heal)
 
-    def _names(self, agents: tuple[Agent, ...]) -> list[str]:
+    def _agent_names(self, agents: tuple[Agent, ...]) -> list[str]:
         for agent in agents:
             if agent not in self.agents:
                 raise ValueError(f"the agent is not one of cluster.agents: {agent!r}")
@@ -261,12 +261,12 @@ class Cluster:
         return [other for other in self._members if other.instance and not link(member.name, other.name).is_cut]
 
     def _largest_partition(self) -> list[Member]:
-        return max(map(self._reachable_members, self._members), key=_servers)
+        return max(map(self._reachable_members, self._members), key=_count_servers)
 
     def _can_be_led(self, member: Member) -> bool:
-        return 2 * _servers(self._reachable_members(member)) > _servers(self._members)
+        return 2 * _count_servers(self._reachable_members(member)) > _count_servers(self._members)
 
-    async def _end(self) -> None:
+    async def _stop_members(self) -> None:
         ends = await asyncio.gather(
             *(member.end("has been stopped") for member in self._members), return_exceptions=True
         )
@@ -279,7 +279,7 @@ class Cluster:
     def _close(self) -> None:
         thread, self._thread = self._thread, None
         if thread is not None:
-            thread.run(self._end())
+            thread.run(self._stop_members())
             thread.close()
 
     async def _run_on_loop(self, work: Coroutine[Any, Any, T]) -> T:
@@ -295,5 +295,5 @@ def _per_agent_settings(config: Mapping[str, Any], name: str) -> Mapping[str, An
     return {"node_name": name, **({"data_dir": f"{data_dir}/{name}"} if data_dir else {})}
 
 
-def _servers(members: list[Member]) -> int:
+def _count_servers(members: list[Member]) -> int:
     return sum(member.config["server"] for member in members)

@@ -53,7 +53,7 @@ class Machine:
 
     def storage(self, storage: RaftStorage) -> RaftStorage:
         """Wrap Raft storage so that commits fail while this machine's disk is full."""
-        return _Storage(storage, self)
+        return _FaultInjectingStorage(storage, self)
 
     def heal(self) -> None:
         """Clear this machine's disk and network faults."""
@@ -61,7 +61,7 @@ class Machine:
         self.clients.heal()
 
 
-class _Storage:
+class _FaultInjectingStorage:
     def __init__(self, storage: RaftStorage, machine: Machine) -> None:
         self._storage = storage
         self._machine = machine

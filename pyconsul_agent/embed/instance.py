@@ -83,7 +83,7 @@ class InlineBlocking:
         await self._threads.close()
 
 
-class _Files(RealFiles):
+class _LockTrackingFiles(RealFiles):
     """File access that tracks locks so that they can be released if agent construction fails.
 
     A standalone agent relies on process exit for this.
@@ -126,7 +126,7 @@ class Instance:
         self, config: Mapping[str, Any], loop: FastForwardLoop, machine: Machine, trace: Trace, *, expect: int = 0
     ) -> None:
         """Create the agent, or clean up and raise ConsulError. `expect` is its `Cluster`'s server count, or 0."""
-        files = _Files()
+        files = _LockTrackingFiles()
         env = track_external_work(
             replace(machine.env(real_env()), clock=FastForwardClock(loop), host=NoHost(), files=files), loop
         )
@@ -157,16 +157,16 @@ class Instance:
             level=level,
             role="server" if self.options.server else "client",
         )
-        self._stopping: asyncio.Task[None] | None = None
+        self._stop_task: asyncio.Task[None] | None = None
         self._pending_requests: set[asyncio.Future[WatchResponse]] = set()
         with files.locks:
             self._agent = Agent(
-                self.options, self._env, self._logs, lambda options: machine.storage(self._storage(options))
+                self.options, self._env, self._logs, lambda options: machine.storage(self._make_storage(options))
             )
             files.locks.pop_all()
         self._agent.record_requests(trace.record)
 
-    def _storage(self, options: Options) -> RaftStorage:
+    def _make_storage(self, options: Options) -> RaftStorage:
         blocking = self._env.blocking
         if not options.data_dir:
             return SimRaftStorage(self._machine.disk, blocking=blocking.worker("raft"))
@@ -191,8 +191,8 @@ class Instance:
 
         This is idempotent, and continues even if the caller is cancelled.
         """
-        self._stopping = self._stopping or asyncio.get_running_loop().create_task(self._stop(), name="stop")
-        await asyncio.shield(self._stopping)
+        self._stop_task = self._stop_task or asyncio.get_running_loop().create_task(self._stop(), name="stop")
+        await asyncio.shield(self._stop_task)
 
     async def _stop(self) -> None:
         for asked in self._pending_requests:
@@ -248,7 +248,7 @@ class Instance:
         acl = self.options.acl
         may_be_hidden = acl.enabled and acl.default_policy == "deny" and token == acl.tokens.default
         index = 0
-        while not (self.failure or self._stopping):
+        while not (self.failure or self._stop_task):
             request = NodeSpecificRequest(
                 datacenter=self.options.datacenter,
                 node=self.options.node_name,

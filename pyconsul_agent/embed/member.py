@@ -59,8 +59,8 @@ class Member:
         self.log: deque[str] = deque()
         self.instance: Instance | None = None
         self._stopping_instance: Instance | None = None
-        self._expect = expect
-        self._guard: asyncio.Task[None] | None = None
+        self._expected_servers = expect
+        self._cleanup_task: asyncio.Task[None] | None = None
         self._stop_reason = "has not been started"
 
     @property
@@ -105,12 +105,14 @@ class Member:
         assert self.place is not None, "settled"
         config = merge([self._network_defaults(self.place), self.config])
         with pause_gc():
-            instance = Instance(config, _loop(), self.machine, self.trace, expect=self._expect)
+            instance = Instance(config, _loop(), self.machine, self.trace, expect=self._expected_servers)
         self.log = instance.log
         await instance.start()
         self.instance, self._options = instance, instance.options
         self.config["node_id"] = instance.node_id
-        self._guard = asyncio.get_running_loop().create_task(self._clean_up_on_exit(instance), name="embedded agent")
+        self._cleanup_task = asyncio.get_running_loop().create_task(
+            self._clean_up_on_exit(instance), name="embedded agent"
+        )
 
     def _network_defaults(self, place: AgentAddress) -> Mapping[str, Any]:
         """Return the default network settings, which the user's configuration can override."""
@@ -136,7 +138,7 @@ class Member:
 
     async def end(self, why: str) -> None:
         """Stop the agent without notifying its peers. This is idempotent. `why` appears in later error messages."""
-        guard, self._guard = self._guard, None
+        guard, self._cleanup_task = self._cleanup_task, None
         instance, self.instance = self.instance, None
         if instance is not None:
             self._stop_reason = why
@@ -167,7 +169,7 @@ class Member:
             f"stopped unexpectedly: {instance.failure}" if instance.failure else "was asked to leave, and has stopped"
         )
         await instance.stop()
-        self.instance = self._guard = None
+        self.instance = self._cleanup_task = None
 
 
 def _loop() -> FastForwardLoop:

@@ -42,7 +42,7 @@ class RunningAgent(Agent):
         self._scheme = parts.scheme
         self._http = Address(parts.hostname, parts.port or (443 if parts.scheme == "https" else 80))
         self._token = connection.token
-        self._reached_by = connection
+        self._connection_settings = connection
         self._transport = HTTPTransport(connection, idle_max=0)
         self._name = self._http.host
         self._dns_port = DNS_PORT
@@ -105,7 +105,7 @@ class RunningAgent(Agent):
         )
 
     def _connection(self) -> Connection:
-        return self._reached_by
+        return self._connection_settings
 
     def _service_address(self) -> str:
         return ""
