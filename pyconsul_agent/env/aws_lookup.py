@@ -109,7 +109,7 @@ def addresses(settings: Settings) -> list[str]:
     client = session.create_client(
         settings["service"],
         region_name=settings.get("region") or detect_region(session),
-        endpoint_url=_url(settings.get("endpoint", "")),
+        endpoint_url=_endpoint_url(settings.get("endpoint", "")),
         aws_access_key_id=settings.get("access_key_id") or None,
         aws_secret_access_key=settings.get("secret_access_key") or None,
         aws_session_token=settings.get("session_token") or None,
@@ -120,7 +120,7 @@ def addresses(settings: Settings) -> list[str]:
     return list((task_addresses if settings["service"] == "ecs" else instance_addresses)(client, settings))
 
 
-def _url(endpoint: str) -> str | None:
+def _endpoint_url(endpoint: str) -> str | None:
     """Return the endpoint as a URL. Like Go's SDK, accept a bare host name."""
     return (endpoint if "://" in endpoint else f"https://{endpoint}") if endpoint else None
 

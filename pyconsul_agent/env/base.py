@@ -384,7 +384,7 @@ class Writer(asyncio.StreamWriter):
         Since Python 3.12, a writer that is garbage collected closes its connection.
         """
         super().__init__(transport, protocol, reader, loop)
-        self._stands_for = stands_for
+        self._original_writer = stands_for
 
     def __del__(self) -> None:
         """Do nothing. The owner closes the writer, and an unclosed transport emits its own warning."""

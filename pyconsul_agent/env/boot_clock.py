@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 
-_CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC) if hasattr(time, "clock_gettime") else None
+_CLOCK_ID = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC) if hasattr(time, "clock_gettime") else None
 """The ID of the clock that includes time spent suspended.
 
 On macOS, CLOCK_MONOTONIC includes it but `time.monotonic` does not. Windows has only `time.monotonic`, which includes
@@ -14,4 +14,4 @@ it.
 
 def now() -> float:
     """Return the seconds since an arbitrary reference point."""
-    return time.monotonic() if _CLOCK is None else time.clock_gettime(_CLOCK)
+    return time.monotonic() if _CLOCK_ID is None else time.clock_gettime(_CLOCK_ID)

@@ -87,7 +87,7 @@ def forbidden_names(der: bytes, authorities: Sequence[bytes]) -> list[str]:
             continue
         for name in (name for name in names if isinstance(name, x509.DNSName | x509.IPAddress)):
             permitted, excluded = (
-                [_within(name.value, tree.value) for tree in trees or () if type(tree) is type(name)]
+                [_matches_constraint(name.value, tree.value) for tree in trees or () if type(tree) is type(name)]
                 for trees in (rules.permitted_subtrees, rules.excluded_subtrees)
             )
             if (permitted and not any(permitted)) or any(excluded):
@@ -95,7 +95,7 @@ def forbidden_names(der: bytes, authorities: Sequence[bytes]) -> list[str]:
     return list(dict.fromkeys(forbidden))
 
 
-def _within(name: Any, tree: Any) -> bool:
+def _matches_constraint(name: Any, tree: Any) -> bool:
     """Return whether `name` is within the name constraint `tree` (RFC 5280, 4.2.1.10).
 
     A domain with a leading dot matches only its subdomains.

@@ -41,7 +41,7 @@ class Deadlines:
         self._order: list[int] = []
         self._count = 0
         self._timer: asyncio.TimerHandle | None = None
-        self._armed = 0
+        self._armed_instant = 0
         self._last_fired = 0
         """The latest instant that fired.
 
@@ -64,7 +64,7 @@ class Deadlines:
             heappush(self._order, instant)
         self._count += item not in waiting
         waiting[item] = None
-        if self._timer is None or instant < self._armed:
+        if self._timer is None or instant < self._armed_instant:
             self._arm()
         return instant
 
@@ -84,13 +84,13 @@ class Deadlines:
             self._timer.cancel()
             self._timer = None
         if self._count:
-            self._armed = self._order[0]
-            self._timer = asyncio.get_running_loop().call_at(self._armed * GRAIN_S, self._fire)
+            self._armed_instant = self._order[0]
+            self._timer = asyncio.get_running_loop().call_at(self._armed_instant * GRAIN_S, self._fire)
 
     def _fire(self) -> None:
         """Fire the earliest group of deadlines and any others that are due. Callbacks may add and remove deadlines."""
         self._timer = None
-        now = max(asyncio.get_running_loop().time(), self._armed * GRAIN_S)  # some loops round the time down
+        now = max(asyncio.get_running_loop().time(), self._armed_instant * GRAIN_S)  # some loops round the time down
         try:
             while self._order and self._order[0] * GRAIN_S <= now:
                 self._last_fired = self._order[0]

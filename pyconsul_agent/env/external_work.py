@@ -20,15 +20,15 @@ def track_external_work(env: Env, loop: FastForwardLoop) -> Env:
     """Return a copy of `env` whose external work makes the loop's fast-forwarded clock wait."""
     return replace(
         env,
-        blocking=_Blocking(env.blocking, loop),
-        process=_Process(env.process, loop),
-        resolver=_Resolver(env.resolver, loop),
-        user_resolver=_Resolver(env.user_resolver, loop),
-        user_net=_Net(env.user_net, loop),
+        blocking=_TrackedBlocking(env.blocking, loop),
+        process=_TrackedProcess(env.process, loop),
+        resolver=_TrackedResolver(env.resolver, loop),
+        user_resolver=_TrackedResolver(env.user_resolver, loop),
+        user_net=_TrackedNet(env.user_net, loop),
     )
 
 
-async def _during(loop: FastForwardLoop, work: Awaitable[T]) -> T:
+async def _hold_clock_during(loop: FastForwardLoop, work: Awaitable[T]) -> T:
     over = False
     loop.wait_for(lambda: over)
     try:
@@ -37,46 +37,46 @@ async def _during(loop: FastForwardLoop, work: Awaitable[T]) -> T:
         over = True
 
 
-class _Worker:
+class _TrackedWorker:
     def __init__(self, worker: Worker, loop: FastForwardLoop) -> None:
         self._worker = worker
         self._loop = loop
 
     async def __call__(self, work: Callable[[], T]) -> T:
-        return await _during(self._loop, self._worker(work))
+        return await _hold_clock_during(self._loop, self._worker(work))
 
     async def close(self) -> None:
-        await _during(self._loop, self._worker.close())
+        await _hold_clock_during(self._loop, self._worker.close())
 
 
-class _Blocking(_Worker):
+class _TrackedBlocking(_TrackedWorker):
     def __init__(self, blocking: Blocking, loop: FastForwardLoop) -> None:
         super().__init__(blocking, loop)
         self._blocking = blocking
 
     def worker(self, name: str, *, queue_max: int = 64) -> Worker:
-        return _Worker(self._blocking.worker(name, queue_max=queue_max), self._loop)
+        return _TrackedWorker(self._blocking.worker(name, queue_max=queue_max), self._loop)
 
 
-class _Process:
+class _TrackedProcess:
     def __init__(self, process: Process, loop: FastForwardLoop) -> None:
         self._process = process
         self._loop = loop
 
     async def run(self, arguments: Sequence[str], **options: Any) -> ProcessResult:
-        return await _during(self._loop, self._process.run(arguments, **options))
+        return await _hold_clock_during(self._loop, self._process.run(arguments, **options))
 
 
-class _Resolver:
+class _TrackedResolver:
     def __init__(self, resolver: Resolver, loop: FastForwardLoop) -> None:
         self._resolver = resolver
         self._loop = loop
 
     async def resolve(self, host: str) -> list[str]:
-        return await _during(self._loop, self._resolver.resolve(host))
+        return await _hold_clock_during(self._loop, self._resolver.resolve(host))
 
 
-class _Net:
+class _TrackedNet:
     """Makes the clock wait until outgoing connections close. Incoming connections follow the agent's time."""
 
     def __init__(self, net: Net, loop: FastForwardLoop) -> None:
@@ -86,11 +86,11 @@ class _Net:
         self.datagrams, self.questions, self.group = net.datagrams, net.questions, net.group
 
     async def connect(self, *where: Any, **options: Any) -> Any:
-        transport, protocol = await _during(self._loop, self._net.connect(*where, **options))
+        transport, protocol = await _hold_clock_during(self._loop, self._net.connect(*where, **options))
         self._loop.wait_for(transport.is_closing)
         return transport, protocol
 
     async def connect_unix(self, *where: Any) -> Any:
-        transport, protocol = await _during(self._loop, self._net.connect_unix(*where))
+        transport, protocol = await _hold_clock_during(self._loop, self._net.connect_unix(*where))
         self._loop.wait_for(transport.is_closing)
         return transport, protocol

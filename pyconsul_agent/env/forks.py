@@ -20,7 +20,7 @@ CHILD_S = 5.0
 EVERY_ADDRESS = ("0.0.0.0", "::")  # noqa: S104 - compared, not bound
 
 _selectors: set[selectors.BaseSelector] = set()
-_forking = threading.local()
+_fork_state = threading.local()
 
 
 def release_after_fork(selector: selectors.BaseSelector) -> None:
@@ -36,16 +36,16 @@ def unregister_selector(selector: selectors.BaseSelector) -> None:
 
 
 def _before_fork() -> None:
-    _forking.pair = None
+    _fork_state.pair = None
     if _selectors:
         with suppress(OSError):  # without descriptors, the child still releases them a moment later
-            _forking.pair = socket.socketpair()
+            _fork_state.pair = socket.socketpair()
 
 
 def _after_fork_in_parent() -> None:
-    if _forking.pair is not None:
-        with _forking.pair[0] as own, suppress(OSError):  # a slow or dead child must not block the fork
-            _forking.pair[1].close()
+    if _fork_state.pair is not None:
+        with _fork_state.pair[0] as own, suppress(OSError):  # a slow or dead child must not block the fork
+            _fork_state.pair[1].close()
             own.settimeout(CHILD_S)
             own.recv(1)
 
@@ -56,8 +56,8 @@ def _after_fork_in_child() -> None:
             _detach_sockets()
     finally:
         _selectors.clear()
-        if _forking.pair is not None:
-            with _forking.pair[0], _forking.pair[1] as own:
+        if _fork_state.pair is not None:
+            with _fork_state.pair[0], _fork_state.pair[1] as own:
                 own.send(b".")
 
 
@@ -69,7 +69,7 @@ def _detach_sockets() -> None:
     watched = {key.fd for selector in _selectors for key in selector.get_map().values()}
     ports = {port for descriptor in watched if (port := _port(descriptor, is_connected=False))}
     # A connection that has just been accepted, or is not being read, is in no selector.
-    accepted = {descriptor for descriptor in _open() if _is_among(_port(descriptor, is_connected=True), ports)}
+    accepted = {descriptor for descriptor in _open() if _is_among_ports(_port(descriptor, is_connected=True), ports)}
     for selector in _selectors:
         with suppress(AttributeError, ValueError):  # poll has no descriptor, and kqueue's is not inherited
             watched.add(selector.fileno())  # type: ignore[attr-defined]
@@ -105,7 +105,7 @@ def _has_peer(sock: _socket.socket) -> bool:
     return True
 
 
-def _is_among(port: tuple[str, int] | None, ports: set[tuple[str, int]]) -> bool:
+def _is_among_ports(port: tuple[str, int] | None, ports: set[tuple[str, int]]) -> bool:
     return port is not None and any((host, port[1]) in ports for host in (port[0], *EVERY_ADDRESS))
 
 

@@ -26,7 +26,7 @@ class HeapTuner:
     """Periodically tunes garbage collection and releases memory. `run` runs for the lifetime of the agent."""
 
     def __init__(self) -> None:
-        self._began_s = 0.0
+        self._gc_started_s = 0.0
         self._has_frozen = False
 
     async def run(self, restored: Callable[[], Awaitable[object]]) -> None:
@@ -38,17 +38,17 @@ class HeapTuner:
         try:
             await restored()
             gc.freeze()
-            await self._upkeep()
+            await self._maintenance_loop()
         finally:
             gc.callbacks.remove(self._on_gc)
 
-    async def _upkeep(self) -> None:
+    async def _maintenance_loop(self) -> None:
         blocks = sys.getallocatedblocks()
         while True:
             for _ in range(THAW_EVERY):
                 await sleep(UPKEEP_S)
                 gc.collect()  # also empties the interpreter's free lists, which pin pages
-                _trim()
+                _release_freed_memory()
             if self._has_frozen and sys.getallocatedblocks() > 2 * blocks:
                 gc.unfreeze()
                 gc.collect()
@@ -56,13 +56,13 @@ class HeapTuner:
 
     def _on_gc(self, phase: str, info: Mapping[str, int]) -> None:
         if phase == "start":
-            self._began_s = time.thread_time()
-        elif info["generation"] and time.thread_time() - self._began_s > SLOW_S:
+            self._gc_started_s = time.thread_time()
+        elif info["generation"] and time.thread_time() - self._gc_started_s > SLOW_S:
             gc.freeze()
             self._has_frozen = True
 
 
-def _trim() -> None:
+def _release_freed_memory() -> None:
     """Release freed memory with `malloc_trim`. glibc otherwise keeps it below the top of the heap; other C libraries
     lack the function.
     """

@@ -23,17 +23,17 @@ class RealHost:
 
     def __init__(self) -> None:
         self._gc_ns = 0
-        self._gc_began = 0
-        self._counting = False
-        self._pauses: deque[int] = deque(maxlen=PAUSES_MAX)
+        self._gc_started_ns = 0
+        self._is_timing_gc = False
+        self._gc_pauses: deque[int] = deque(maxlen=PAUSES_MAX)
 
     def process(self) -> ProcessStats:
         """Return the current process statistics. Garbage collection is timed from the first call."""
-        if not self._counting:
-            self._counting = True
+        if not self._is_timing_gc:
+            self._is_timing_gc = True
             gc.callbacks.append(self._on_gc)
-        sizes = _sizes()
-        pauses, self._pauses = tuple(self._pauses), deque(maxlen=PAUSES_MAX)
+        sizes = _read_statm()
+        pauses, self._gc_pauses = tuple(self._gc_pauses), deque(maxlen=PAUSES_MAX)
         virtual, resident = (int(sizes[0]), int(sizes[1])) if len(sizes) > 1 else (0, 0)
         return ProcessStats(
             resident_bytes=resident * PAGE_BYTES,
@@ -52,20 +52,20 @@ class RealHost:
 
     def _on_gc(self, phase: str, info: Mapping[str, int]) -> None:
         if phase == "start":
-            self._gc_began = time.perf_counter_ns()
-        elif self._gc_began:
-            pause = time.perf_counter_ns() - self._gc_began
+            self._gc_started_ns = time.perf_counter_ns()
+        elif self._gc_started_ns:
+            pause = time.perf_counter_ns() - self._gc_started_ns
             self._gc_ns += pause
-            self._pauses.append(pause)
+            self._gc_pauses.append(pause)
 
     def close(self) -> None:
         """Stop timing garbage collections."""
-        if self._counting:
+        if self._is_timing_gc:
             gc.callbacks.remove(self._on_gc)
-            self._counting = False
+            self._is_timing_gc = False
 
 
-def _sizes() -> list[bytes]:
+def _read_statm() -> list[bytes]:
     try:
         with open("/proc/self/statm", "rb") as file:
             return file.read(256).split()

@@ -56,7 +56,7 @@ class Template(Record, kw_only=True):
 def issue(template: Template, signer: Key, parent: x509.Certificate | None = None) -> str:
     """Issue a certificate that expires no later than `parent`. Without a parent, it is self-signed."""
     ca, (begin, end) = template.ca, template.validity
-    own_id = _digest(template.public_key)
+    own_id = _public_key_digest(template.public_key)
     usage = x509.KeyUsage(
         digital_signature=True,
         content_commitment=False,
@@ -175,7 +175,7 @@ def extension(of: x509.Certificate | x509.CertificateSigningRequest, kind: type[
 def key_id(certificate: x509.Certificate) -> bytes:
     """Return the ID by which certificates signed by this CA refer to its key."""
     stated = extension(certificate, x509.SubjectKeyIdentifier)
-    return stated.digest if stated else _digest(certificate.public_key())
+    return stated.digest if stated else _public_key_digest(certificate.public_key())
 
 
 def authority_key_id(text: str) -> bytes:
@@ -188,5 +188,5 @@ def authority_key_id(text: str) -> bytes:
     return (stated.key_identifier if stated else None) or b""
 
 
-def _digest(public_key: PublicKey) -> bytes:
+def _public_key_digest(public_key: PublicKey) -> bytes:
     return hashlib.sha256(public_key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)).digest()

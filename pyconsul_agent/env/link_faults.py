@@ -34,7 +34,7 @@ class Link:
         self.is_cut = False
         self.delay_s = 0.0
         self.loss = 0.0
-        self.connections: set[_Connection] = set()
+        self.connections: set[_ConnectionProxy] = set()
         self._restored = asyncio.Event()
 
     def cut(self) -> None:
@@ -62,7 +62,7 @@ class Link:
             connection.abort()
 
 
-class _Direction:
+class _OneWayQueue:
     """The ordered queue of data in flight in one direction."""
 
     def __init__(self, link: Link) -> None:
@@ -102,21 +102,21 @@ class _Direction:
         self.deliver()
 
 
-class _Connection(asyncio.Protocol):
+class _ConnectionProxy(asyncio.Protocol):
     """A proxy between a socket's transport and its protocol, acting as the counterpart of each."""
 
     def __init__(self, link: Link, above: asyncio.BaseProtocol) -> None:
         self._link = link
         self._upper_protocol = cast(asyncio.Protocol, above)
         self._lower_transport = asyncio.Transport()
-        self._in, self._out = _Direction(link), _Direction(link)
+        self._in, self._out = _OneWayQueue(link), _OneWayQueue(link)
         self._is_closing = self._is_lost = self._is_socket_closed = False
 
     def deliver(self) -> None:
         self._out.deliver()
         self._in.deliver()
 
-    def _carry(self, direction: _Direction, arrive: Callable[[bytes], None], data: bytes) -> None:
+    def _send_over_link(self, direction: _OneWayQueue, arrive: Callable[[bytes], None], data: bytes) -> None:
         if not self._is_closing:
             direction.send(partial(arrive, data), len(data))
             if direction.held_bytes > HELD_BYTES_MAX:
@@ -130,7 +130,7 @@ class _Connection(asyncio.Protocol):
         self._upper_protocol.connection_made(cast(asyncio.Transport, self))
 
     def data_received(self, data: bytes) -> None:
-        self._carry(self._in, self._on_received, data)
+        self._send_over_link(self._in, self._on_received, data)
 
     def _on_received(self, data: bytes) -> None:
         self._upper_protocol.data_received(data)  # the protocol may have been replaced in the meantime
@@ -180,16 +180,16 @@ class _Connection(asyncio.Protocol):
         return self._is_closing or (self._in.is_clear and self._lower_transport.is_closing())
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
-        self._carry(self._out, self._write_through, bytes(data))
+        self._send_over_link(self._out, self._write_through, bytes(data))
 
     def _write_through(self, data: bytes) -> None:
         if not self._lower_transport.is_closing():
             self._lower_transport.write(data)
 
     def write_eof(self) -> None:
-        self._out.send(self._shut_down)
+        self._out.send(self._half_close)
 
-    def _shut_down(self) -> None:
+    def _half_close(self) -> None:
         try:
             self._lower_transport.write_eof()
         except OSError:  # the peer has already reset the connection
@@ -257,7 +257,7 @@ class PartyNet:
         except TimeoutError as error:
             raise dial_failure("tcp", endpoint(host, port), error) from None
         _, made = await self._net.connect(
-            lambda: _Connection(link, factory()), host, port, timeout_s=timeout_s, **options
+            lambda: _ConnectionProxy(link, factory()), host, port, timeout_s=timeout_s, **options
         )
         return made, made.get_protocol()
 
@@ -293,4 +293,4 @@ class BehindLink:
 
     async def listen(self, factory: Factory, host: str, port: int, **options: Any) -> Listener:
         """Accept TCP connections, applying the link's faults to each."""
-        return await self._net.listen(lambda: _Connection(self._link, factory()), host, port, **options)
+        return await self._net.listen(lambda: _ConnectionProxy(self._link, factory()), host, port, **options)

@@ -36,12 +36,12 @@ OUTSIDE_KEPT = 64
 """The number of tracked external operations at which finished ones are pruned, even when not fast-forwarding."""
 
 
-def _monotonic() -> float:
+def _real_monotonic() -> float:
     """Return real monotonic seconds, even if freezegun or a mock has replaced `time.monotonic`."""
     return time.clock_gettime(time.CLOCK_MONOTONIC) if hasattr(time, "clock_gettime") else time.monotonic()
 
 
-class _Selector(selectors.DefaultSelector):
+class _SkippingSelector(selectors.DefaultSelector):
     """A selector that skips idle time instead of waiting while the clock is being fast-forwarded."""
 
     def __init__(self) -> None:
@@ -57,7 +57,7 @@ class _Selector(selectors.DefaultSelector):
         super().close()
 
     def now(self) -> float:
-        return _monotonic() + self.ahead_s
+        return _real_monotonic() + self.ahead_s
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
         left = max(self.targets, default=0.0) - self.now()
@@ -73,7 +73,7 @@ class _Selector(selectors.DefaultSelector):
         return events
 
     def forget(self) -> None:
-        now = _monotonic()
+        now = _real_monotonic()
         self.outside = [(is_over, end) for is_over, end in self.outside if now < end and not is_over()]
 
 
@@ -81,7 +81,7 @@ class FastForwardLoop(asyncio.SelectorEventLoop):
     """An asyncio event loop whose clock can be fast-forwarded."""
 
     def __init__(self) -> None:
-        self._skipping_selector = _Selector()
+        self._skipping_selector = _SkippingSelector()
         super().__init__(self._skipping_selector)
 
     def time(self) -> float:
@@ -90,7 +90,7 @@ class FastForwardLoop(asyncio.SelectorEventLoop):
 
     def outside_time(self) -> float:
         """Return monotonic seconds, excluding skipped time. See `env.deadlines.outside_clock`."""
-        return _monotonic()
+        return _real_monotonic()
 
     @property
     def skipped_s(self) -> float:
@@ -101,7 +101,7 @@ class FastForwardLoop(asyncio.SelectorEventLoop):
         """Suspend fast-forwarding until `is_over()` is true, because an external operation runs in real time."""
         if len(self._skipping_selector.outside) >= OUTSIDE_KEPT:
             self._skipping_selector.forget()
-        self._skipping_selector.outside.append((is_over, _monotonic() + WAIT_S_MAX))
+        self._skipping_selector.outside.append((is_over, _real_monotonic() + WAIT_S_MAX))
 
     async def fast_forward(self, seconds: float) -> None:
         """Fast-forward the clock by `seconds`, and return when everything that became due has run."""
@@ -207,7 +207,7 @@ class LoopThread:
         """
         if _AT_ONCE.get():
             return self.run(work)
-        self._check(work)
+        self._require_usable(work)
         outcome: concurrent.futures.Future[T] = concurrent.futures.Future()
         begun: list[asyncio.Task[T]] = []
 
@@ -231,10 +231,10 @@ class LoopThread:
             raise
 
     def _submit(self, work: Coroutine[Any, Any, T]) -> concurrent.futures.Future[T]:
-        self._check(work)
+        self._require_usable(work)
         return asyncio.run_coroutine_threadsafe(work, self.loop)
 
-    def _check(self, work: Coroutine[Any, Any, Any]) -> None:
+    def _require_usable(self, work: Coroutine[Any, Any, Any]) -> None:
         if self.is_inherited:
             work.close()
             raise ConsulError(

@@ -46,7 +46,7 @@ def pick_free_address(ports: Mapping[str, int], environ: Mapping[str, str]) -> A
     """
     address = text = environ.get(ENV_VAR) or NETWORK
     if text != SHARED_ADDRESS:
-        network = _network(text)
+        network = _parse_network(text)
         drawn = str(network[1 + secrets.randbelow(network.num_addresses - 2)])
         address = drawn if has_address(drawn) else SHARED_ADDRESS
     with contextlib.ExitStack() as opened:
@@ -92,7 +92,7 @@ def _free_port(opened: contextlib.ExitStack, address: str, wanted: int) -> int:
     raise AssertionError("unreachable: the last attempt returns or raises")
 
 
-def _network(text: str) -> ipaddress.IPv4Network:
+def _parse_network(text: str) -> ipaddress.IPv4Network:
     try:
         network = ipaddress.IPv4Network(text)
     except ValueError as error:

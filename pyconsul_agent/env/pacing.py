@@ -47,19 +47,19 @@ class WakeQueue:
 
     def __init__(self) -> None:
         self._waiting: deque[tuple[Callable[[], None], int]] = deque()
-        self._woken = 0
+        self._woken_count = 0
 
     def wake(self, sleeper: Callable[[], None], rows: int = 0) -> None:
         """Call `sleeper`, now or in a later iteration."""
-        if self._woken >= WAKES_PER_ITERATION:
+        if self._woken_count >= WAKES_PER_ITERATION:
             self._waiting.append((sleeper, rows))
             return
-        if not self._woken:
+        if not self._woken_count:
             asyncio.get_running_loop().call_soon(self._next_iteration)
-        self._woken += 1 + rows // ROWS_PER_WAKE
+        self._woken_count += 1 + rows // ROWS_PER_WAKE
         sleeper()
 
     def _next_iteration(self) -> None:
-        self._woken = 0
-        while self._waiting and self._woken < WAKES_PER_ITERATION:
+        self._woken_count = 0
+        while self._waiting and self._woken_count < WAKES_PER_ITERATION:
             self.wake(*self._waiting.popleft())

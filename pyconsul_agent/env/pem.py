@@ -66,20 +66,20 @@ def certificates(text: str) -> list[bytes]:
         raise ValueError(f"a certificate is damaged: {str(error).lower()}") from None
 
 
-def _base64(body: str) -> str:
+def _strip_line_breaks(body: str) -> str:
     """Return a block's body without line breaks, including JSON-escaped ones."""
     return "".join(body.replace("\\r", "").replace("\\n", "").split())
 
 
 def _decode_body(body: str) -> bytes:
-    return binascii.a2b_base64(_base64(body), strict_mode=True)
+    return binascii.a2b_base64(_strip_line_breaks(body), strict_mode=True)
 
 
 def private_keys(text: str) -> list[str]:
     """Return the private keys in the text as PEM, rewrapped as OpenSSL requires."""
     keys = []
     for match in BLOCK.finditer(text):
-        kind, body = match[1], _base64(match[2])
+        kind, body = match[1], _strip_line_breaks(match[2])
         if kind.endswith(PRIVATE):
             lines = [body[at : at + LINE_CHARS] for at in range(0, len(body), LINE_CHARS)]
             tidy = "\n".join([f"{BEGIN}{kind}-----", *lines, f"-----END {kind}-----"])
@@ -183,7 +183,7 @@ def load_pair(context: ssl.SSLContext, chain: list[bytes], key: str) -> None:
     Raises ValueError with the reason, in Go's wording where Go has an equivalent error.
     """
     try:
-        _load(context, chain, key)
+        _load_into_context(context, chain, key)
     except ssl.SSLError as error:
         if error.reason in (None, "PEM_LIB"):
             raise ValueError("tls: the certificate or the private key is damaged") from None
@@ -191,20 +191,20 @@ def load_pair(context: ssl.SSLContext, chain: list[bytes], key: str) -> None:
             raise ValueError(f"tls: {error.reason.lower().replace('_', ' ')}") from None
         for position, certificate in enumerate(chain[1:], 2):
             with contextlib.suppress(ssl.SSLError):
-                _load(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), [certificate], key)
+                _load_into_context(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), [certificate], key)
                 raise ValueError(
                     f"tls: the private key belongs to certificate {position} of the file, which must come first"
                 ) from None
         raise ValueError("tls: private key does not match public key") from None
 
 
-def _load(context: ssl.SSLContext, chain: list[bytes], key: str) -> None:
-    with _as_file(key + "".join(ssl.DER_cert_to_PEM_cert(der) for der in chain)) as path:
+def _load_into_context(context: ssl.SSLContext, chain: list[bytes], key: str) -> None:
+    with _as_temporary_file(key + "".join(ssl.DER_cert_to_PEM_cert(der) for der in chain)) as path:
         context.load_cert_chain(path, password="")
 
 
 @contextlib.contextmanager
-def _as_file(text: str) -> Iterator[str]:
+def _as_temporary_file(text: str) -> Iterator[str]:
     """Yield a private temporary path from which OpenSSL can read `text`."""
     if hasattr(os, "memfd_create") and os.path.isdir("/proc/self/fd"):
         descriptor = os.memfd_create("pem", os.MFD_CLOEXEC)

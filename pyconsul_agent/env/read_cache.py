@@ -46,7 +46,7 @@ class ReadCache(Generic[KeyT, ValueT]):
         self._entries: OrderedDict[KeyT, _Entry[ValueT]] = OrderedDict()
         self._is_repeated: dict[int, bool] = {}
         """Whether each recent key was repeated, by its hash. It can hold as many as the cache could hold entries."""
-        self._just_seen: int | None = None
+        self._last_new_hash: int | None = None
         self._timer: asyncio.TimerHandle | None = None
         self.size = 0
 
@@ -68,11 +68,11 @@ class ReadCache(Generic[KeyT, ValueT]):
     def is_repeated(self, key: KeyT) -> bool:
         """Record a request for a missing key, and return whether it was requested before."""
         fingerprint, known = hash(key), self._is_repeated
-        just_seen, self._just_seen = self._just_seen, None
+        just_seen, self._last_new_hash = self._last_new_hash, None
         if fingerprint not in known:
             if len(known) * ENTRY_BYTES >= self._bytes_max:
                 known.clear()
-            known[fingerprint], self._just_seen = False, fingerprint
+            known[fingerprint], self._last_new_hash = False, fingerprint
         elif not (self._may_restart and fingerprint == just_seen):
             known[fingerprint] = True
         return known[fingerprint]
@@ -99,7 +99,7 @@ class ReadCache(Generic[KeyT, ValueT]):
         while self.size > self._bytes_max:
             self._remove(next(iter(self._entries)))
         if self._timer is None:
-            self._timer = asyncio.get_running_loop().call_later(IDLE_S, self._expire)
+            self._timer = asyncio.get_running_loop().call_later(IDLE_S, self._expire_idle)
 
     def clear(self) -> None:
         """Remove all entries, and cancel the timer."""
@@ -116,9 +116,9 @@ class ReadCache(Generic[KeyT, ValueT]):
             self._trial_bytes_left += entry.size
         return entry
 
-    def _expire(self) -> None:
+    def _expire_idle(self) -> None:
         while self._entries and not next(iter(self._entries.values())).is_used:
             self._remove(next(iter(self._entries)))
         for entry in self._entries.values():
             entry.is_used = False
-        self._timer = asyncio.get_running_loop().call_later(IDLE_S, self._expire) if self._entries else None
+        self._timer = asyncio.get_running_loop().call_later(IDLE_S, self._expire_idle) if self._entries else None

@@ -148,10 +148,10 @@ class RealBlocking:
 
     def __init__(self) -> None:
         self._workers: list[RealWorker] = []
-        self._shared = self.worker("blocking")
+        self._shared_worker = self.worker("blocking")
 
     async def __call__(self, work: Callable[[], T]) -> T:
-        return await self._shared(work)
+        return await self._shared_worker(work)
 
     def worker(self, name: str, *, queue_max: int = QUEUE_MAX) -> RealWorker:
         worker = RealWorker(name, queue_max=queue_max)

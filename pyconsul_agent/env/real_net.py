@@ -72,14 +72,14 @@ class RealListener:
 
     def __init__(self, server: asyncio.Server, local: Address, unix_path: str | None = None) -> None:
         self._server = server
-        self._local = local
+        self._local_address = local
         self._unix_path = unix_path
         self.copies: list[asyncio.Server] = []
         """The asyncio servers that accept on duplicates of the listening socket."""
 
     @property
     def local(self) -> Address:
-        return self._local
+        return self._local_address
 
     async def close(self) -> None:
         loop = self._server.get_loop()
@@ -115,20 +115,20 @@ class RealDatagrams:
         """The number of datagrams that the operating system refused to send."""
         self._loop = loop
         self._socket = sock
-        self._receive = receive
-        self._failed = failed
-        self._v6 = sock.family == socket.AF_INET6
-        self._local: Address = sock.getsockname()[:2]
+        self._on_datagram = receive
+        self._on_error = failed
+        self._is_ipv6 = sock.family == socket.AF_INET6
+        self._local_address: Address = sock.getsockname()[:2]
         self._closed = False
         loop.add_reader(sock.fileno(), self._drain)
 
     @property
     def local(self) -> Address:
-        return self._local
+        return self._local_address
 
     def send(self, data: bytes, to: Address) -> None:
         host, port = to
-        if self._v6 and ":" not in host:
+        if self._is_ipv6 and ":" not in host:
             host = V4_IN_V6 + host
         try:
             self._socket.sendto(data, (host, port))
@@ -145,10 +145,10 @@ class RealDatagrams:
             except (BlockingIOError, InterruptedError):
                 return
             except OSError as error:  # an ICMP error for an earlier datagram; keep reading
-                if self._failed is not None:
-                    self._failed(dial_failure("udp", "", error, step="read"))
+                if self._on_error is not None:
+                    self._on_error(dial_failure("udp", "", error, step="read"))
                 continue
-            self._receive(data, (as_ipv4(from_[0]), from_[1]))
+            self._on_datagram(data, (as_ipv4(from_[0]), from_[1]))
 
     def close(self) -> None:
         if not self._closed:

@@ -52,15 +52,15 @@ class _Child:
         self.ended: asyncio.Future[None] = self._loop.create_future()
         """Resolves once the child has exited and every process that inherited its output pipe has closed it."""
         self._stdin = memoryview(stdin)
-        self._max = output_bytes_max
+        self._output_bytes_max = output_bytes_max
         self._on_output = on_output
-        self._burst = 0
+        self._burst_bytes = 0
         self._timer: asyncio.TimerHandle | None = None
         self._poll: asyncio.TimerHandle | None = None
         self._open = True
-        self._out = out
-        os.set_blocking(self._out, False)
-        self._loop.add_reader(self._out, self._on_readable)
+        self._output_fd = out
+        os.set_blocking(self._output_fd, False)
+        self._loop.add_reader(self._output_fd, self._on_readable)
         if popen.stdin is not None:
             os.set_blocking(popen.stdin.fileno(), False)
             self._loop.add_writer(popen.stdin.fileno(), self._on_writable)
@@ -75,13 +75,13 @@ class _Child:
 
     def _on_readable(self) -> None:
         try:
-            data = os.read(self._out, READ_BYTES)
+            data = os.read(self._output_fd, READ_BYTES)
         except (BlockingIOError, InterruptedError):
             return
         except OSError:
             data = b""
         if not data:
-            self._loop.remove_reader(self._out)
+            self._loop.remove_reader(self._output_fd)
             self._open = False
             self._end_if_over()
             return
@@ -89,13 +89,15 @@ class _Child:
             self._on_output(data)
         self.total += len(data)
         self.output += data
-        if len(self.output) > self._max:
-            del self.output[: len(self.output) - self._max]
-        self._burst += len(data)
-        if self._burst >= BURST_BYTES_MAX:
-            self._burst = 0
-            self._loop.remove_reader(self._out)
-            self._timer = self._loop.call_later(BURST_PAUSE_S, self._loop.add_reader, self._out, self._on_readable)
+        if len(self.output) > self._output_bytes_max:
+            del self.output[: len(self.output) - self._output_bytes_max]
+        self._burst_bytes += len(data)
+        if self._burst_bytes >= BURST_BYTES_MAX:
+            self._burst_bytes = 0
+            self._loop.remove_reader(self._output_fd)
+            self._timer = self._loop.call_later(
+                BURST_PAUSE_S, self._loop.add_reader, self._output_fd, self._on_readable
+            )
 
     # --- its input --------------------------------------------------------------------------------------------
 
@@ -147,11 +149,11 @@ class _Child:
                 timer.cancel()
         self._close_stdin()
         self._close_pidfd()
-        self._loop.remove_reader(self._out)
-        os.close(self._out)
+        self._loop.remove_reader(self._output_fd)
+        os.close(self._output_fd)
 
 
-class _Errors:
+class _StderrCapture:
     """Captures the beginning of a child's stderr when it is separate from stdout.
 
     The pipe is emptied at intervals, which also limits how fast a child can write to it.
@@ -200,7 +202,7 @@ class RealProcess:
         check_room()
         if not separate_errors:
             return await self._run(arguments, timeout_s, output_bytes_max, environment, stdin, on_output)
-        with contextlib.closing(_Errors()) as errors:
+        with contextlib.closing(_StderrCapture()) as errors:
             result = await self._run(
                 arguments, timeout_s, output_bytes_max, environment, stdin, on_output, stderr=errors.theirs
             )

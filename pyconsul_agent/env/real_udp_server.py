@@ -48,18 +48,18 @@ class RealUDPServer:
         """The number of datagrams that the operating system refused to send."""
         self._loop = loop
         self._socket = sock
-        self._quick = quick
-        self._receive = receive
-        self._local: Address = sock.getsockname()[:2]
+        self._try_fast_reply = quick
+        self._on_datagram = receive
+        self._local_address: Address = sock.getsockname()[:2]
         self._closed = False
-        self._is_wildcard = self._local[0] in WILDCARDS
+        self._is_wildcard = self._local_address[0] in WILDCARDS
         if self._is_wildcard:
             enable_packet_info(sock)
         loop.add_reader(sock.fileno(), self._drain)
 
     @property
     def local(self) -> Address:
-        return self._local
+        return self._local_address
 
     def send(self, data: bytes, to: Address) -> None:
         host, port = to
@@ -80,7 +80,7 @@ class RealUDPServer:
             self.dropped += 1
 
     def _drain(self) -> None:
-        quick, left = self._quick, DRAIN_MAX
+        quick, left = self._try_fast_reply, DRAIN_MAX
         while left > 0 and not self._closed:
             batch = self._read()
             left = left - BATCH_MAX if len(batch) == BATCH_MAX else 0
@@ -112,7 +112,7 @@ class RealUDPServer:
         return batch
 
     def _deliver(self, data: bytes, from_: Any, ancillary: Any) -> None:
-        self._receive(data, (as_ipv4(from_[0]), from_[1]), lambda reply: self._send(reply, from_, ancillary))
+        self._on_datagram(data, (as_ipv4(from_[0]), from_[1]), lambda reply: self._send(reply, from_, ancillary))
 
     def close(self) -> None:
         if not self._closed:

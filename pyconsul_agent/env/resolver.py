@@ -22,27 +22,27 @@ class RealResolver:
     """A `Resolver` that uses getaddrinfo. Concurrent lookups of the same name share one result."""
 
     def __init__(self, *, lookups_max: int = LOOKUPS_MAX) -> None:
-        self._max = lookups_max
-        self._running: dict[str, asyncio.Future[tuple[list[str], str]]] = {}
+        self._lookups_max = lookups_max
+        self._pending_lookups: dict[str, asyncio.Future[tuple[list[str], str]]] = {}
 
     async def resolve(self, host: str) -> list[str]:
         """Return the IP addresses of `host`, IPv4 first. Raises NetError."""
         with contextlib.suppress(ValueError):
             return [str(ipaddress.ip_address(host))]
-        addresses, problem = await asyncio.shield(self._running.get(host) or self._start_lookup(host))
+        addresses, problem = await asyncio.shield(self._pending_lookups.get(host) or self._start_lookup(host))
         if problem:
             raise NetError(f"lookup {host}: {problem}")
         return list(addresses)
 
     def _start_lookup(self, host: str) -> asyncio.Future[tuple[list[str], str]]:
         """Start a lookup in a new thread. Raises NetError if no more lookups can be started."""
-        if len(self._running) >= self._max:
-            raise NetError(f"lookup {host}: {self._max} other names are still waiting to be resolved")
+        if len(self._pending_lookups) >= self._lookups_max:
+            raise NetError(f"lookup {host}: {self._lookups_max} other names are still waiting to be resolved")
         loop = asyncio.get_running_loop()
         answer: asyncio.Future[tuple[list[str], str]] = loop.create_future()
 
         def end(found: tuple[list[str], str]) -> None:
-            self._running.pop(host, None)
+            self._pending_lookups.pop(host, None)
             if not answer.done():
                 answer.set_result(found)
 
@@ -55,7 +55,7 @@ class RealResolver:
             threading.Thread(target=work, name=f"lookup {host[:64]}", daemon=True).start()
         except RuntimeError as error:
             raise NetError(f"lookup {host}: {error}") from error
-        self._running[host] = answer
+        self._pending_lookups[host] = answer
         return answer
 
 

@@ -24,13 +24,13 @@ class ShortLivedCache(Generic[KeyT, ValueT]):
         self._entries: OrderedDict[KeyT, tuple[ValueT, int, float]] = OrderedDict()
         """The value, size and expiry time of each entry, oldest first."""
         self._timer: asyncio.TimerHandle | None = None
-        self._in_work: dict[KeyT, asyncio.Event] = {}
+        self._keys_in_progress: dict[KeyT, asyncio.Event] = {}
         """The keys whose values are being computed, at most one per caller of `get_or_compute`."""
         self._pacer = Pacer()
         self.size = 0
 
     def __contains__(self, key: KeyT) -> bool:
-        return key in self._entries or key in self._in_work
+        return key in self._entries or key in self._keys_in_progress
 
     def get(self, key: KeyT) -> ValueT | None:
         """Return the cached value, or None."""
@@ -56,16 +56,16 @@ class ShortLivedCache(Generic[KeyT, ValueT]):
 
         If the computing caller fails or is cancelled, the next takes over.
         """
-        while (value := self.get(key)) is None and (done := self._in_work.get(key)) is not None:
+        while (value := self.get(key)) is None and (done := self._keys_in_progress.get(key)) is not None:
             await done.wait()
             await self._pacer.wait_turn()  # there may be hundreds of waiters, and each has to process the value
         if value is not None:
             return value
-        done = self._in_work[key] = asyncio.Event()
+        done = self._keys_in_progress[key] = asyncio.Event()
         try:
             made = await make()
         finally:
-            del self._in_work[key]
+            del self._keys_in_progress[key]
             done.set()
         return self.put(key, made, size(made))
 

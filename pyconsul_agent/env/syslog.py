@@ -26,7 +26,7 @@ FACILITIES = {
     **{f"LOCAL{number}": 16 + number for number in range(8)},
 }
 _SEVERITIES = {"TRACE": 7, "DEBUG": 7, "INFO": 6, "WARN": 4, "ERR": 3, "ERROR": 3}
-_LEVEL = patterns.pattern(r'\[(TRACE|DEBUG|INFO|WARN|ERR|ERROR)\]\s+|"@level":"(\w+)"')
+_LEVEL_PATTERN = patterns.pattern(r'\[(TRACE|DEBUG|INFO|WARN|ERR|ERROR)\]\s+|"@level":"(\w+)"')
 
 
 class SyslogSink:
@@ -48,7 +48,7 @@ class SyslogSink:
 
     def __call__(self, text: str) -> None:
         for line in text.splitlines():
-            data = self._packet(line)
+            data = self._format_record(line)
             try:
                 self._send(data)
             except OSError:
@@ -60,8 +60,8 @@ class SyslogSink:
             self._socket.close()
             self._socket = None
 
-    def _packet(self, line: str) -> bytes:
-        match = _LEVEL.search(line)
+    def _format_record(self, line: str) -> bytes:
+        match = _LEVEL_PATTERN.search(line)
         severity, message = _SEVERITIES["INFO"], line.strip()
         if match is not None:
             severity = _SEVERITIES.get((match[1] or match[2]).upper(), severity)

@@ -23,7 +23,7 @@ class Timeout(asyncio.Timeout):  # type: ignore[misc]  # final by its marking on
     _before = 0
 
     async def __aenter__(self) -> Self:
-        self._before = _cancellations()
+        self._before = _cancellation_count()
         await super().__aenter__()
         return self
 
@@ -31,11 +31,11 @@ class Timeout(asyncio.Timeout):  # type: ignore[misc]  # final by its marking on
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         await super().__aexit__(kind, error, trace)
-        if self.expired() and kind is asyncio.CancelledError and _cancellations() <= self._before:
+        if self.expired() and kind is asyncio.CancelledError and _cancellation_count() <= self._before:
             raise TimeoutError from error
 
 
-def _cancellations() -> int:
+def _cancellation_count() -> int:
     task = asyncio.current_task()
     return task.cancelling() if task is not None else 0
 

@@ -85,24 +85,24 @@ class TLSMaterial(Record):
         """
         if not self.chain:
             return None
-        context = self._set_up(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER))
+        context = self._configure_context(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER))
         if verify:
             context.verify_mode = ssl.CERT_REQUIRED
-            self._trust(context)
+            self._add_trusted_cas(context)
         if alpn:
             context.set_alpn_protocols(alpn)
         return context
 
     def client(self, *, check_hostname: bool, any_curve: bool = False) -> ssl.SSLContext:
         """Return a client context that trusts these CAs, or the system's CAs if there are none."""
-        context = self._set_up(ClientContext(), any_curve=any_curve)
+        context = self._configure_context(ClientContext(), any_curve=any_curve)
         context.check_hostname = check_hostname
-        self._trust(context)
+        self._add_trusted_cas(context)
         if not self.authorities:
             context.load_default_certs()
         return context
 
-    def _set_up(self, context: ssl.SSLContext, *, any_curve: bool = False) -> ssl.SSLContext:
+    def _configure_context(self, context: ssl.SSLContext, *, any_curve: bool = False) -> ssl.SSLContext:
         settings = self.settings
         # Offer only P-256, which all peers support: OpenSSL 3.0 spends seven eighths of a handshake on its default
         # seven curves. Up to TLS 1.2, however, the same list also restricts the keys in peer certificates.
@@ -121,7 +121,7 @@ class TLSMaterial(Record):
             load_pair(context, self.chain, self.key)
         return context
 
-    def _trust(self, context: ssl.SSLContext) -> None:
+    def _add_trusted_cas(self, context: ssl.SSLContext) -> None:
         verify_as_go(context)
         if self.authorities:
             context.load_verify_locations(cadata=b"".join(self.authorities))
@@ -207,8 +207,8 @@ class AgentTLS:
         self.accepts_user: Callable[[WriteTransport], bool] = lambda transport: True
         """Authorizes the peer of each HTTPS connection, after the handshake."""
         self._domain = domain.strip(".")
-        self._roots: Callable[[], list[str]] = list
-        self._admitting: tuple[TLSMaterial, ssl.SSLContext | None] | None = None
+        self._ca_roots: Callable[[], list[str]] = list
+        self._admission_context: tuple[TLSMaterial, ssl.SSLContext | None] | None = None
 
     def admit(self, roots: Callable[[], list[str]]) -> None:
         """Make the server port, and no other port, also accept clients of these CAs (PEM), which may change.
@@ -216,19 +216,19 @@ class AgentTLS:
         Only the first certificate of a chain is trusted, because a corporate root above the Connect CA also signs
         unrelated certificates.
         """
-        self._roots = roots
+        self._ca_roots = roots
 
     def rpc_listener(self) -> ssl.SSLContext | None:
         """Return `now.rpc`, extended with the CAs from `admit`."""
-        own, roots = self.now.rpc_material, self._roots()
+        own, roots = self.now.rpc_material, self._ca_roots()
         if not roots or not own.settings.verify_incoming:
             return self.now.rpc
         wanted = replace(
             own, authorities=[*own.authorities, *(first for root in roots for first in certificates(root)[:1])]
         )
-        if self._admitting is None or self._admitting[0] != wanted:
-            self._admitting = wanted, wanted.server(verify=True)
-        return self._admitting[1]
+        if self._admission_context is None or self._admission_context[0] != wanted:
+            self._admission_context = wanted, wanted.server(verify=True)
+        return self._admission_context[1]
 
     def server_name(self, datacenter: str) -> str:
         """Return the name in the certificates of a datacenter's servers."""
@@ -292,7 +292,7 @@ def _grpc_context(material: TLSMaterial, issued: IssuedCertificate | None) -> ss
 def file_contents(files: Files, *settings: TLSSettings) -> list[tuple[str, bytes]]:
     """Return the current contents of the files, to detect whether `load_contexts` would build different contexts."""
     found = []
-    for path in sorted({path for port_settings in settings for path in _paths(files, port_settings)}):
+    for path in sorted({path for port_settings in settings for path in _tls_file_paths(files, port_settings)}):
         try:
             found.append((path, bounded_reader(files)(path)))
         except OSError as error:
@@ -308,20 +308,20 @@ def unreadable_files(files: Files, *settings: TLSSettings) -> list[str]:
             path = port_settings.ca_path
             if path and not port_settings.ca_file:
                 files.list_dir(path)
-            for path in _paths(files, port_settings):
+            for path in _tls_file_paths(files, port_settings):
                 bounded_reader(files)(path)
         except OSError as error:
             problems.append(f"open {path}: {(error.strerror or str(error)).lower()}")
     return list(dict.fromkeys(problems))
 
 
-def _paths(files: Files, settings: TLSSettings) -> list[str]:
+def _tls_file_paths(files: Files, settings: TLSSettings) -> list[str]:
     given = [path for path in (settings.ca_file, settings.cert_file, settings.key_file) if path]
     return given + (_files_below(files, settings.ca_path) if files.is_dir(settings.ca_path) else [])
 
 
 def _load_material(files: Files, settings: TLSSettings) -> TLSMaterial:
-    material = TLSMaterial(settings, _load_authorities(files, settings), *_load_pair(files, settings))
+    material = TLSMaterial(settings, _load_authorities(files, settings), *_load_key_pair(files, settings))
     try:
         return validate_material(material)
     except ValueError as error:
@@ -336,7 +336,7 @@ def validate_material(material: TLSMaterial) -> TLSMaterial:
     return material
 
 
-def _load_pair(files: Files, settings: TLSSettings) -> tuple[list[bytes], str]:
+def _load_key_pair(files: Files, settings: TLSSettings) -> tuple[list[bytes], str]:
     if not (settings.cert_file and settings.key_file):
         return [], ""
     try:
@@ -347,7 +347,7 @@ def _load_pair(files: Files, settings: TLSSettings) -> tuple[list[bytes], str]:
 
 def _load_authorities(files: Files, settings: TLSSettings) -> list[bytes]:
     if settings.ca_file:
-        return _authorities_of(files, settings.ca_file)
+        return _read_ca_file(files, settings.ca_file)
     if not settings.ca_path:
         return []
     try:
@@ -355,13 +355,13 @@ def _load_authorities(files: Files, settings: TLSSettings) -> list[bytes]:
     except OSError as error:
         reason = (error.strerror or str(error)).lower()
         raise ConfigError(f"Error loading from CAPath: open {settings.ca_path}: {reason}") from None
-    found = [der for path in paths for der in _authorities_of(files, path)]
+    found = [der for path in paths for der in _read_ca_file(files, path)]
     if not found:
         raise ConfigError("Error loading from CAPath: no CAs found")
     return found
 
 
-def _authorities_of(files: Files, path: str) -> list[bytes]:
+def _read_ca_file(files: Files, path: str) -> list[bytes]:
     try:
         return read_ca_certificates(path, bounded_reader(files))
     except ValueError as error:

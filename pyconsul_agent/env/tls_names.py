@@ -18,8 +18,8 @@ from pyconsul_agent import patterns
 HOSTNAME_MISMATCH = 62
 """OpenSSL's verification code for a host name mismatch."""
 _LABELS = r"[a-z0-9_][a-z0-9_-]*(?:\.[a-z0-9_][a-z0-9_-]*)*"
-_HOST = patterns.pattern(rf"{_LABELS}\.?")
-_PATTERN = patterns.pattern(rf"\*|(?:\*\.)?{_LABELS}")
+_HOSTNAME_PATTERN = patterns.pattern(rf"{_LABELS}\.?")
+_WILDCARD_NAME_PATTERN = patterns.pattern(rf"\*|(?:\*\.)?{_LABELS}")
 
 Connection = ssl.SSLObject | ssl.SSLSocket
 Check = Callable[[Connection], None]
@@ -31,7 +31,7 @@ def dns_name_matches(pattern: str, name: str) -> bool:
     if not (pattern.isascii() and name.isascii()):
         return False
     pattern, name = pattern.lower(), name.lower()
-    if not (_HOST.fullmatch(name) and _PATTERN.fullmatch(pattern)):
+    if not (_HOSTNAME_PATTERN.fullmatch(name) and _WILDCARD_NAME_PATTERN.fullmatch(pattern)):
         return pattern == name and name not in ("", ".")
     wanted, given = pattern.split("."), name.removesuffix(".").split(".")
     return wanted[0] in ("*", given[0]) and wanted[1:] == given[1:]
@@ -44,8 +44,8 @@ def alternative_names(certificate: Mapping[str, Any] | None, kind: str) -> list[
 
 def verify_name(certificate: Mapping[str, Any] | None, host: str) -> None:
     """Raise ssl.SSLCertVerificationError unless a `getpeercert` result is valid for the name or address `host`."""
-    if (address := _address(host)) is not None:
-        if address in map(_address, alternative_names(certificate, "IP Address")):
+    if (address := _parse_ip(host)) is not None:
+        if address in map(_parse_ip, alternative_names(certificate, "IP Address")):
             return
     elif any(dns_name_matches(pattern, host) for pattern in alternative_names(certificate, "DNS")):
         return
@@ -60,7 +60,7 @@ def verify_name(certificate: Mapping[str, Any] | None, host: str) -> None:
     raise error
 
 
-def _address(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
+def _parse_ip(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
     try:
         found = ipaddress.ip_address(text[1:-1] if text.startswith("[") and text.endswith("]") else text)
     except ValueError:

@@ -45,16 +45,16 @@ class TLSLayer(asyncio.Protocol, asyncio.Transport):
     __slots__ = (
         "_closing",
         "_eof_reported",
-        "_finished",
-        "_greeted",
+        "_has_received_data",
         "_in",
         "_lower_transport",
+        "_on_handshake",
         "_open",
         "_out",
         "_paused",
         "_peer_ended",
         "_server_side",
-        "_unread",
+        "_unread_plaintext",
         "_upper_protocol",
         "lost",
         "tls",
@@ -82,16 +82,16 @@ class TLSLayer(asyncio.Protocol, asyncio.Transport):
         self._lower_transport: asyncio.Transport | None = None
         self.lost = False
         """Whether the underlying connection has closed."""
-        self._finished: HandshakeCallback | None = finished
+        self._on_handshake: HandshakeCallback | None = finished
         self._open = False
         """Whether the handshake has completed and the connection is still open."""
         self._closing = False
         self._server_side = server_side
-        self._greeted = False
+        self._has_received_data = False
         self._peer_ended = False
         self._eof_reported = False
         self._paused = False
-        self._unread: list[bytes] = []
+        self._unread_plaintext: list[bytes] = []
         """Data decrypted while the protocol above had paused reading."""
 
     # --- the protocol of the connection below -----------------------------------------------------------------
@@ -105,17 +105,17 @@ class TLSLayer(asyncio.Protocol, asyncio.Transport):
         if self._open:
             self._in.write(data)
             self._read()
-        elif self._finished is not None:
-            if self._server_side and not self._greeted and data[0] != HANDSHAKE_RECORD:
+        elif self._on_handshake is not None:
+            if self._server_side and not self._has_received_data and data[0] != HANDSHAKE_RECORD:
                 self._fail(NotTLS(data))
                 return
-            self._greeted = True
+            self._has_received_data = True
             self._in.write(data)
             self._step_handshake()
 
     def eof_received(self) -> bool:
         """Handle EOF. Unless the peer sent TLS close_notify first, treat the connection as cut."""
-        if self._finished is not None:
+        if self._on_handshake is not None:
             self._fail(ConnectionResetError(CUT_IN_HANDSHAKE))
         elif self._open and not self._peer_ended:
             self._abort_with_error("the TLS connection was closed unexpectedly")
@@ -124,7 +124,7 @@ class TLSLayer(asyncio.Protocol, asyncio.Transport):
     def connection_lost(self, exc: Exception | None) -> None:
         self.lost = True
         was_open, self._open, self._closing = self._open, False, True
-        if self._finished is not None:
+        if self._on_handshake is not None:
             self._end_handshake(exc or ConnectionResetError(CUT_IN_HANDSHAKE))
         elif was_open:
             self._upper_protocol.connection_lost(exc)
@@ -168,7 +168,7 @@ class TLSLayer(asyncio.Protocol, asyncio.Transport):
             self._lower_transport.write(data)
 
     def _end_handshake(self, error: Exception | None) -> None:
-        finished, self._finished = self._finished, None
+        finished, self._on_handshake = self._on_handshake, None
         if finished is not None:
             finished(self, error)
 
@@ -178,7 +178,7 @@ class TLSLayer(asyncio.Protocol, asyncio.Transport):
 
     def _read(self) -> None:
         """Decrypt the available data and deliver it in one piece. A single record, the usual case, is not copied."""
-        last, before = b"", self._unread
+        last, before = b"", self._unread_plaintext
         try:
             while self._in.pending and not self._peer_ended:
                 if last:
@@ -280,7 +280,7 @@ class TLSLayer(asyncio.Protocol, asyncio.Transport):
         self._paused = False
         if self._lower_transport is not None and not self._lower_transport.is_closing():
             self._lower_transport.resume_reading()
-            if self._unread or self._in.pending or (self._peer_ended and not self._eof_reported):
+            if self._unread_plaintext or self._in.pending or (self._peer_ended and not self._eof_reported):
                 asyncio.get_running_loop().call_soon(self._resume)
 
     def _resume(self) -> None:
