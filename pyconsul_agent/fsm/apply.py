@@ -78,7 +78,7 @@ class OperationOnly(Record, kw_only=True):
 Handler = Callable[[Txn, bytes], Any]
 
 
-def _register(txn: Txn, body: bytes) -> None:
+def _apply_register(txn: Txn, body: bytes) -> None:
     request = read(txn, RegisterRequest, body)
     if imports.referenced_peers(request):
         imports.register(txn, request)
@@ -86,7 +86,7 @@ def _register(txn: Txn, body: bytes) -> None:
         registration.register(txn, request)
 
 
-def _deregister(txn: Txn, body: bytes) -> None:
+def _apply_deregister(txn: Txn, body: bytes) -> None:
     request = read(txn, DeregisterRequest, body)
     if request.peer_name:
         imports.deregister(txn, request)
@@ -239,7 +239,7 @@ def _acl_handler(kind: int) -> Handler:
     return handler
 
 
-def _connect_ca(txn: Txn, body: bytes) -> Any:
+def _apply_ca_command(txn: Txn, body: bytes) -> Any:
     from pyconsul_agent.fsm import apply_connect_ca
 
     return apply_connect_ca.apply(txn, body)
@@ -296,8 +296,8 @@ def _opaque_handler(kind: int) -> Handler:
 
 
 HANDLERS: dict[int, Handler] = {
-    CommandType.REGISTER: _register,
-    CommandType.DEREGISTER: _deregister,
+    CommandType.REGISTER: _apply_register,
+    CommandType.DEREGISTER: _apply_deregister,
     CommandType.KVS: _apply_kvs,
     CommandType.SESSION: _apply_session,
     CommandType.TOMBSTONE: _apply_tombstone,
@@ -306,7 +306,7 @@ HANDLERS: dict[int, Handler] = {
     CommandType.TXN: _apply_txn,
     CommandType.AUTOPILOT: _apply_autopilot,
     CommandType.INTENTION: _apply_intention,
-    CommandType.CONNECT_CA: _connect_ca,
+    CommandType.CONNECT_CA: _apply_ca_command,
     CommandType.CONFIG_ENTRY: _apply_config_entry,
     CommandType.CONNECT_CA_LEAF: _apply_leaf,
     CommandType.FEDERATION_STATE: _apply_federation_state,
@@ -317,7 +317,7 @@ HANDLERS: dict[int, Handler] = {
 }
 
 
-def _not_implemented(kind: int) -> Handler:
+def _unimplemented_handler(kind: int) -> Handler:
     def handler(txn: Txn, body: bytes) -> None:
         raise NotApplied(f"commands of {type_name(kind)}")
 
@@ -329,7 +329,7 @@ def find(kind: int) -> Handler | None:
     handler = HANDLERS.get(kind & ~IGNORE_UNKNOWN)
     if handler is None and not kind & IGNORE_UNKNOWN:
         if kind in NO_OPERATION:
-            return _not_implemented(kind)
+            return _unimplemented_handler(kind)
         raise UnknownCommand(f"unknown command type {kind} in the log: written by a newer version?")
     return handler
 

@@ -30,37 +30,37 @@ class ChunkAssembler:
 
     def __init__(self) -> None:
         self._term = 0
-        self._pending: dict[int, dict[int, Chunk]] = {}
+        self._chunks_by_operation: dict[int, dict[int, Chunk]] = {}
 
     def add(self, info: ChunkInfo, term: int, data: bytes) -> bytes | None:
         """Add a chunk, and return the whole command once it is complete. Raises DecodeError for an invalid position."""
         if not 0 <= info.sequence_num < info.num_chunks <= PIECES_MAX:
             raise DecodeError(f"chunk {info.sequence_num} of {info.num_chunks}")
         if term != self._term:
-            self._pending.clear()
+            self._chunks_by_operation.clear()
             self._term = term
-        if info.num_chunks == 1 and not self._pending:
+        if info.num_chunks == 1 and not self._chunks_by_operation:
             return data
-        pieces = self._pending.setdefault(info.op_num, {})
+        pieces = self._chunks_by_operation.setdefault(info.op_num, {})
         if any(piece.info.num_chunks != info.num_chunks for piece in pieces.values()):
             raise DecodeError("chunks of one operation disagree about the total number of chunks")
         pieces[info.sequence_num] = Chunk(info, term, data)
         if len(pieces) < info.num_chunks:
             return None
-        del self._pending[info.op_num]
+        del self._chunks_by_operation[info.op_num]
         return b"".join(pieces[place].data for place in range(info.num_chunks))
 
     def to_snapshot_record(self) -> dict[str, Any]:
         """Return the pending chunks as a snapshot record: {"ChunkMap": {op: [chunk or nil]}}."""
         chunk_map: dict[int, list[Any]] = {}
-        for op_num, pieces in sorted(self._pending.items()):
+        for op_num, pieces in sorted(self._chunks_by_operation.items()):
             count = next(iter(pieces.values())).info.num_chunks
-            chunk_map[op_num] = [_plain_chunk(pieces.get(place)) for place in range(count)]
+            chunk_map[op_num] = [_chunk_to_dict(pieces.get(place)) for place in range(count)]
         return {"ChunkMap": chunk_map}
 
     def restore(self, record: Any) -> None:
         """Load the pending chunks from a snapshot record. Raises DecodeError."""
-        self._pending.clear()
+        self._chunks_by_operation.clear()
         self._term = 0
         chunk_map = record.get(b"ChunkMap") if isinstance(record, Mapping) else None
         for op_num, pieces in (chunk_map or {}).items():
@@ -68,9 +68,9 @@ class ChunkAssembler:
                 raise DecodeError("malformed chunk record")
             for piece in pieces:
                 if piece is not None:
-                    self._restore_one(op_num, piece)
+                    self._restore_chunk(op_num, piece)
 
-    def _restore_one(self, op_num: int, piece: Any) -> None:
+    def _restore_chunk(self, op_num: int, piece: Any) -> None:
         if not isinstance(piece, Mapping):
             raise DecodeError("malformed chunk record")
         place, count, term = (piece.get(name, 0) for name in (b"SequenceNum", b"NumChunks", b"Term"))
@@ -81,10 +81,10 @@ class ChunkAssembler:
             raise DecodeError(f"chunk {place} of {count}")
         self._term = term
         info = ChunkInfo(op_num, place, count)
-        self._pending.setdefault(op_num, {})[place] = Chunk(info, term, data)
+        self._chunks_by_operation.setdefault(op_num, {})[place] = Chunk(info, term, data)
 
 
-def _plain_chunk(chunk: Chunk | None) -> dict[str, Any] | None:
+def _chunk_to_dict(chunk: Chunk | None) -> dict[str, Any] | None:
     if chunk is None:
         return None
     return {

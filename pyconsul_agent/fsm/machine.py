@@ -73,9 +73,9 @@ class StateMachine:
         self.proposed = ProposedRequests()
         self._now = now
         self._warn = warn
-        self._measure = measure
-        self._chunks = ChunkAssembler()
-        self._warned: set[int] = set()
+        self._measure_command = measure
+        self._chunk_assembler = ChunkAssembler()
+        self._warned_types: set[int] = set()
         self._findings: list[str] = []
         self._observer: Observer | None = None
 
@@ -97,7 +97,7 @@ class StateMachine:
         try:
             if entry.extensions:
                 info, actor, forgets = _read_extensions(entry.extensions)
-                whole = self._chunks.add(info, entry.term, data)
+                whole = self._chunk_assembler.add(info, entry.term, data)
                 if whole is None:
                     return None
                 data = whole
@@ -113,8 +113,8 @@ class StateMachine:
         kind = data[0]
         handler = commands.find(kind)
         if handler is None:
-            if kind not in self._warned:
-                self._warned.add(kind)
+            if kind not in self._warned_types:
+                self._warned_types.add(kind)
                 self._warn(f"command type {kind} is not implemented and was skipped")
             return None
         started_at = self._now()
@@ -131,14 +131,14 @@ class StateMachine:
                 request.dir_ent.flags or request.dir_ent.lock_index or request.expire_after
             ):
                 kv.set_value(self.store, index, request.dir_ent.key, request.dir_ent.value)
-                if self._measure is not None:
-                    self._measure(kind, "set", "", self._now() - started_at)
+                if self._measure_command is not None:
+                    self._measure_command(kind, "set", "", self._now() - started_at)
                 return None
             handler = partial(commands.apply_decoded_kvs, request)
         txn = self.store.begin(index, started_at)
         result = commands.run(txn, handler, body)
-        if self._measure is not None:
-            self._measure(kind & ~IGNORE_UNKNOWN, txn.op, txn.of, self._now() - started_at)
+        if self._measure_command is not None:
+            self._measure_command(kind & ~IGNORE_UNKNOWN, txn.op, txn.of, self._now() - started_at)
         if isinstance(result, commands.Defect):  # only the proposer receives the result, so log it on every server
             self._warn(f"entry {index}, type {kind}: {result}")
         if txn.met_unknown:
@@ -156,7 +156,7 @@ class StateMachine:
         if self._observer is not None:
             self._observer.snapshotting()
         image = self.store.snapshot()
-        chunks = self._chunks.to_snapshot_record()
+        chunks = self._chunk_assembler.to_snapshot_record()
         return lambda: stream.write(image, chunks)
 
     def restore(self, pieces: Iterable[bytes]) -> Callable[[], None]:
@@ -170,7 +170,7 @@ class StateMachine:
         def switch() -> None:
             fresh.expiries.restart(self._now())
             self.store.restore(fresh)
-            self._chunks = chunks
+            self._chunk_assembler = chunks
             self._warn_of_findings()
 
         return switch
@@ -180,7 +180,7 @@ class StateMachine:
 
         def switch() -> None:
             self.store.restore(Store())
-            self._chunks = ChunkAssembler()
+            self._chunk_assembler = ChunkAssembler()
 
         return switch
 
@@ -202,11 +202,11 @@ def _row_bytes(row: Any) -> bytes:
     if isinstance(row, int):
         return b"%d" % row
     if all("wire" in field.metadata for field in fields(row)):
-        return _canonical(encode(row))
-    return b"".join(_canonical(encode(getattr(row, field.name))) + b";" for field in fields(row))
+        return _canonical_msgpack(encode(row))
+    return b"".join(_canonical_msgpack(encode(getattr(row, field.name))) + b";" for field in fields(row))
 
 
-def _canonical(data: bytes) -> bytes:
+def _canonical_msgpack(data: bytes) -> bytes:
     return pack(_sorted_maps(unpack(data)))
 
 

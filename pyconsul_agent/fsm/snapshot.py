@@ -89,40 +89,40 @@ def write(image: StoreSnapshot, chunks: dict[str, Any]) -> Iterator[bytes]:
 
 
 def _records(image: StoreSnapshot, chunks: dict[str, Any]) -> Iterator[tuple[int, bytes]]:
-    for row in _sorted(image, "service-virtual-ips"):
+    for row in _sorted_rows(image, "service-virtual-ips"):
         yield CommandType.SERVICE_VIRTUAL_IP, encode(row)
-    for row in _sorted(image, "free-virtual-ips"):
+    for row in _sorted_rows(image, "free-virtual-ips"):
         yield CommandType.FREE_VIRTUAL_IP, encode(row)
-    yield from _opaque(image, OPAQUE_FIRST)
-    for request in _registrations(image):
+    yield from _opaque_records(image, OPAQUE_FIRST)
+    for request in _registration_records(image):
         yield CommandType.REGISTER, encode(request)
-    for request in _registrations(image, IMPORTED):
+    for request in _registration_records(image, IMPORTED):
         yield CommandType.REGISTER, encode(request)
-    for row in _sorted(image, "coordinates"):
+    for row in _sorted_rows(image, "coordinates"):
         yield CommandType.COORDINATES, encode([row])
-    for row in _sorted(image, "sessions"):
+    for row in _sorted_rows(image, "sessions"):
         yield CommandType.SESSION, encode(row)
     for kind, table in ACL_TABLES:
-        for row in _sorted(image, table):
+        for row in _sorted_rows(image, table):
             yield kind, encode(row)
-    for row in _sorted(image, "kvs"):
+    for row in _sorted_rows(image, "kvs"):
         yield CommandType.KVS, encode(_with_expiry(row, image.expiries.get(row.key)))
-    for row in _sorted(image, "tombstones"):
+    for row in _sorted_rows(image, "tombstones"):
         yield CommandType.TOMBSTONE, encode(DirEntry(key=row.key, modify_index=row.index))
-    for row in _sorted(image, "prepared-queries"):
+    for row in _sorted_rows(image, "prepared-queries"):
         yield CommandType.PREPARED_QUERY, encode(row)
-    for row in _sorted(image, "autopilot-config"):
+    for row in _sorted_rows(image, "autopilot-config"):
         yield CommandType.AUTOPILOT, encode(row)
     for kind, table in CONNECT_TABLES:
-        for row in _sorted(image, table):
+        for row in _sorted_rows(image, table):
             yield kind, encode(row)
-    for row in _sorted(image, "config-entries"):
+    for row in _sorted_rows(image, "config-entries"):
         yield CommandType.CONFIG_ENTRY, encode(ConfigEntryRequest(entry=row))
-    for row in _sorted(image, "federation-states"):
+    for row in _sorted_rows(image, "federation-states"):
         yield CommandType.FEDERATION_STATE, encode(FederationStateRequest(op="upsert", state=row))
-    for row in _sorted(image, "system-metadata"):
+    for row in _sorted_rows(image, "system-metadata"):
         yield CommandType.SYSTEM_METADATA, encode(row)
-    yield from _opaque(image, OPAQUE_LAST)
+    yield from _opaque_records(image, OPAQUE_LAST)
     for key in image.order[INDEX_TABLE]:
         yield CommandType.INDEX, pack({"Key": key, "Value": image.rows[INDEX_TABLE][key]})
     yield CommandType.CHUNKING, pack(chunks)
@@ -151,28 +151,28 @@ def _with_expiry(row: DirEntry, expiry: Expiry | None) -> DirEntry:
     )
 
 
-def _sorted(image: StoreSnapshot, table: str) -> Iterator[Any]:
+def _sorted_rows(image: StoreSnapshot, table: str) -> Iterator[Any]:
     rows = image.rows[table]
     for key in image.order[table]:
         yield rows[key]
 
 
-def _opaque(image: StoreSnapshot, kinds: tuple[int, ...]) -> Iterator[tuple[int, bytes]]:
+def _opaque_records(image: StoreSnapshot, kinds: tuple[int, ...]) -> Iterator[tuple[int, bytes]]:
     for kind in kinds:
-        for row in _sorted(image, "opaque"):
+        for row in _sorted_rows(image, "opaque"):
             if row.kind == kind:
                 yield kind, row.body
 
 
-def _registrations(image: StoreSnapshot, prefix: str = "") -> Iterator[RegisterRequest]:
+def _registration_records(image: StoreSnapshot, prefix: str = "") -> Iterator[RegisterRequest]:
     """Yield the rows of the local catalog, or with the prefix `IMPORTED` those of cluster peers."""
     services: dict[bytes, list[ServiceRow]] = {}
     checks: dict[bytes, list[Any]] = {}
-    for row in _sorted(image, f"{prefix}services"):
+    for row in _sorted_rows(image, f"{prefix}services"):
         services.setdefault(peer_key(row.service.peer_name, row.node), []).append(row)
-    for row in _sorted(image, f"{prefix}checks"):
+    for row in _sorted_rows(image, f"{prefix}checks"):
         checks.setdefault(peer_key(row.peer_name, row.node), []).append(row)
-    for node in _sorted(image, f"{prefix}nodes"):
+    for node in _sorted_rows(image, f"{prefix}nodes"):
         key = peer_key(node.peer_name, node.node)
         base = convert_struct(node, RegisterRequest, node_meta=node.meta)
         yield base
@@ -206,13 +206,13 @@ class _Loader:
         self.tables = self.store.tables
         self.assembler = ChunkAssembler()
         self.last_index = last_index
-        self._kept: Counter[int] = Counter()
-        self._lost: set[str] = set()
-        self._entries: list[ConfigEntry] = []
+        self._opaque_counts: Counter[int] = Counter()
+        self._lost_fields: set[str] = set()
+        self._config_entries: list[ConfigEntry] = []
 
     def load_record(self, kind: int, value: Any) -> None:
         """Add one record."""
-        reader = _READERS.get(kind)
+        reader = _RECORD_READERS.get(kind)
         if reader is not None:
             reader(self, value)
         elif kind in RARE_RECORD_TYPES:
@@ -230,14 +230,14 @@ class _Loader:
         try:
             key, row = commands.record(kind, value)
         except DecodeError:  # keep it under a key that no command can match
-            self._kept[kind] += 1
-            key = b"%d %010d" % (kind, self._kept[kind])
+            self._opaque_counts[kind] += 1
+            key = b"%d %010d" % (kind, self._opaque_counts[kind])
             row = OpaqueRecord(kind, pack(value), f"unreadable records of {type_name(kind)}")
         self.tables.opaque.put(key, row)
 
     def _build(self, form: type[T], value: Any) -> T:
         row, lost = build_noting_unknown(form, value, lost_only=True)
-        self._lost.update(lost)
+        self._lost_fields.update(lost)
         return row
 
     def _restore_key(self, value: Any) -> None:
@@ -305,7 +305,7 @@ class _Loader:
 
     def _restore_config_entry(self, value: Any) -> None:
         if entry := self._build(ConfigEntryRequest, value).entry:
-            self._entries.append(entry)
+            self._config_entries.append(entry)
 
     def _set_index(self, name: str, value: int) -> None:
         self.tables.index.put(name.encode("utf-8", "surrogateescape"), value)
@@ -345,14 +345,14 @@ class _Loader:
 
     def finish(self) -> None:
         """Run the steps that need all records to be loaded."""
-        self._respell()
-        self._spell_indexes()
+        self._match_node_spelling()
+        self._index_name_spellings()
         self._rebuild_derived_tables()
         with self.store.begin(self.last_index) as txn:
-            for name in sorted(self._lost):
+            for name in sorted(self._lost_fields):
                 dropped_data.record_loss(txn, f"field {name}")
 
-    def _spell_indexes(self) -> None:
+    def _index_name_spellings(self) -> None:
         """Create an index entry for each capitalization of a service name. Consul stores only the latest spelling."""
         recorded = {key.decode("utf-8", "surrogateescape").lower(): at for key, at in self.tables.index.rows.items()}
         for name in {service_index(row.service.service) for row in self.tables.services.rows.values()}:
@@ -368,13 +368,13 @@ class _Loader:
         with self.store.begin(self.last_index) as txn:
             for row in self.tables.services.scan():
                 gateway.service_registered(txn, row.node, row.service, None)
-        for entry in self._entries:
+        for entry in self._config_entries:
             with self.store.begin(entry.modify_index) as txn:
                 config_entry.insert(txn, entry)
         for name, value in recorded.items():
             self.tables.index.put(name, value)
 
-    def _respell(self) -> None:
+    def _match_node_spelling(self) -> None:
         """Use the node's own spelling in services and checks.
 
         compat: 1.10 writes, and then refuses to read, snapshots where the letter case differs.
@@ -391,7 +391,7 @@ class _Loader:
                 self.tables.checks.put(key, replace(check, node=node.node))
 
 
-_READERS: dict[int, Callable[[_Loader, Any], None]] = {
+_RECORD_READERS: dict[int, Callable[[_Loader, Any], None]] = {
     CommandType.REGISTER: _Loader._restore_registration,
     CommandType.KVS: _Loader._restore_key,
     CommandType.SESSION: _Loader._restore_session,

@@ -22,9 +22,9 @@ def load_record(tables: Tables, kind: int, value: Any, build: Callable[[Any, Any
     """
     match kind:
         case CommandType.ACL:
-            _token(tables, acl.from_legacy_token(build(ACL, value)))
+            _restore_token(tables, acl.from_legacy_token(build(ACL, value)))
         case CommandType.ACL_TOKEN_SET:
-            _token(tables, build(ACLToken, value))
+            _restore_token(tables, build(ACLToken, value))
         case CommandType.ACL_POLICY_SET:
             policy = build(ACLPolicy, value)
             tables.acl_policies.put(row_id(policy.id), policy)
@@ -47,7 +47,7 @@ def load_record(tables: Tables, kind: int, value: Any, build: Callable[[Any, Any
             tables.ca_config.put(SINGLETON, build(CAConfiguration, value))
 
 
-def _token(tables: Tables, token: ACLToken) -> None:
+def _restore_token(tables: Tables, token: ACLToken) -> None:
     if token.hash is None:
         token = replace(token, hash=acl.token_hash(token))
     tables.acl_tokens.put(exact_key(token.secret_id), token)

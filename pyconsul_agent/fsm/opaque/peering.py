@@ -26,11 +26,11 @@ GENERATE, EXCHANGE, PROMOTE, ESTABLISH = 2, 3, 4, 5
 EMPTY = RawMessage()
 
 
-def _name(row: RawMessage) -> bytes:
+def _name_key(row: RawMessage) -> bytes:
     return fold(row.text(NAME))
 
 
-def _id(row: RawMessage) -> bytes:
+def _id_key(row: RawMessage) -> bytes:
     return row_id(row.text(ID))
 
 
@@ -40,12 +40,12 @@ def secrets_of(row: RawMessage) -> tuple[str, str, str]:
     return row.message(ESTABLISHMENT).text(1), stream.text(1), stream.text(2)
 
 
-PEERINGS = MessageTable(CommandType.PEERING_WRITE, "", _name, lambda row: [_id(row)], PEERING_INDEX)
-BUNDLES = MessageTable(CommandType.PEERING_TRUST_BUNDLE_WRITE, "", _name, index="peering-trust-bundles")
+PEERINGS = MessageTable(CommandType.PEERING_WRITE, "", _name_key, lambda row: [_id_key(row)], PEERING_INDEX)
+BUNDLES = MessageTable(CommandType.PEERING_TRUST_BUNDLE_WRITE, "", _name_key, index="peering-trust-bundles")
 SECRETS = MessageTable(
     CommandType.PEERING_SECRETS_WRITE,
     "",
-    _id,
+    _id_key,
     lambda row: [row_id(secret) for secret in secrets_of(row) if secret],
 )
 
@@ -56,7 +56,7 @@ def active_peerings(store: Store) -> tuple[str, ...]:
     return tuple(peering.text(NAME) for peering in peerings if not _has_ended(peering))
 
 
-def _dials(peering: RawMessage) -> bool:
+def _is_dialer(peering: RawMessage) -> bool:
     return ADDRESSES in peering.numbers or MANUAL_ADDRESSES in peering.numbers
 
 
@@ -74,7 +74,7 @@ def _knows_remote(peering: RawMessage) -> bool:
     return bool(remote.text(1) or remote.text(2) or remote.message(3).data)
 
 
-def _uuid(text: str) -> bytes:
+def _parse_uuid(text: str) -> bytes:
     try:
         return uuid_key(text)
     except ValueError as error:
@@ -86,24 +86,24 @@ def write(txn: Txn, request: RawMessage) -> None:
     if 1 not in request.only(1, 2, 3).numbers:
         raise DecodeError("the peering command contains no peering")
     row = request.message(1)
-    state, old = row.integer(STATE), PEERINGS.get(txn, _name(row))
-    if not _name(row) or _is_deleted(row) != (state == DELETING):
+    state, old = row.integer(STATE), PEERINGS.get(txn, _name_key(row))
+    if not _name_key(row) or _is_deleted(row) != (state == DELETING):
         raise RPCError("a peering needs a name, and a deletion time if and only if it is being deleted")
     if old is None:
-        if PEERINGS.find(txn, _uuid(row.text(ID))) or _has_ended(row):
+        if PEERINGS.find(txn, _parse_uuid(row.text(ID))) or _has_ended(row):
             raise RPCError("a new peering needs an unused ID and must not be deleted or terminated")
         row = row.replace({STATE: state or PENDING, CREATE_INDEX: txn.index})
     else:
-        row = _updated(old, row)
+        row = _updated_peering(old, row)
     if _has_ended(row):
-        SECRETS.delete(txn, _id(row))
+        SECRETS.delete(txn, _id_key(row))
     PEERINGS.put(txn, row.replace({MODIFY_INDEX: txn.index}))
     write_secrets(txn, request.message(2))
 
 
-def _updated(old: RawMessage, row: RawMessage) -> RawMessage:
+def _updated_peering(old: RawMessage, row: RawMessage) -> RawMessage:
     before, after = old.integer(STATE), row.integer(STATE)
-    if (old.text(ID), _dials(old)) != (row.text(ID), _dials(row)):
+    if (old.text(ID), _is_dialer(old)) != (row.text(ID), _is_dialer(row)):
         raise RPCError("a peering's ID and dialing side cannot be changed")
     if before == DELETING or before == after == TERMINATED:
         raise RPCError("the peering was deleted or terminated")
@@ -122,14 +122,14 @@ def delete(txn: Txn, request: RawMessage) -> None:
 
 def terminate(txn: Txn, request: RawMessage) -> None:
     """Mark a peering as terminated by the other side. Its secrets are kept."""
-    if row := PEERINGS.find(txn, _id(request.only(ID))):
+    if row := PEERINGS.find(txn, _id_key(request.only(ID))):
         PEERINGS.put(txn, row.replace({STATE: TERMINATED, MODIFY_INDEX: txn.index}))
 
 
 def write_bundle(txn: Txn, request: RawMessage) -> None:
     """Store the trust bundle in field 1, and copy its roots to the peering."""
     bundle = request.only(1).message(1)
-    peering, old = PEERINGS.get(txn, _name(bundle)), BUNDLES.get(txn, _name(bundle))
+    peering, old = PEERINGS.get(txn, _name_key(bundle)), BUNDLES.get(txn, _name_key(bundle))
     if peering is None or peering.integer(STATE) == DELETING:
         raise RPCError("the trust bundle's peering is unknown or being deleted")
     roots = [pem and pem.removesuffix("\n") + "\n" for pem in bundle.texts(ROOT_PEMS)]
@@ -150,12 +150,12 @@ def write_secrets(txn: Txn, request: RawMessage) -> None:
         return
     step = max(steps)
     given = request.only(ID, step).message(step).only(1, 2)
-    secret, peering = given.text(2 if step == EXCHANGE else 1), PEERINGS.find(txn, _id(request))
-    if not secret or peering is None or _dials(peering) != (step == ESTABLISH):
+    secret, peering = given.text(2 if step == EXCHANGE else 1), PEERINGS.find(txn, _id_key(request))
+    if not secret or peering is None or _is_dialer(peering) != (step == ESTABLISH):
         raise RPCError("the secret is empty, the peering is unknown, or this handshake step belongs to the peer")
-    if step in (GENERATE, EXCHANGE) and SECRETS.find(txn, _uuid(secret)):
+    if step in (GENERATE, EXCHANGE) and SECRETS.find(txn, _parse_uuid(secret)):
         raise RPCError("the peering secret is already in use")
-    row = (SECRETS.get(txn, _id(request)) or EMPTY).replace({ID: request.text(ID)})
+    row = (SECRETS.get(txn, _id_key(request)) or EMPTY).replace({ID: request.text(ID)})
     establishment, active, pending = secrets_of(row)
     if step == GENERATE:
         row = row.replace({ESTABLISHMENT: EMPTY.replace({1: secret})})

@@ -38,7 +38,7 @@ class MessageTable(Record):
 
     def get(self, state: Store | Txn, key: bytes) -> RawMessage | None:
         """Return the row with this key, or None."""
-        return _message(state.tables.opaque.get(opaque_key(self.kind, key)))
+        return _record_to_message(state.tables.opaque.get(opaque_key(self.kind, key)))
 
     def all(self, tables: Tables) -> list[RawMessage]:
         """Return all rows, in key order."""
@@ -46,7 +46,7 @@ class MessageTable(Record):
 
     def find(self, state: Store | Txn, alias: bytes) -> RawMessage | None:
         """Return the first row with this alias, or None."""
-        return _message(state.tables.opaque.first("alias", opaque_key(self.kind, alias)))
+        return _record_to_message(state.tables.opaque.first("alias", opaque_key(self.kind, alias)))
 
     def put(self, txn: Txn, row: RawMessage) -> None:
         """Insert or replace a row."""
@@ -61,5 +61,5 @@ class MessageTable(Record):
         txn.delete(txn.tables.opaque, opaque_key(self.kind, key))
 
 
-def _message(record: OpaqueRecord | None) -> RawMessage | None:
+def _record_to_message(record: OpaqueRecord | None) -> RawMessage | None:
     return None if record is None else RawMessage(unpack(record.body))
