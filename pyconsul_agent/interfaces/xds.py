@@ -65,25 +65,25 @@ class Discovery:
         self.log = log
         now = asyncio.get_running_loop().time
         self.rejections = OnceLog(now, log.error, "got error response from envoy proxy")
-        self._refusals = OnceLog(now, log.warn, "xDS stream refused")
+        self._refusal_log = OnceLog(now, log.warn, "xDS stream refused")
         self._tokens = tokens
         self._now = now
-        self._streams: list[_Stream] = []
-        self._refused: dict[str, tuple[float, str]] = {}
+        self._streams: list[_ProxyStream] = []
+        self._last_refusals: dict[str, tuple[float, str]] = {}
         """The time and reason of the last refusal by proxy ID. Only registered IDs are kept, which bounds it."""
 
     def faults(self) -> tuple[ProxyFault, ...]:
         """Return what is wrong with the registered proxies that are connected, or were refused recently."""
         now = self._now()
         served = {stream.proxy_id for stream in self._streams if stream.is_authorized}
-        self._refused = {
+        self._last_refusals = {
             proxy: (refused_at, reason)
-            for proxy, (refused_at, reason) in self._refused.items()
+            for proxy, (refused_at, reason) in self._last_refusals.items()
             if now - refused_at < REFUSAL_SHOWN_S and proxy not in served and self.state.service(proxy) is not None
         }
         found = [
             ProxyFault("proxy-not-served", proxy, f"its xDS stream is refused ({reason})")
-            for proxy, (_, reason) in self._refused.items()
+            for proxy, (_, reason) in self._last_refusals.items()
         ]
         for stream in self._streams:
             if self.state.service(stream.proxy_id) is not None:
@@ -100,16 +100,16 @@ class Discovery:
         if message is None:
             return
         first = REQUEST.decode(message)
-        stream = _Stream(self, first.node.id, headers.get("x-consul-token", ""))
+        stream = _ProxyStream(self, first.node.id, headers.get("x-consul-token", ""))
         self._streams.append(stream)
         try:
-            _check_node(first)
+            _check_envoy_node(first)
             await stream.run(first, receive, send)
         except GRPCError as error:
             proxy, text = first.node.id[:STATUS_TEXT_MAX], error.text[:STATUS_TEXT_MAX]
-            self._refusals.emit((proxy, text), proxy=proxy, error=text)
+            self._refusal_log.emit((proxy, text), proxy=proxy, error=text)
             if self.state.service(first.node.id) is not None:
-                self._refused[first.node.id] = self._now(), text
+                self._last_refusals[first.node.id] = self._now(), text
             raise
         finally:
             self._streams.remove(stream)
@@ -150,14 +150,14 @@ def _name_to_authorize(service: NodeService) -> str:
     return service.proxy.destination_service_name if service.kind == CONNECT_PROXY else service.service
 
 
-def _check_node(request: DeltaRequest) -> None:
+def _check_envoy_node(request: DeltaRequest) -> None:
     if not request.node.id:
         raise GRPCError(Status.INVALID_ARGUMENT, "node.id must be the service ID of the proxy")
     if request.node.version is not None and request.node.version < ENVOY_VERSION_MIN:
         raise GRPCError(Status.INVALID_ARGUMENT, Unsupported.OLD_ENVOY.refusal("{}.{}".format(*request.node.version)))
 
 
-class _Stream:
+class _ProxyStream:
     """One proxy's stream. On each request, change or timer, it checks the token and sends any pending updates."""
 
     def __init__(self, discovery: Discovery, proxy_id: str, token: str) -> None:
@@ -171,10 +171,10 @@ class _Stream:
         self._problems: list[str] = []
         self._hold: asyncio.TimerHandle | None = None
         self._is_hold_over = False
-        self._offered: tuple[Resources, ProxySnapshot] | None = None
-        self._reviews = 0
+        self._offered_resources: tuple[Resources, ProxySnapshot] | None = None
+        self._review_count = 0
         self._absent_since: dict[str, float] = {}
-        self._checked_id = ""
+        self._exposed_service_id = ""
         """The service whose checks this proxy exposes."""
         self.is_authorized = False
         self._waits_since: float | None = None
@@ -226,10 +226,10 @@ class _Stream:
             return
         self.is_authorized = True
         if is_review:
-            self._reviews += 1
+            self._review_count += 1
             self._delta.retry()
         if has_changed or is_review:
-            self._rebuild(service, is_review=is_review)
+            self._rebuild_resources(service, is_review=is_review)
         for response in self._delta.take_responses():
             await send(encode_message(response.encode()))
 
@@ -243,19 +243,19 @@ class _Stream:
             self._discovery.rejections.emit((proxy, name, reason), proxy=proxy, resource=name, error=reason)
         self._delta.receive(request)
 
-    def _rebuild(self, service: NodeService, *, is_review: bool) -> None:
+    def _rebuild_resources(self, service: NodeService, *, is_review: bool) -> None:
         central = self._discovery.central
         if self._waits_since is None:
             self._waits_since = self._loop.time()
         if central is not None and central.is_pending(service.id):
             return
-        self._checked_id = service.proxy.destination_service_id if service.proxy.expose.checks else ""
+        self._exposed_service_id = service.proxy.destination_service_id if service.proxy.expose.checks else ""
         snapshot = self._watch.snapshot(service)
         if snapshot is None:
             return
         if snapshot.is_complete:
             self._reset_hold()
-        elif service.kind != CONNECT_PROXY and self._offered is None:
+        elif service.kind != CONNECT_PROXY and self._offered_resources is None:
             # A gateway's services share listeners and routes, so a partial update would remove some from a running
             # Envoy.
             return
@@ -264,16 +264,16 @@ class _Stream:
             return
         self._waits_since = None
         resources = None
-        if self._offered is not None and service.kind == CONNECT_PROXY and not is_review:
-            resources = with_new_health(*self._offered, snapshot)
+        if self._offered_resources is not None and service.kind == CONNECT_PROXY and not is_review:
+            resources = with_new_health(*self._offered_resources, snapshot)
         if resources is None:
-            built = ProxyResources(snapshot, self._reviews)
-            self._report(built)
+            built = ProxyResources(snapshot, self._review_count)
+            self._log_problems(built)
             resources = built.resources
         self._delta.set_resources(resources, is_complete=snapshot.is_complete)
-        self._offered = resources, snapshot
+        self._offered_resources = resources, snapshot
 
-    def _report(self, built: ProxyResources) -> None:
+    def _log_problems(self, built: ProxyResources) -> None:
         """Log each problem once. A service deployed together with its gateway gets a grace period to appear."""
         now, log = self._loop.time(), self._discovery.log
         for problem in built.problems:
@@ -298,7 +298,7 @@ class _Stream:
         self._hold, self._is_hold_over = None, False
 
     def _service_changed(self, identity: str) -> None:
-        if identity and identity in (self.proxy_id, self._checked_id):
+        if identity and identity in (self.proxy_id, self._exposed_service_id):
             self._wake()
 
     def _wake(self) -> None:

@@ -62,17 +62,17 @@ class DirectAnswers:
     def __init__(self, config: DNSConfig, clock: Clock, draw: random.Random) -> None:
         self._config = config
         self._clock = clock
-        self._draw = draw
-        self._node_parents = node_suffixes(config)
-        self._service_parents = _parents("service", ServiceLookup("x", "", config.datacenter), config)
+        self._random = draw
+        self._node_suffixes = node_suffixes(config)
+        self._service_suffixes = _suffixes_for_plan("service", ServiceLookup("x", "", config.datacenter), config)
 
     def plan(self, name: str, type_: int) -> plans.Plan:
         """Return the same plan as `plan.plan`, with a fast path for a single label before `node` or `service`."""
         label, _, parent = name.partition(".")
         if type_ in _USUAL_TYPES and "\\" not in label and label != "_tcp":
-            if parent in self._node_parents:
+            if parent in self._node_suffixes:
                 return NodeLookup(label, self._config.datacenter)
-            if parent in self._service_parents:
+            if parent in self._service_suffixes:
                 return ServiceLookup(label, "", self._config.datacenter)
         return plans.plan(name, type_, self._config)
 
@@ -102,12 +102,12 @@ class DirectAnswers:
         rows = resolve.healthy_instances(whole, only_passing=config.only_passing)
         if not rows:
             return self.negative(query, NXDOMAIN)
-        ttl, naming = resolve.service_ttl(service, config), plans.config_for_zone(self._zone(query), config)
+        ttl, naming = resolve.service_ttl(service, config), plans.config_for_zone(self._zone_of(query), config)
         asked = RecordContext(query.name or ".", query.type, config.datacenter, ttl, query.edns is not None, naming)
         if resolve.hosts_to_resolve(rows, asked):
             return None
         built = resolve.service_answer(
-            [rows[place] for place in random_indexes(self._draw, len(rows), len(rows))], asked, {}
+            [rows[place] for place in random_indexes(self._random, len(rows), len(rows))], asked, {}
         )
         if not built.answers:
             return self.negative(query, NOERROR)
@@ -115,22 +115,22 @@ class DirectAnswers:
 
     def negative(self, query: Query, rcode: int) -> Answer:
         """Build a reply that contains only the SOA record."""
-        soa = resolve.soa(self._zone(query), self._config, self._clock.wall_ns() // NANOSECONDS_PER_SECOND)
+        soa = resolve.soa(self._zone_of(query), self._config, self._clock.wall_ns() // NANOSECONDS_PER_SECOND)
         reply, numbers = pack_udp_outcome(query, rcode, AnswerRecords([], []), (soa,), self._config), soa.data[-1]
         assert isinstance(numbers, bytes), "an SOA record must end with its numeric fields"
         return reply, FixedReply(reply[2:], numbers)
 
-    def _zone(self, query: Query) -> str:
+    def _zone_of(self, query: Query) -> str:
         config = self._config
         return plans.zone_of((query.name or ".").lower(), config) if config.alt_domain else config.domain
 
 
 def node_suffixes(config: DNSConfig) -> frozenset[str]:
     """Return the domain suffixes for which `<label>.<suffix>` is a node lookup in this datacenter."""
-    return _parents("node", NodeLookup("x", config.datacenter), config)
+    return _suffixes_for_plan("node", NodeLookup("x", config.datacenter), config)
 
 
-def _parents(kind: str, expected: plans.Plan, config: DNSConfig) -> frozenset[str]:
+def _suffixes_for_plan(kind: str, expected: plans.Plan, config: DNSConfig) -> frozenset[str]:
     """Return the domain suffixes for which `x.<suffix>` is parsed into the plan `expected`."""
     domains = [domain for domain in (config.domain, config.alt_domain) if domain]
     names = {f"{kind}.{datacenter}{domain}" for domain in domains for datacenter in ("", f"{config.datacenter}.")}

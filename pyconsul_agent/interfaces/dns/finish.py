@@ -36,7 +36,7 @@ from pyconsul_agent.wire.dns_trim import trim_tcp_in_steps, trim_udp_in_steps, u
 COPIED_FLAGS = RD | CD
 ANSWER_BYTES_MIN = 16
 """The size of a compressed A record."""
-_WITHOUT_SCOPE = frozenset({NXDOMAIN, SERVFAIL, REFUSED, NOTIMP})
+_UNSCOPED_RCODES = frozenset({NXDOMAIN, SERVFAIL, REFUSED, NOTIMP})
 
 
 class Outcome:
@@ -97,7 +97,7 @@ def pack_outcome_in_steps(
     message = Message(query.id, flags, _question(query), outcome.answers, outcome.authority, outcome.additional)
     if query.edns is not None:
         scope = 0
-        if outcome.uses_subnet and query.edns.ecs is not None and outcome.rcode not in _WITHOUT_SCOPE:
+        if outcome.uses_subnet and query.edns.ecs is not None and outcome.rcode not in _UNSCOPED_RCODES:
             scope = query.edns.ecs[1]
         message.additional = [*message.additional, opt_record(query.edns, scope=scope)]
     compress = not config.disable_compression

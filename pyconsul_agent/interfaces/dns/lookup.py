@@ -69,7 +69,7 @@ SERVERS_SERVICE = "consul"
 """The service that servers register themselves under."""
 
 # The RPC errors that mean that the requested item does not exist.
-_ABSENT = (NoPathToDatacenter, Forbidden, UnknownQuery, UnknownMethod)
+_NOT_FOUND_ERRORS = (NoPathToDatacenter, Forbidden, UnknownQuery, UnknownMethod)
 
 
 class Failed(Exception):
@@ -117,9 +117,9 @@ class Lookups:
     ) -> None:
         """Set up the lookups. `stale` is called for each reply that is built from stale data."""
         self.config = config
-        self._stale = stale
+        self._on_stale_read = stale
         self._cache = cache
-        self._local = local
+        self._local_catalog = local
         self._caller = caller
         self._clock = clock
         self._random = random
@@ -129,8 +129,8 @@ class Lookups:
             plans.ServiceLookup: self._answer_service,
             plans.NodeLookup: self._answer_node,
             plans.QueryLookup: self._answer_prepared_query,
-            plans.VirtualLookup: self._answer_virtual,
-            plans.EmptyNonTerminal: self._answer_branch,
+            plans.VirtualLookup: self._answer_virtual_ip,
+            plans.EmptyNonTerminal: self._answer_partial_name,
             plans.PeerLookup: self._answer_at_peer,
         }
 
@@ -151,15 +151,15 @@ class Lookups:
             outcome: Outcome = await handler(query, plan, peer, depth)
             return outcome
         except Failed as failure:
-            if failure.rcode == NXDOMAIN and not failure.by_catalog and (short := self._as_peer(plan)):
+            if failure.rcode == NXDOMAIN and not failure.by_catalog and (short := self._retry_as_peer(plan)):
                 return await self.answer(query, short, peer, depth)
             outcome = Outcome(failure.rcode)
             if failure.rcode == NXDOMAIN:
                 self._add_soa(outcome, query)
-            outcome.is_fixed = failure.by_catalog and self._is_repeatable(plan)
+            outcome.is_fixed = failure.by_catalog and self._is_cacheable(plan)
             return outcome
 
-    def _as_peer(self, plan: plans.Plan) -> plans.PeerLookup | None:
+    def _retry_as_peer(self, plan: plans.Plan) -> plans.PeerLookup | None:
         """Reinterpret an unknown datacenter as a cluster peer, such as `office` in `db.service.office.consul`."""
         own = self.config.datacenter
         if not isinstance(plan, plans.NodeLookup | plans.ServiceLookup) or not self.config.presented.dns_later_names:
@@ -169,12 +169,12 @@ class Lookups:
         return plans.PeerLookup(plan.datacenter, replace(plan, datacenter=own))
 
     def _add_soa(self, outcome: Outcome, query: Query) -> None:
-        outcome.authority.append(self._soa(self._zone(query)))
+        outcome.authority.append(self._soa(self._queried_zone(query)))
 
     def _soa(self, zone: str) -> Record:
         return resolve.soa(zone, self.config, self._clock.wall_ns() // NANOSECONDS_PER_SECOND)
 
-    def _zone(self, query: Query) -> str:
+    def _queried_zone(self, query: Query) -> str:
         """Return the domain that was queried, or the primary domain for a reverse name."""
         return plans.zone_of((query.name or ".").lower(), self.config) or self.config.domain
 
@@ -188,32 +188,36 @@ class Lookups:
         config = self.config
         set_frozen_fields(request, token=config.token, allow_stale=config.allow_stale)
         try:
-            reply = await self._cached(method, request) if config.use_cache and may_cache else None
+            reply = await self._read_cached(method, request) if config.use_cache and may_cache else None
             if reply is None:
                 reply = await self._caller.call(method, request)
             if request.allow_stale and seconds(reply.last_contact) > config.max_stale_s:
                 self._log.warn("Query results too stale, re-requesting")
                 reply = await self._caller.call(method, replace(request, allow_stale=False))
             elif request.allow_stale and seconds(reply.last_contact) > STALE_S:
-                self._stale()
+                self._on_stale_read()
             return reply
         except RPCError as error:
-            raise self._failed(method.name, error) from error
+            raise self._failure_for(method.name, error) from error
 
-    def _failed(self, method: str, error: RPCError) -> Failed:
-        if isinstance(error, _ABSENT):
+    def _failure_for(self, method: str, error: RPCError) -> Failed:
+        if isinstance(error, _NOT_FOUND_ERRORS):
             return Failed(NXDOMAIN)
         self._log.error("rpc error", method=method, error=str(error))
         return Failed(SERVFAIL)
 
-    async def _cached(self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT | None:
+    async def _read_cached(self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT | None:
         """Return the result from the agent's cache, fetching it on a miss, or None if the cache does not apply."""
         config = self.config
         kind = CACHE_TYPES.get(method.name)
         if kind is None or self._cache is None:
             return None
         datacenter = getattr(request, "datacenter", "")
-        if self._local is not None and datacenter == config.datacenter and self._local.catalog_age_s() is None:
+        if (
+            self._local_catalog is not None
+            and datacenter == config.datacenter
+            and self._local_catalog.catalog_age_s() is None
+        ):
             return None  # a server that has just started has cached nothing, and the cache would wait for a leader
         if kind.refreshed and self._is_local(datacenter):
             return None  # the server's own state is at least as new, and faster
@@ -223,7 +227,7 @@ class Lookups:
 
     def _is_local(self, datacenter: str) -> bool:
         """Return True if this process holds that datacenter's catalog and may answer from it."""
-        config, local = self.config, self._local
+        config, local = self.config, self._local_catalog
         if local is None or not config.allow_stale or datacenter != config.datacenter:
             return False
         age_s = local.catalog_age_s()
@@ -247,15 +251,15 @@ class Lookups:
         found = of_peer(reply.nodes or (), peer_name)
         rows = [row for row in found if row.node is not None and row.service is not None]
         if plan.place == plans.LOCAL:
-            rows = [row for row in rows if self._is_own(row)]
+            rows = [row for row in rows if self._is_on_this_node(row)]
         elif by_distance:
             # Put this node first, even if coordinates are inaccurate or not known yet.
-            rows.sort(key=lambda row: not self._is_own(row))
+            rows.sort(key=lambda row: not self._is_on_this_node(row))
         if plan.port:
             rows = resolve.at_port(rows, plan.port)
         return resolve.healthy_instances(rows, only_passing=config.only_passing)
 
-    def _is_own(self, row: CheckServiceNode) -> bool:
+    def _is_on_this_node(self, row: CheckServiceNode) -> bool:
         return row.node is not None and row.node.node.lower() == self.config.node_name.lower()
 
     def _shuffled(self, rows: Sequence[CheckServiceNode]) -> list[CheckServiceNode]:
@@ -271,7 +275,7 @@ class Lookups:
         if plan.place == plans.NEAREST:
             return await self._answer_nearest(query, plan, rows, ttl, depth)
         outcome = await self._answer_rows(query, self._shuffled(rows), plan.datacenter, ttl, depth)
-        if not self._is_repeatable(plan):
+        if not self._is_cacheable(plan):
             outcome.made_of, outcome.is_fixed = None, False
         elif outcome.made_of is not None and not outcome.made_of.enough:
             outcome.made_of.rows = rows
@@ -280,13 +284,13 @@ class Lookups:
     async def _answer_at_peer(self, query: Query, plan: plans.PeerLookup, peer: str, depth: int) -> Outcome:
         lookup = plan.lookup
         if isinstance(lookup, plans.VirtualLookup):
-            return await self._answer_virtual(query, lookup, peer, depth, plan.peer)
+            return await self._answer_virtual_ip(query, lookup, peer, depth, plan.peer)
         if isinstance(lookup, plans.NodeLookup):
             outcome = await self._answer_node(query, lookup, peer, depth, plan.peer)
         else:
             rows = await self._instances(lookup, plan.peer) if lookup.service else []
             ttl = resolve.service_ttl(lookup.service, self.config)
-            outcome = await self._answer_rows(query, self._shuffled(rows), _site_of(plan.peer), ttl, depth)
+            outcome = await self._answer_rows(query, self._shuffled(rows), _peer_labels(plan.peer), ttl, depth)
         outcome.made_of, outcome.is_fixed = None, False  # the reply cache only tracks the local catalog
         return outcome
 
@@ -320,9 +324,9 @@ class Lookups:
                 CATALOG_LIST_DATACENTERS, DatacentersRequest(token=self.config.token, allow_stale=True)
             )
         except RPCError as error:
-            raise self._failed(CATALOG_LIST_DATACENTERS.name, error) from error
+            raise self._failure_for(CATALOG_LIST_DATACENTERS.name, error) from error
 
-    async def _answer_branch(self, query: Query, plan: plans.EmptyNonTerminal, peer: str, depth: int) -> Outcome:
+    async def _answer_partial_name(self, query: Query, plan: plans.EmptyNonTerminal, peer: str, depth: int) -> Outcome:
         """Return an empty NOERROR reply for a name that only has names below it.
 
         compat: Consul returns NXDOMAIN for such a name, which also denies every name below it.
@@ -333,7 +337,7 @@ class Lookups:
         self._add_soa(outcome, query)
         return outcome
 
-    def _is_repeatable(self, plan: plans.Plan) -> bool:
+    def _is_cacheable(self, plan: plans.Plan) -> bool:
         """Return True if the reply depends only on this datacenter's nodes, services, checks and coordinates."""
         if isinstance(plan, plans.ServiceLookup) and (plan.connect or plan.ingress):
             return False
@@ -354,7 +358,9 @@ class Lookups:
         """Build the instances' records: NXDOMAIN if there are no instances, or the SOA if none has the queried type."""
         if not rows:
             raise Failed(NXDOMAIN, by_catalog=True)
-        config = plans.config_for_zone(self._zone(query), self.config) if self.config.alt_domain else self.config
+        config = (
+            plans.config_for_zone(self._queried_zone(query), self.config) if self.config.alt_domain else self.config
+        )
         asked = RecordContext(query.name or ".", query.type, datacenter, ttl, query.edns is not None, config, is_ranked)
         if len(rows) > LARGE_ROW_COUNT:
             return await self._answer_many_rows(query, rows, asked, depth)
@@ -391,20 +397,20 @@ class Lookups:
     ) -> Outcome:
         if query.type not in resolve.NODE_TYPES:
             outcome = Outcome()
-            outcome.is_fixed = self._is_repeatable(plan)
+            outcome.is_fixed = self._is_cacheable(plan)
             return outcome
         request = NodeSpecificRequest(datacenter=plan.datacenter, node=plan.node, peer_name=peer_name)
         reply = await self._call(CATALOG_NODE_SERVICES, request)
         node = reply.node_services.node if reply.node_services is not None else None
         if node is None or (peer_name and not node.peer_name):
             raise Failed(NXDOMAIN, by_catalog=True)
-        site = _site_of(peer_name) or plan.datacenter
+        site = _peer_labels(peer_name) or plan.datacenter
         host = resolve.node_host(node, query.type, site, self.config) if query.type != TXT else None
         chased = await self._resolve_hosts([host] if host else [], query.type, depth)
         owner = query.name or "."
         built = resolve.node_answer(node, owner, query.type, site, self.config, chased)
         outcome = Outcome(NOERROR, built)
-        outcome.is_fixed = host is None and self._is_repeatable(plan)
+        outcome.is_fixed = host is None and self._is_cacheable(plan)
         return outcome
 
     async def _answer_prepared_query(self, query: Query, plan: plans.QueryLookup, peer: str, depth: int) -> Outcome:
@@ -424,13 +430,13 @@ class Lookups:
             ttl = resolve.service_ttl(reply.service, config)
         rows = [row for row in reply.nodes or () if row.node is not None and row.service is not None]
         outcome = await self._answer_rows(
-            query, rows, _site_of(reply.peer_name) or reply.datacenter or plan.datacenter, ttl, depth
+            query, rows, _peer_labels(reply.peer_name) or reply.datacenter or plan.datacenter, ttl, depth
         )
         outcome.made_of, outcome.is_fixed = None, False  # the server chooses the order, which depends on the client
         outcome.uses_subnet = True
         return outcome
 
-    async def _answer_virtual(
+    async def _answer_virtual_ip(
         self, query: Query, plan: plans.VirtualLookup, peer: str, depth: int, peer_name: str = ""
     ) -> Outcome:
         """Look up a service's virtual IP. It belongs to the service, so instance health is ignored."""
@@ -445,7 +451,7 @@ class Lookups:
         try:
             address = await self._caller.call(CATALOG_VIRTUAL_IP, request)
         except RPCError as error:
-            raise self._failed(CATALOG_VIRTUAL_IP.name, error) from error
+            raise self._failure_for(CATALOG_VIRTUAL_IP.name, error) from error
         packed = resolve.packed_address(address)
         records = resolve.address_records(query.name or ".", packed, query.type, config.node_ttl_s) if packed else []
         outcome = Outcome(NOERROR, AnswerRecords(records, []))
@@ -454,7 +460,7 @@ class Lookups:
         return outcome
 
     async def _answer_apex(self, query: Query, plan: plans.Apex, depth: int) -> Outcome:
-        zone = self._zone(query)
+        zone = self._queried_zone(query)
         try:
             servers = await self._name_servers(zone, depth)
         except Failed as failure:
@@ -557,6 +563,6 @@ def _query_ttl(text: str) -> int | None:
     return resolve.whole_seconds(text) if text else None
 
 
-def _site_of(peer_name: str) -> str:
+def _peer_labels(peer_name: str) -> str:
     """Return the labels that replace the datacenter in a cluster peer's names, or "" if there is no peer."""
     return f"{peer_name}.peer" if peer_name else ""

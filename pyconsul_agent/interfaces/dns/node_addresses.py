@@ -19,13 +19,13 @@ from pyconsul_agent.interfaces.dns.finish import COPIED_FLAGS, own_flags
 from pyconsul_agent.structs.catalog import Node
 from pyconsul_agent.wire.dns import TXT, USUAL_HEADER, CannotPack, owned_record, text_data
 
-_QUERY = patterns.pattern(
+_QUERY_PATTERN = patterns.pattern(
     USUAL_HEADER
     + rb"(.([\w-]{1,63})(\x04[^\0]{1,189}\0)\0[\x01\x1c]..)"  # the question: first label, parent, A or AAAA, class
     + rb"(?:(\0\0\x29..)....(?:\0\0|\0\x0c\0\x0a\0\x08.{8}))?",  # OPT up to its size; no option but a client cookie
     re.DOTALL,
 )
-_AFTER_ID = Struct("!5H")
+_HEADER_AFTER_ID = Struct("!5H")
 _OPT_END = bytes(6)
 
 
@@ -38,17 +38,17 @@ class NodeAddresses:
 
     def __init__(self, config: DNSConfig) -> None:
         self._config = config
-        self._flags = own_flags(config)
+        self._reply_flags = own_flags(config)
         is_usual = config.udp_answer_limit > 0 and not config.disable_compression and not config.use_cache
-        self._parents = _packed(node_suffixes(config) if is_usual else ())
+        self._node_suffixes = _pack_names(node_suffixes(config) if is_usual else ())
 
     def parse_question(self, data: bytes) -> AddressQuestion | None:
         """Parse a datagram as a query for a node's address. Return None if it is anything else."""
-        match = _QUERY.fullmatch(data)
+        match = _QUERY_PATTERN.fullmatch(data)
         if match is None:
             return None
         question, label, parent, opt = match.groups()
-        if question[0] != len(label) or parent.lower() not in self._parents or (opt is not None) != data[11]:
+        if question[0] != len(label) or parent.lower() not in self._node_suffixes or (opt is not None) != data[11]:
             return None
         return label.lower(), question, opt
 
@@ -75,11 +75,11 @@ class NodeAddresses:
         if opt is not None:
             additional += 1
             records += opt + _OPT_END
-        flags = self._flags | (data[2] << 8 | data[3]) & COPIED_FLAGS
-        return _AFTER_ID.pack(flags, 1, answers, 0, additional) + question + records
+        flags = self._reply_flags | (data[2] << 8 | data[3]) & COPIED_FLAGS
+        return _HEADER_AFTER_ID.pack(flags, 1, answers, 0, additional) + question + records
 
 
-def _packed(names: Iterable[str]) -> frozenset[bytes]:
+def _pack_names(names: Iterable[str]) -> frozenset[bytes]:
     """Return the wire format of the names that need no escaping."""
     plain = [name.encode().split(b".") for name in names if re.fullmatch(r"([a-z0-9_-]{1,63}\.)+", name)]
     return frozenset(b"".join(b"%c%b" % (len(label), label) for label in labels) for labels in plain)

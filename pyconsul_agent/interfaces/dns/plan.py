@@ -90,7 +90,7 @@ class ServiceLookup(BaseRecord):
     @property
     def tags(self) -> tuple[str, ...]:
         """Return the tags that an instance must have. Dots separate tags only under `tagged`."""
-        return () if not self.tag else tuple(_labels(self.tag)) if self.place == TAGGED else (self.tag,)
+        return () if not self.tag else tuple(_split_labels(self.tag)) if self.place == TAGGED else (self.tag,)
 
 
 class VirtualLookup(BaseRecord):
@@ -130,7 +130,7 @@ Plan = (
     | EmptyNonTerminal
 )
 
-_ABSENT = NoSuchName()
+_NO_SUCH_NAME = NoSuchName()
 
 
 def plan(name: str, type_: int, config: DNSConfig) -> Plan:
@@ -150,16 +150,16 @@ def plan(name: str, type_: int, config: DNSConfig) -> Plan:
     if body.endswith("peer") and config.presented.dns_later_names and (of_peer := _plan_at_peer(body, type_, config)):
         return of_peer
     plan = _plan_by_kind(body, type_, config_for_zone(zone, config))
-    if plan is _ABSENT:
-        plan = _plan_by_place(_labels(body), config)
+    if plan is _NO_SUCH_NAME:
+        plan = _plan_by_place(_split_labels(body), config)
     if (
-        plan is _ABSENT
+        plan is _NO_SUCH_NAME
         and body.startswith("_")
         and isinstance(for_srv := _plan_by_kind(body, SRV, config), ServiceLookup)
     ):
         return EmptyNonTerminal(for_srv.datacenter)  # `_web._tcp`, which a resolver may first ask for another type
-    if plan is _ABSENT or body.startswith("_tcp."):
-        return _plan_branch(_labels(body), config) or plan
+    if plan is _NO_SUCH_NAME or body.startswith("_tcp."):
+        return _plan_partial_name(_split_labels(body), config) or plan
     if isinstance(plan, AddressLiteral) and config.presented.dns_typed_addresses and type_ != ANY:
         return plan if all(record.type == type_ for record in plan.records) else AddressLiteral((), plan.records)
     return plan
@@ -200,13 +200,13 @@ def _strip_domain(domain: str, name: str) -> str | None:
     return body
 
 
-def _labels(body: str) -> list[str]:
+def _split_labels(body: str) -> list[str]:
     """Split a name in presentation format into labels. A dot escaped with a backslash is not a separator."""
     return _LABEL.findall(body) if "\\" in body else body.split(".")
 
 
 def _plan_by_kind(body: str, type_: int, config: DNSConfig) -> Plan:
-    labels, later = _labels(body), config.presented.dns_later_names
+    labels, later = _split_labels(body), config.presented.dns_later_names
     kinds = KINDS_WITH_VIRTUAL if later else KINDS
     datacenter = _take_qualifier(labels, "dc") if later else ""
     port = _take_qualifier(labels, "port") if config.presented.named_ports else ""
@@ -219,11 +219,11 @@ def _plan_by_kind(body: str, type_: int, config: DNSConfig) -> Plan:
             kind, parts, suffix = "service", labels[: at + 1], labels[at + 1 :]
             break
     else:
-        return _ABSENT
+        return _NO_SUCH_NAME
     if kind == "addr":
-        return _plan_literal(parts, body, config)
+        return _plan_address_literal(parts, body, config)
     if not parts or len(suffix) > (0 if datacenter else 1) or (port and kind != "service"):
-        return _ABSENT
+        return _NO_SUCH_NAME
     datacenter = suffix[0] if suffix else datacenter or config.datacenter
     if kind == "virtual":
         if suffix:  # a bare label there names a peer
@@ -242,7 +242,7 @@ def _plan_by_kind(body: str, type_: int, config: DNSConfig) -> Plan:
 
 def _plan_at_peer(body: str, type_: int, config: DNSConfig) -> Plan | None:
     """Parse `<name>.<peer>.peer` or one of its parent names into a plan. Return None for any other name."""
-    *labels, last = _labels(body)
+    *labels, last = _split_labels(body)
     inner = labels[:-1]
     names_datacenter = (
         bool(inner) and labels[-1] in KINDS_WITH_VIRTUAL and inner[-1] not in KINDS_WITH_VIRTUAL
@@ -252,9 +252,13 @@ def _plan_at_peer(body: str, type_: int, config: DNSConfig) -> Plan | None:
     if inner in ([], ["service"], ["_tcp", "service"], ["_tcp"], ["node"], ["virtual"]):
         return EmptyNonTerminal(config.datacenter)
     if inner[-1] not in KINDS_WITH_VIRTUAL and not inner[-1].startswith("_"):
-        return _ABSENT
+        return _NO_SUCH_NAME
     lookup = _plan_by_kind(".".join(inner), type_, config)
-    return PeerLookup(labels[-1], lookup) if isinstance(lookup, NodeLookup | ServiceLookup | VirtualLookup) else _ABSENT
+    return (
+        PeerLookup(labels[-1], lookup)
+        if isinstance(lookup, NodeLookup | ServiceLookup | VirtualLookup)
+        else _NO_SUCH_NAME
+    )
 
 
 def _plan_by_place(labels: list[str], config: DNSConfig) -> Plan:
@@ -265,14 +269,14 @@ def _plan_by_place(labels: list[str], config: DNSConfig) -> Plan:
     elif labels[-1] not in PLACES:
         datacenter, labels = labels[-1], labels[:-1]
     if len(labels) < 2 or labels[-1] not in PLACES:
-        return _ABSENT
+        return _NO_SUCH_NAME
     lookup = replace(_plan_service(labels[:-1], datacenter, ""), place=labels[-1])
     if lookup.place == TAGGED:
         return lookup if lookup.tag else EmptyNonTerminal(datacenter)
-    return lookup if datacenter == config.datacenter else _ABSENT
+    return lookup if datacenter == config.datacenter else _NO_SUCH_NAME
 
 
-def _plan_branch(labels: list[str], config: DNSConfig) -> EmptyNonTerminal | None:
+def _plan_partial_name(labels: list[str], config: DNSConfig) -> EmptyNonTerminal | None:
     """Parse a partial name, `[_tcp.][<kind>][.<dc>[.dc]]`, which lacks the service, node or query label."""
     later = config.presented.dns_later_names
     if config.presented.named_ports:
@@ -307,15 +311,15 @@ def _plan_service(parts: list[str], datacenter: str, port: str) -> ServiceLookup
     return ServiceLookup(parts[-1], ".".join(parts[:-1]), datacenter, port=port)
 
 
-def _plan_literal(parts: list[str], body: str, config: DNSConfig) -> Plan:
+def _plan_address_literal(parts: list[str], body: str, config: DNSConfig) -> Plan:
     if len(parts) != 1:
-        return _ABSENT
+        return _NO_SUCH_NAME
     digits = parts[0]
     type_ = {4: A, 16: AAAA}.get(len(digits) // 2)
     if type_ is None:
         return AddressLiteral(())
     if len(digits) % 2 or not re.fullmatch("[0-9a-f]+", digits):
-        return _ABSENT
+        return _NO_SUCH_NAME
     return AddressLiteral((Record(f"{body}.{config.domain}", type_, config.node_ttl_s, (bytes.fromhex(digits),)),))
 
 

@@ -36,7 +36,7 @@ class RecursorHealth:
         """Record a usable response."""
         failures = self._failures.pop(recursor, None)
         if failures is not None and failures.count >= FAILURES_REPORTED:
-            self._log.info("recursor is responding again", recursor=_text(recursor))
+            self._log.info("recursor is responding again", recursor=_format_address(recursor))
 
     def record_failure(self, recursor: Address, error: str) -> None:
         """Record a failure of the recursor itself, as opposed to a failure to resolve one name."""
@@ -46,7 +46,7 @@ class RecursorHealth:
 
     def log_failure(self, recursor: Address, error: str) -> None:
         """Log a failure, once per recursor and error while it keeps repeating."""
-        self._warnings.emit((_text(recursor), error), recursor=_text(recursor), error=error)
+        self._warnings.emit((_format_address(recursor), error), recursor=_format_address(recursor), error=error)
 
     def failing(self, recursors: Iterable[Address]) -> dict[str, str]:
         """Return the last errors of those recursors that have recently failed several times in a row."""
@@ -56,10 +56,10 @@ class RecursorHealth:
             if failures is None or failures.count < FAILURES_REPORTED:
                 continue
             if self._now() - failures.last_at < FAILURE_REMEMBERED_S:
-                found[_text(recursor)] = failures.error
+                found[_format_address(recursor)] = failures.error
         return found
 
 
-def _text(recursor: Address) -> str:
+def _format_address(recursor: Address) -> str:
     host, port = recursor
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"

@@ -66,7 +66,7 @@ PERMUTED_MAX = 4
 PREBUILT_MAX = 64
 """Up to this many instances, their records are kept instead of their rows."""
 _SERIAL = Struct("!I")
-_ORDERS = {count: tuple(itertools.permutations(range(count))) for count in range(PERMUTED_MAX + 1)}
+_PERMUTATIONS = {count: tuple(itertools.permutations(range(count))) for count in range(PERMUTED_MAX + 1)}
 
 ENTRY_BYTES, ROW_BYTES, PIECE_BYTES, RECORD_BYTES = 1024, 160, 48, 256
 """The approximate memory overhead of an entry, of each instance in it, of each piece of a reply, and of a record."""
@@ -77,7 +77,7 @@ def random_indexes(draw: random.Random, count: int, wanted: int) -> Sequence[int
     if count <= 1:
         return range(min(count, wanted))
     if count <= PERMUTED_MAX:
-        orders = _ORDERS[count]
+        orders = _PERMUTATIONS[count]
         return orders[int(draw.random() * len(orders))][:wanted]
     uniform = draw.random
     places = list(range(count))
@@ -128,7 +128,7 @@ Build = Callable[[Sequence[int]], bytes]
 """Builds the reply from the instances at these indexes, like `Instances.reply`."""
 
 
-def _prebuilt(instances: Instances, query: Query, grown: Callable[[int], None]) -> Build | None:
+def _prebuilt_builder(instances: Instances, query: Query, grown: Callable[[int], None]) -> Build | None:
     """Return a builder that only packs records, or None if an instance's records depend on the other instances."""
     asked = instances.asked
     parts = [resolve.service_answer([row], asked, {}) for row in instances.rows]
@@ -148,7 +148,7 @@ def _prebuilt(instances: Instances, query: Query, grown: Callable[[int], None]) 
 
 
 def _permuted_builder(build: Build, instances: int, draw: random.Random, grown: Callable[[int], None]) -> Reply:
-    orders = _ORDERS[instances]
+    orders = _PERMUTATIONS[instances]
     kept: list[bytes | None] = [None] * len(orders)
     uniform, count = draw.random, len(orders)
 
@@ -235,7 +235,9 @@ def _strategy(instances: Instances, query: Query, draw: random.Random, grown: Ca
         return sampled
     if enough := instances.enough:
         return lambda: instances.reply(query, random_indexes(draw, count, enough))[2:]
-    build = (_prebuilt(instances, query, grown) if count <= PREBUILT_MAX else None) or partial(instances.reply, query)
+    build = (_prebuilt_builder(instances, query, grown) if count <= PREBUILT_MAX else None) or partial(
+        instances.reply, query
+    )
     if count <= PERMUTED_MAX:
         return _permuted_builder(build, count, draw, grown)
     return _shortened_builder(build, instances, query, draw) or (lambda: build(random_indexes(draw, count, count))[2:])
@@ -304,13 +306,13 @@ class PreparedReplies:
 
     def __init__(self, local: LocalCatalog, draw: random.Random, clock: Clock, meter: DNSMeter) -> None:
         self._meter = meter
-        self._local = local
-        self._age_s = local.catalog_age_s
-        self._draw = draw
+        self._local_catalog = local
+        self._catalog_age_s = local.catalog_age_s
+        self._random = draw
         self._clock = clock
         self._stamp = ValidityStamp()
         self._distance_stamp = ValidityStamp()
-        self._by_distance: dict[bytes, None] = {}
+        self._distance_keys: dict[bytes, None] = {}
         """The keys of the entries that depend on network coordinates."""
         self._entries: OrderedDict[bytes, _Entry] = OrderedDict()
         self._bytes = 0
@@ -334,7 +336,7 @@ class PreparedReplies:
     def stamp(self, *, by_distance: bool = False) -> ValidityStamp | None:
         """Return the stamp to take before reading the catalog for an entry, or None if the reply must not be cached."""
         stamp = self._distance_stamp if by_distance else self._stamp
-        return stamp if self._is_fresh() and self._local.is_notified_of(self._secret) else None
+        return stamp if self._is_catalog_fresh() and self._local_catalog.is_notified_of(self._secret) else None
 
     def set_config(self, config: DNSConfig) -> None:
         """Switch to a new configuration. If it requires every read to go to the leader, the cache serves nothing."""
@@ -356,19 +358,22 @@ class PreparedReplies:
         """Drop only the replies that depend on coordinates, which change every few seconds."""
         self._distance_stamp.valid = False
         self._distance_stamp = ValidityStamp()
-        for key in self._by_distance:
+        for key in self._distance_keys:
             self._bytes -= self._entries.pop(key).bytes
-        self._by_distance.clear()
+        self._distance_keys.clear()
 
     def is_current(self) -> bool:
         """Return True if a reply built in this event loop iteration may be cached and does not count as stale."""
-        age = self._age_s()
+        age = self._catalog_age_s()
         return (
-            age is not None and age <= STALE_S and age <= self._max_stale_s and self._local.is_notified_of(self._secret)
+            age is not None
+            and age <= STALE_S
+            and age <= self._max_stale_s
+            and self._local_catalog.is_notified_of(self._secret)
         )
 
-    def _is_fresh(self) -> bool:
-        age = self._age_s()
+    def _is_catalog_fresh(self) -> bool:
+        age = self._catalog_age_s()
         return age is not None and age <= self._max_stale_s
 
     def get(self, data: bytes) -> bytes | None:
@@ -377,9 +382,9 @@ class PreparedReplies:
         if entry is None:
             if data[2:] not in self._first_replies:
                 return self.unknown(data)
-            self._promote(data)
+            self._promote_first_reply(data)
             return self.get(data)
-        age = self._age_s()
+        age = self._catalog_age_s()
         if age is None or age > self._max_stale_s:
             return None
         entry.used = True
@@ -395,7 +400,7 @@ class PreparedReplies:
             self._meter.stale_hits.count += 1
         return whole
 
-    def _promote(self, data: bytes) -> None:
+    def _promote_first_reply(self, data: bytes) -> None:
         query = parse_query(data)
         assert isinstance(query, Query), "a query that was already answered must be parsable"
         self.put(data, self._stamp, query, FixedReply(self._first_replies.pop(data[2:]), None))
@@ -407,7 +412,7 @@ class PreparedReplies:
                 self._bytes += size
                 self._evict()
 
-        entry.reply = prepare_reply(entry.source, entry.query, self._draw, self._clock, grown)
+        entry.reply = prepare_reply(entry.source, entry.query, self._random, self._clock, grown)
         return entry.reply
 
     def put(self, data: bytes, stamp: ValidityStamp, query: Query, source: Source, *, reverse: bool = False) -> None:
@@ -424,14 +429,14 @@ class PreparedReplies:
         self._bytes += entry.bytes
         self._entries[key] = entry
         if stamp is self._distance_stamp:
-            self._by_distance[key] = None
+            self._distance_keys[key] = None
         self._evict()
 
     def put_whole(self, data: bytes, body: bytes) -> None:
         """Cache a fixed reply while `is_current` is true. This is cheaper than `put` if the query is never repeated."""
         self._first_replies.put(data[2:], body)
         if len(body) > UDP_BYTES:
-            self._promote(data)  # entries are bounded in bytes too
+            self._promote_first_reply(data)  # entries are bounded in bytes too
 
     def _evict(self) -> None:
         """Evict the oldest entries that have not been used since they were added or last spared."""
@@ -442,4 +447,4 @@ class PreparedReplies:
                 self._entries[key] = entry
             else:
                 self._bytes -= entry.bytes
-                self._by_distance.pop(key, None)
+                self._distance_keys.pop(key, None)

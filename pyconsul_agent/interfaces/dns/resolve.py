@@ -50,9 +50,9 @@ ADDRESS_CACHE_MAX = 4096
 ALIAS_KEY = "alias"
 
 _UNFIT_FOR_DNS = patterns.pattern(r"[^A-Za-z0-9\-]")
-_IPV4 = patterns.pattern(r"\.".join(["(?:1[0-9][0-9]|2[0-4][0-9]|25[0-5]|[1-9]?[0-9])"] * 4))
-_SRV = Struct("!3H")
-_SOA = Struct("!5I")
+_IPV4_PATTERN = patterns.pattern(r"\.".join(["(?:1[0-9][0-9]|2[0-4][0-9]|25[0-5]|[1-9]?[0-9])"] * 4))
+_SRV_FIELDS = Struct("!3H")
+_SOA_FIELDS = Struct("!5I")
 
 ResolvedHosts = Mapping[str, Sequence[Record]]
 """A mapping from a host name with a trailing dot to the records it resolves to."""
@@ -64,7 +64,7 @@ ResolvedHosts = Mapping[str, Sequence[Record]]
 @functools.lru_cache(maxsize=ADDRESS_CACHE_MAX)
 def packed_address(address: str) -> bytes | None:
     """Return a numeric address as bytes (IPv4-mapped addresses as IPv4), or None for a host name."""
-    if _IPV4.fullmatch(address):
+    if _IPV4_PATTERN.fullmatch(address):
         return bytes(map(int, address.split(".")))
     try:
         ip = ipaddress.ip_address(address)
@@ -84,10 +84,10 @@ def address_records(owner: str, packed: bytes, type_: int, ttl: int) -> list[Rec
     return [Record(owner, own, ttl, (packed,))] if type_ == own or type_ in ADDRESS_TYPES else []
 
 
-_FAMILIES = {A: 4, AAAA: 6}
+_IP_VERSION_BY_TYPE = {A: 4, AAAA: 6}
 
 
-def _is_wan(datacenter: str, config: DNSConfig) -> bool:
+def _uses_wan_address(datacenter: str, config: DNSConfig) -> bool:
     return config.translate_wan_addresses and datacenter != config.datacenter
 
 
@@ -96,7 +96,10 @@ def node_address(node: Node, type_: int, datacenter: str, config: DNSConfig) -> 
     if not node.tagged_addresses:
         return node.address
     return host_address(
-        node.address, node.tagged_addresses, _FAMILIES.get(type_, ANY_FAMILY), wan=_is_wan(datacenter, config)
+        node.address,
+        node.tagged_addresses,
+        _IP_VERSION_BY_TYPE.get(type_, ANY_FAMILY),
+        wan=_uses_wan_address(datacenter, config),
     )
 
 
@@ -107,8 +110,8 @@ def service_address(row: CheckServiceNode, type_: int, datacenter: str, config: 
     tagged = service.tagged_addresses
     if not tagged:
         return service.address, service.port
-    family = _FAMILIES.get(type_, ANY_FAMILY)
-    return service_endpoint(service.address, service.port, tagged, family, wan=_is_wan(datacenter, config))
+    family = _IP_VERSION_BY_TYPE.get(type_, ANY_FAMILY)
+    return service_endpoint(service.address, service.port, tagged, family, wan=_uses_wan_address(datacenter, config))
 
 
 @functools.lru_cache(maxsize=ADDRESS_CACHE_MAX)
@@ -272,7 +275,7 @@ class _Location(MutableRecord):
     packed: bytes | None
 
 
-def _locate(row: CheckServiceNode, asked: RecordContext) -> _Location:
+def _locate_instance(row: CheckServiceNode, asked: RecordContext) -> _Location:
     node, config = row.node, asked.config
     assert node is not None, "Health.ServiceNodes rows must have a node"
     own, _ = service_address(row, asked.type, asked.datacenter, config)
@@ -282,25 +285,25 @@ def _locate(row: CheckServiceNode, asked: RecordContext) -> _Location:
     if packed is None:
         host = fqdn(address)
         node_packed = packed_address(at_node)
-        if own and host == asked.name and node_packed is not None and is_name(_node_name(node, asked)):
-            return _Location(_node_name(node, asked), node_packed)
+        if own and host == asked.name and node_packed is not None and is_name(_node_fqdn(node, asked)):
+            return _Location(_node_fqdn(node, asked), node_packed)
         return _Location(host if is_name(host) else "", None)
-    if not own and at_node == node.address and is_name(name := _node_name(node, asked)):
+    if not own and at_node == node.address and is_name(name := _node_fqdn(node, asked)):
         return _Location(name, packed)
     return _Location(f"{packed.hex()}.addr.{asked.datacenter}.{config.domain}", packed)
 
 
-def _node_name(node: Node, asked: RecordContext) -> str:
+def _node_fqdn(node: Node, asked: RecordContext) -> str:
     return f"{node.node}.node.{asked.datacenter}.{asked.config.domain}"
 
 
 def hosts_to_resolve(rows: Iterable[CheckServiceNode], asked: RecordContext) -> list[str]:
     """Return the distinct host names to resolve before these instances' records can be built. See `_Location`."""
-    places = (_locate(row, asked) for row in rows)
+    places = (_locate_instance(row, asked) for row in rows)
     return list(dict.fromkeys(place.target for place in places if place.packed is None))
 
 
-def _chased_records(host: str, asked: RecordContext, chased: ResolvedHosts) -> list[Record]:
+def _resolved_host_records(host: str, asked: RecordContext, chased: ResolvedHosts) -> list[Record]:
     """Return the records a host name resolves to, for a service reply. Each record keeps its own TTL."""
     found = [record for record in chased.get(host, ()) if record.type in (CNAME, A, AAAA)]
     return found if asked.has_edns else found[:CHASED_WITHOUT_EDNS_MAX]
@@ -310,7 +313,7 @@ def answer_key(row: CheckServiceNode, asked: RecordContext) -> object:
     """Return a key shared by instances that yield the same answer: None for no answer, or ALIAS_KEY for a CNAME."""
     if asked.type == SRV:
         return row.node and row.node.node, service_address(row, SRV, asked.datacenter, asked.config)
-    place = _locate(row, asked)
+    place = _locate_instance(row, asked)
     if (packed := place.packed) is None:
         return ALIAS_KEY if place.target else None
     return packed if asked.type in ADDRESS_TYPES or asked.type == TYPE_BY_SIZE[len(packed)] else None
@@ -334,11 +337,11 @@ def _address_answer(rows: Sequence[CheckServiceNode], asked: RecordContext, chas
     seen: set[Record] = set()
     given = 0
     for row in rows:
-        place = _locate(row, asked)
+        place = _locate_instance(row, asked)
         if place.packed is None:
             if place.target and not alias:
                 first = Record(asked.name, CNAME, asked.ttl, (place.target,))
-                alias = [first, *_chased_records(place.target, asked, chased)]
+                alias = [first, *_resolved_host_records(place.target, asked, chased)]
             continue
         for record in address_records(asked.name, place.packed, asked.type, asked.ttl):
             if record in seen:
@@ -364,17 +367,17 @@ def _srv_answer(
         if key in seen:
             continue
         seen.add(key)
-        place = _locate(row, asked)
+        place = _locate_instance(row, asked)
         if not place.target:
             continue
         priority = min(ranks.setdefault(node.node, len(ranks) + 1), 0xFFFF) if asked.is_ranked else 1
-        fixed = _SRV.pack(priority, weight(row), port & 0xFFFF)
+        fixed = _SRV_FIELDS.pack(priority, weight(row), port & 0xFFFF)
         built.answers.append(Record(asked.name, SRV, asked.ttl, (fixed, place.target)))
         if place.packed is None:
-            built.additional += _chased_records(place.target, asked, chased)
+            built.additional += _resolved_host_records(place.target, asked, chased)
         else:
             built.additional += address_records(place.target, place.packed, SRV, asked.ttl)
-        if asked.config.node_meta_txt and node.meta and is_name(name := _node_name(node, asked)):
+        if asked.config.node_meta_txt and node.meta and is_name(name := _node_fqdn(node, asked)):
             built.additional += meta_records(node, name, asked.ttl)
     return built
 
@@ -384,7 +387,7 @@ def _srv_answer(
 
 def soa(zone: str, config: DNSConfig, unix_seconds: int) -> Record:
     """Return the SOA record of `zone`, one of the agent's domains. Its serial is the current time."""
-    numbers = _SOA.pack(
+    numbers = _SOA_FIELDS.pack(
         unix_seconds & 0xFFFFFFFF,
         config.soa_refresh_s,
         config.soa_retry_s,

@@ -193,7 +193,7 @@ class DNSServer:
             return
         self._connections.add(task)
         try:
-            await self._serve(reader, writer, peer)
+            await self._serve_queries(reader, writer, peer)
         except (NetError, OSError, EOFError, TimeoutError) as error:
             self._log.debug("DNS connection ended", peer=peer[0], error=type(error).__name__)
         except asyncio.CancelledError:
@@ -204,7 +204,7 @@ class DNSServer:
             self._clients.release(peer[0])
             writer.close()
 
-    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, peer: Address) -> None:
+    async def _serve_queries(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, peer: Address) -> None:
         """Answer queries on a connection. Raises OSError, EOFError or TimeoutError when the connection ends."""
         loop, unread, patience_s = asyncio.get_running_loop(), bytearray(), TCP_FIRST_S
         while True:  # compat: Consul closes the connection after 128 queries, even if more are pending
@@ -252,7 +252,7 @@ class DNSServer:
         reply = None
         instant = self._deadlines.add(work, asyncio.get_running_loop().time() + QUERY_DEADLINE_S)
         try:
-            reply = await self._reply(query, data, peer, tcp=tcp)
+            reply = await self._build_reply(query, data, peer, tcp=tcp)
         except asyncio.CancelledError:
             if not work.is_late:
                 raise
@@ -268,7 +268,7 @@ class DNSServer:
             self._deadlines.remove(work, instant)
         replied(reply)
 
-    async def _reply(self, query: Query, data: bytes, peer: Address, *, tcp: bool) -> bytes | None:
+    async def _build_reply(self, query: Query, data: bytes, peer: Address, *, tcp: bool) -> bytes | None:
         """Build the reply to a query. Raises CannotPack."""
         if query.name is None:
             return refused_reply(query)

@@ -109,26 +109,26 @@ class DNSShortcuts:
         self._reads = reads
         self._rows = rows
         self._clock = clock
-        self._draw = draw
+        self._random = draw
         self._meter = meter
         self._prepared = prepared
-        self._general = general
+        self._general_path = general
         self._lookups = Lookups(SUSPENDING, config, clock, draw, _NoRecursion(), log, stale=meter.record_stale)
-        self._known = ReadCache[Hashable, _KnownLookup](BYTES_MAX)
+        self._known_lookups = ReadCache[Hashable, _KnownLookup](BYTES_MAX)
         self.in_work = 0
         self.set_config(config)
 
     def set_config(self, config: DNSConfig) -> None:
         """Switch to a new configuration."""
         self._config = self._lookups.config = config
-        self._direct = DirectAnswers(config, self._clock, self._draw)
+        self._direct = DirectAnswers(config, self._clock, self._random)
         self._addresses = NodeAddresses(config)
         self._fresh_max = duration(min(config.max_stale_s, STALE_S))
         self.clear()
 
     def clear(self) -> None:
         """Release the prepared replies."""
-        self._known.clear()
+        self._known_lookups.clear()
 
     def try_handle(self, query: Query, data: bytes, from_: Address, send: Send) -> bool:
         """Answer or forward a query. Return False if the fast path cannot handle it."""
@@ -138,7 +138,7 @@ class DNSShortcuts:
         plan = self._direct.plan(query.name.lower(), query.type)
         try:
             if isinstance(plan, Lookup) and self._reads.forwards(config.allow_stale):
-                lookup = self._lookup(plan, query)
+                lookup = self._get_or_create_lookup(plan, query)
                 if not lookup.is_plain:
                     return False
                 if lookup.call is None:
@@ -198,21 +198,21 @@ class DNSShortcuts:
         else:
             if (instances := rows.instances(plan.service, plan.tag, config.token, config.allow_stale)) is None:
                 return None
-            if (answer := self._own_service(query, plan, instances)) is not None:
+            if (answer := self._answer_local_service(query, plan, instances)) is not None:
                 return answer
             reply = IndexedCheckServiceNodes(nodes=tuple(instances))
         return self._answer_by_handler(query, self._read(query, plan), reply)  # a host name must be resolved
 
-    def _own_service(
+    def _answer_local_service(
         self, query: Query, plan: plans.ServiceLookup, instances: Sequence[CheckServiceNode]
     ) -> Answer | None:
-        lookup = self._lookup(plan, query)
+        lookup = self._get_or_create_lookup(plan, query)
         if instances != lookup.instances:
             lookup.reset(None, instances)
         elif (reply := lookup.replies.get(_question_key(query))) is not None:
             return query.id.to_bytes(2, "big") + reply(), reply
         answer = self._direct.service(query, plan.service, instances)
-        return answer and (answer[0], self._prepare(lookup, query, answer[1]) or answer[1])
+        return answer and (answer[0], self._prepare_replies(lookup, query, answer[1]) or answer[1])
 
     # --- by the handlers of the general path ----------------------------------------------------------------------
 
@@ -250,18 +250,18 @@ class DNSShortcuts:
         # then, because later queries would repeat its call with the old token.
         if outcome is not None and config is self._config:
             try:
-                reply = self._from_outcome(lookup, query, outcome)
+                reply = self._reply_from_outcome(lookup, query, outcome)
             except (NotPlain, CannotPack):
                 # A nearest lookup only needs failover until a local instance is healthy again.
                 lookup.is_plain = plans.is_by_distance(lookup.plan)
                 self._cache_lookup(lookup)
         if reply is None:
-            self._general(data, from_, send)
+            self._general_path(data, from_, send)
             return
         self._meter.record_query(self._clock.monotonic() - began, reverse=False)
         send(data[:2] + reply)
 
-    def _from_outcome(self, lookup: _KnownLookup, query: Query, outcome: bytes | RPCError) -> bytes | None:
+    def _reply_from_outcome(self, lookup: _KnownLookup, query: Query, outcome: bytes | RPCError) -> bytes | None:
         """Return the DNS reply without its ID, or None if the result is too old. Raises NotPlain or CannotPack."""
         last_contact = None
         if isinstance(outcome, bytes):
@@ -280,7 +280,7 @@ class DNSShortcuts:
         if lookup.is_repeated and isinstance(outcome, bytes) and not isinstance(result, RPCError):
             if last_contact is None:
                 lookup.reset(CachedReply(outcome, result.last_contact), None)
-            self._prepare(lookup, query, answer[1])
+            self._prepare_replies(lookup, query, answer[1])
         return answer[0][2:]
 
     def _answer_directly(self, lookup: _KnownLookup, query: Query, result: Any) -> Answer | None:
@@ -293,29 +293,31 @@ class DNSShortcuts:
 
     # --- the cache ------------------------------------------------------------------------------------------------
 
-    def _lookup(self, plan: Lookup, query: Query) -> _KnownLookup:
+    def _get_or_create_lookup(self, plan: Lookup, query: Query) -> _KnownLookup:
         key = plan, self._direct.covers(plan, query.type)
-        return self._known.get(key) or _KnownLookup(*key, is_repeated=self._known.admits(key))
+        return self._known_lookups.get(key) or _KnownLookup(*key, is_repeated=self._known_lookups.admits(key))
 
-    def _prepare(self, lookup: _KnownLookup, query: Query, source: Source | None) -> Reply | None:
+    def _prepare_replies(self, lookup: _KnownLookup, query: Query, source: Source | None) -> Reply | None:
         """Keep a repeated lookup, and prepare the further replies to its question. Raises CannotPack."""
         self._cache_lookup(lookup)
         question = _question_key(query)
         if source is None or len(lookup.replies) >= QUESTIONS_MAX:
             return None
-        if not (self._known.admits(question) or (lookup.is_repeated and len(lookup.replies) < EAGER_QUESTIONS)):
+        if not (self._known_lookups.admits(question) or (lookup.is_repeated and len(lookup.replies) < EAGER_QUESTIONS)):
             return None
-        grown = partial(self._grow, (lookup.plan, lookup.is_direct))  # the lookup itself would form a reference cycle
-        reply = lookup.replies[question] = prepare_reply(source, query, self._draw, self._clock, grown)
+        grown = partial(
+            self._add_lookup_bytes, (lookup.plan, lookup.is_direct)
+        )  # the lookup itself would form a reference cycle
+        reply = lookup.replies[question] = prepare_reply(source, query, self._random, self._clock, grown)
         rows = len(source.rows) if isinstance(source, Instances) else 0
         grown(ENTRY_BYTES + (INSTANCE_BYTES * rows if rows > PREBUILT_MAX else 0))
         return reply
 
-    def _grow(self, key: Hashable, size: int) -> None:
-        if (lookup := self._known.get(key)) is not None:
+    def _add_lookup_bytes(self, key: Hashable, size: int) -> None:
+        if (lookup := self._known_lookups.get(key)) is not None:
             lookup.size += size
             self._cache_lookup(lookup)
 
     def _cache_lookup(self, lookup: _KnownLookup) -> None:
         if lookup.is_repeated:
-            self._known.put((lookup.plan, lookup.is_direct), lookup, lookup.size)
+            self._known_lookups.put((lookup.plan, lookup.is_direct), lookup, lookup.size)

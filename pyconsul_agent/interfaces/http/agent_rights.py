@@ -64,7 +64,7 @@ def require_registration(
     require_service_write(rights, service.service)
     identity = service.id or service.service
     if not rights.service_write_all():
-        for known in _with_id(state.live_services(), identity):
+        for known in _rows_with_id(state.live_services(), identity):
             if not rights.service_write(known.service):
                 text = f"Permission denied: Missing service:write on {service.service}"
                 shown = known.service if rights.service_read(known.service) else identity
@@ -90,10 +90,10 @@ def require_check_definition(
     if folded in (SERF_HEALTH, NODE_MAINTENANCE):
         require_check(rights, state, node, "")
     if folded.startswith(SERVICE_MAINTENANCE):
-        for maintained in _with_id(state.live_services(), folded.removeprefix(SERVICE_MAINTENANCE)):
+        for maintained in _rows_with_id(state.live_services(), folded.removeprefix(SERVICE_MAINTENANCE)):
             _require_stored_write(rights, maintained)
     if not (rights.service_write_all() and rights.node_write(node)):
-        for replaced in _with_id(state.live_checks(), identity):
+        for replaced in _rows_with_id(state.live_checks(), identity):
             require_check(rights, state, node, replaced.service_id)
     if check.alias_service and not check.alias_node and check.alias_service not in coming:
         aliased = state.service(check.alias_service)
@@ -101,7 +101,7 @@ def require_check_definition(
             raise PermissionDenied("Permission denied: Missing service:read on the aliased service")
 
 
-def _with_id(rows: Mapping[str, RowT], identity: str) -> list[RowT]:
+def _rows_with_id(rows: Mapping[str, RowT], identity: str) -> list[RowT]:
     """Return the rows with this ID, ignoring case as the catalog does."""
     folded = identity.lower()
     return [row for key, row in rows.items() if key.lower() == folded]

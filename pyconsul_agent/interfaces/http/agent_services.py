@@ -131,7 +131,7 @@ class AgentServices(Handlers):
         refuse_namespaces(request)
         rights, state = request.rights, self._registry.state
         if rights.services.highest < READ:
-            return self._none_of(state.services.values(), request, filtered_services)
+            return self._empty_list_response(state.services.values(), request, filtered_services)
         every = state.live_services()
         live = [service for service in every.values() if rights.service_read(service.service)]
         shown = {
@@ -188,7 +188,7 @@ class AgentServices(Handlers):
         if self._defaults.presented.native_service_needs_port:
             _refuse_native_without_port(body)
         service, checks = to_node_service(body), definition_checks(body)
-        replace_checks = _flag(request, "replace-existing-checks")
+        replace_checks = _is_flag_set(request, "replace-existing-checks")
         token = request_secret(request.query, request.headers)
         if request.caller is not UNRESTRICTED:
             await self._require_registration(request.rights, service, checks, token)
@@ -228,7 +228,7 @@ class AgentServices(Handlers):
 
     async def node_maintenance(self, request: Request) -> Response:
         """Put this node in or out of maintenance."""
-        enable = _enable(request)
+        enable = _parse_enable(request)
         reason, token = request.query.get("reason"), request_secret(request.query, request.headers)
         await self._apply_and_persist(lambda: self._registry.set_node_maintenance(enable, reason, token))
         return Response()
@@ -236,7 +236,7 @@ class AgentServices(Handlers):
     async def service_maintenance(self, request: Request) -> Response:
         """Put a service in or out of maintenance."""
         identity = name_in_path(request, "/v1/agent/service/maintenance/", "Missing service ID")
-        enable = _enable(request)
+        enable = _parse_enable(request)
         reason, token = request.query.get("reason"), request_secret(request.query, request.headers)
         self._require_service(request, identity)
         try:
@@ -254,7 +254,7 @@ class AgentServices(Handlers):
         refuse_namespaces(request)
         rights, state = request.rights, self._registry.state
         if max(rights.services.highest, rights.nodes.highest) < READ:
-            return self._none_of(state.checks.values(), request, filtered_checks)
+            return self._empty_list_response(state.checks.values(), request, filtered_checks)
         every = state.live_checks()
         live = [service for service in every.values() if can_see_local_check(rights, service)]
         shown = {check.check_id: check_json(check) for check in filtered_checks(request, live)}
@@ -303,7 +303,7 @@ class AgentServices(Handlers):
 
     async def _update_ttl(self, request: Request, prefix: str, status: str) -> Response:
         refuse_namespaces(request)
-        return await self._update(request, request.path.removeprefix(prefix), status, request.query.get("note"))
+        return await self._update_check(request, request.path.removeprefix(prefix), status, request.query.get("note"))
 
     async def check_update(self, request: Request) -> Response:
         """Set a TTL check's status and output from the request body."""
@@ -324,9 +324,9 @@ class AgentServices(Handlers):
             raise HTTPError(400, f"Request decode failed: {error}") from None
         if status not in STATUSES:
             raise HTTPError(400, f"Invalid check status: '{status}'")
-        return await self._update(request, request.path.removeprefix("/v1/agent/check/update/"), status, output)
+        return await self._update_check(request, request.path.removeprefix("/v1/agent/check/update/"), status, output)
 
-    async def _update(self, request: Request, identity: str, status: str, output: str) -> Response:
+    async def _update_check(self, request: Request, identity: str, status: str, output: str) -> Response:
         self._require_check(request, identity)
         try:
             await self._apply_and_persist(lambda: self._registry.update_ttl(identity, status, output))
@@ -351,7 +351,7 @@ class AgentServices(Handlers):
             return self._json(missing, request, status=404, headers=headers)
         require_allowed(request.rights.service_read(service.service), "service:read", identity)
         status, shown = self._health_of(service)
-        return self._health(request, status, shown)
+        return self._health_response(request, status, shown)
 
     async def health_by_name(self, request: Request) -> Response:
         """Return the health of all local instances of a service; the worst sets the status code."""
@@ -370,7 +370,7 @@ class AgentServices(Handlers):
             return self._json([], request, status=404, headers=headers)
         order = ("passing", "warning", "critical", "maintenance")
         worst = max((status for status, _ in found), key=order.index)
-        return self._health(request, worst, [shown for _, shown in found])
+        return self._health_response(request, worst, [shown for _, shown in found])
 
     def _health_of(self, service: NodeService) -> tuple[str, Ordered]:
         state = self._registry.state
@@ -387,13 +387,15 @@ class AgentServices(Handlers):
         )
         return status, shown
 
-    def _health(self, request: Request, status: str, shown: Any) -> Response:
+    def _health_response(self, request: Request, status: str, shown: Any) -> Response:
         headers = {"X-Consul-Reason": status}
         if _wants_text(request):
             return Response(HEALTH_STATUS[status], status.encode(), "text/plain", headers)
         return self._json(shown, request, status=HEALTH_STATUS[status], headers=headers)
 
-    def _none_of(self, entries: Iterable[Any], request: Request, keep: Callable[[Request, Any], object]) -> Response:
+    def _empty_list_response(
+        self, entries: Iterable[Any], request: Request, keep: Callable[[Request, Any], object]
+    ) -> Response:
         """Return an empty list to a caller who may read no entries, without filtering them.
 
         `keep` rejects an invalid filter.
@@ -453,12 +455,12 @@ def _wants_text(request: Request) -> bool:
     return request.query.get("format") == "text" or request.headers.get("accept") == "text/plain"
 
 
-def _flag(request: Request, name: str) -> bool:
+def _is_flag_set(request: Request, name: str) -> bool:
     """Return True if the parameter is present and its value is not a form of "false"."""
     return name in request.query and request.query.get(name) not in ("false", "0", "f", "F", "FALSE", "False")
 
 
-def _enable(request: Request) -> bool:
+def _parse_enable(request: Request) -> bool:
     if "enable" not in request.query:
         raise HTTPError(400, "Missing value for enable")
     text = request.query.get("enable")

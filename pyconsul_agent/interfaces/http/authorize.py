@@ -47,7 +47,7 @@ class Authorization:
         if not body.target:
             raise bad_request("Target service must be specified")
         require_allowed(request.rights.service_write(body.target), "service:write", body.target)
-        source = _service_of(body.client_cert_uri)
+        source = _service_from_uri(body.client_cert_uri)
         target = IntentionMatchEntry(namespace="default", name=body.target)
         rpc_request = IntentionQueryRequest(
             datacenter=request_datacenter(request, self._defaults),
@@ -69,7 +69,7 @@ class Authorization:
         return True, "ACLs disabled, access is allowed by default"
 
 
-def _service_of(uri: str) -> str:
+def _service_from_uri(uri: str) -> str:
     """Return the service name in a certificate URI. Raises HTTPError.
 
     The trust domain and datacenter are left for the TLS handshake to verify.

@@ -122,7 +122,7 @@ class Catalog(CachingHandlers):
 
     async def register(self, request: Request) -> Response:
         """Write a node, a service and checks into the catalog, without an agent."""
-        body = self._body(RegisterRequest, request)
+        body = self._decode_write_request(RegisterRequest, request)
         reject_unsupported_fields(body, self._defaults)
         refuse_bad_expectations((body.check, *(body.checks or ())), body.datacenter, self._defaults)
         if HealthCheck() in (body.checks or ()):
@@ -135,11 +135,11 @@ class Catalog(CachingHandlers):
 
         An `Address` is accepted and ignored.
         """
-        body = self._body(DeregisterRequest, request, ignored="address")
+        body = self._decode_write_request(DeregisterRequest, request, ignored="address")
         await self._caller.call(CATALOG_DEREGISTER, body)
         return self._json(True, request)
 
-    def _body(self, form: type[BodyT], request: Request, *, ignored: str = "") -> BodyT:
+    def _decode_write_request(self, form: type[BodyT], request: Request, *, ignored: str = "") -> BodyT:
         refuse_namespaces(request)
         try:
             value = parse(request.body)

@@ -25,11 +25,11 @@ class RenderOptions(NamedTuple):
 
 
 @lru_cache(maxsize=1)  # all rows of a commit share one timestamp
-def _time(time_ns: int) -> str:
+def _format_time_ns(time_ns: int) -> str:
     return format_time(to_go_time(time_ns))
 
 
-def _text(key: bytes) -> str:
+def _decode_key(key: bytes) -> str:
     return key.decode("utf-8", "surrogateescape")
 
 
@@ -37,27 +37,27 @@ def change_json(change: Change, style: RenderOptions) -> Ordered:
     """Return the JSON form of one change."""
     shown = Ordered(
         Index=change.index,
-        Time=_time(change.time_ns),
+        Time=_format_time_ns(change.time_ns),
         Kind=change.kind,
         Op="delete" if change.deleted else "set",
         Action="delete" if change.deleted else change.action,
         Actor=change.actor or UNKNOWN,
     )
     if change.kind == "kv":
-        _add_key(shown, change, style.values)
+        _add_key_fields(shown, change, style.values)
     elif change.kind == "config":
         _add_config_entry(shown, change, style)
     elif change.kind in ("acl", "restore", "forget"):
         shown.update(Type=change.type, ID=change.id, Name=change.name)
     else:
-        _add_catalog(shown, change)
+        _add_catalog_fields(shown, change)
     if change.fields:
         shown["Fields"] = json.loads(change.fields, object_pairs_hook=Ordered)
     return shown
 
 
-def _add_key(shown: Ordered, change: Change, values: bool) -> None:
-    shown.update(Key=_text(change.key), Flags=change.flags, Session=change.session, HasValue=change.has_value)
+def _add_key_fields(shown: Ordered, change: Change, values: bool) -> None:
+    shown.update(Key=_decode_key(change.key), Flags=change.flags, Session=change.session, HasValue=change.has_value)
     if change.previous_session:
         shown["PreviousSession"] = change.previous_session
     if values and change.has_value:
@@ -68,7 +68,7 @@ def _add_key(shown: Ordered, change: Change, values: bool) -> None:
             previous["Value"] = change.previous_value or b""
 
 
-def _add_catalog(shown: Ordered, change: Change) -> None:
+def _add_catalog_fields(shown: Ordered, change: Change) -> None:
     shown["Node"] = change.node
     if change.kind != "node":
         shown.update(ServiceID=change.service_id, ServiceName=change.service_name)
@@ -96,7 +96,7 @@ def plan_json(reply: RollbackReply, values: bool) -> Ordered:
     """Return the JSON form of the response to a rollback."""
     steps = []
     for step in reply.steps or ():
-        steps.append(shown := Ordered(Key=_text(step.key), Action=step.action))
+        steps.append(shown := Ordered(Key=_decode_key(step.key), Action=step.action))
         if step.action != "delete":
             shown["Flags"] = step.flags
             if values:
@@ -106,8 +106,8 @@ def plan_json(reply: RollbackReply, values: bool) -> Ordered:
         Done=reply.done,
         Reason=reply.refusal,
         Steps=steps,
-        Locked=[*map(_text, reply.locked or ())],
-        Missing=[*map(_text, reply.missing or ())],
-        Skipped=[Ordered(Key=_text(state.key), Reason=state.reason) for state in reply.skipped or ()],
-        Rewound=[Ordered(Key=_text(state.key), Reason=state.reason) for state in reply.rewound or ()],
+        Locked=[*map(_decode_key, reply.locked or ())],
+        Missing=[*map(_decode_key, reply.missing or ())],
+        Skipped=[Ordered(Key=_decode_key(state.key), Reason=state.reason) for state in reply.skipped or ()],
+        Rewound=[Ordered(Key=_decode_key(state.key), Reason=state.reason) for state in reply.rewound or ()],
     )

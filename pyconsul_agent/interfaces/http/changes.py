@@ -82,7 +82,7 @@ class Changes(ServerHandlers):
     def __init__(self, caller: Caller, defaults: Defaults) -> None:
         super().__init__(caller, defaults)
         self._pacer = Pacer()
-        self._last: dict[tuple[Form, bool, bool], tuple[IndexedChanges, bytes]] = {}
+        self._last_rendered: dict[tuple[Form, bool, bool], tuple[IndexedChanges, bytes]] = {}
 
     def routes(self) -> list[Route]:
         access = checked_by_servers("for each row, permission to read its subject; acl:read for actors")
@@ -105,14 +105,14 @@ class Changes(ServerHandlers):
         query = request.query
         if "prefix" not in query or "index" not in query:
             raise bad_request("a rollback needs index and prefix (use an empty prefix for all keys)")
-        planned_at = _number(query.get("cas"), "cas") if "cas" in query else 0
+        planned_at = _parse_number(query.get("cas"), "cas") if "cas" in query else 0
         if "cas" in query and not planned_at:
             raise bad_request("cas must be the Index of a dry run")
         rpc_request = RollbackRequest(
-            prefix=_raw(query.get("prefix")),
-            index=_number(query.get("index"), "index"),
+            prefix=_to_bytes(query.get("prefix")),
+            index=_parse_number(query.get("index"), "index"),
             history=query.get("history"),
-            dry_run=_is_on(request, "dry-run"),
+            dry_run=_is_flag_set(request, "dry-run"),
             planned_at=planned_at,
             **self._write_fields(request),
         )
@@ -122,7 +122,9 @@ class Changes(ServerHandlers):
             reply = RollbackReply(gone=NO_JOURNAL)
         if reply.gone:
             return self._json(Ordered(Index=reply.index, History=reply.history, Reason=reply.gone), request, status=410)
-        return self._json(plan_json(reply, _is_on(request, "values")), request, status=409 if reply.refusal else 200)
+        return self._json(
+            plan_json(reply, _is_flag_set(request, "values")), request, status=409 if reply.refusal else 200
+        )
 
     async def forget(self, request: Request) -> Response:
         """Erase the values of a key, or of all keys with a prefix, from all journals."""
@@ -130,7 +132,7 @@ class Changes(ServerHandlers):
         is_tree = "prefix" in request.query
         if is_tree and "key" in request.query:
             raise bad_request("specify key or prefix, not both")
-        key = _raw(request.query.get("prefix" if is_tree else "key"))
+        key = _to_bytes(request.query.get("prefix" if is_tree else "key"))
         if not (key or is_tree):
             raise bad_request("the key parameter is missing")
         method = HISTORY_FORGET_TREE if is_tree else HISTORY_FORGET
@@ -147,7 +149,7 @@ class Changes(ServerHandlers):
             reply = await read(self._caller, HISTORY_KEPT, rpc_request, error_headers=False)
         except UnknownMethod:
             raise HTTPError(501, OLD_LEADER) from None
-        return self._json(_kept_json(reply), request)
+        return self._json(_kept_values_json(reply), request)
 
     async def set_kept_prefixes(self, request: Request) -> Response:
         """Set the key prefixes whose values are recorded in the journal, on all servers."""
@@ -155,13 +157,13 @@ class Changes(ServerHandlers):
         body = decode_body(request, KeepBody)
         if (body.prefixes is None and not body.reset) or (body.prefixes and body.reset):
             raise bad_request("the body must have either Prefixes or Reset")
-        prefixes = tuple(map(_raw, body.prefixes or ()))
+        prefixes = tuple(map(_to_bytes, body.prefixes or ()))
         rpc_request = KeepRequest(prefixes=prefixes, reset=body.reset, erase=body.erase, **self._write_fields(request))
         try:
             reply = await self._caller.call(HISTORY_KEEP, rpc_request)
         except UnknownMethod:
             raise HTTPError(501, OLD_LEADER) from None
-        return self._json(_kept_json(reply), request, status=409 if reply.would_erase else 200)
+        return self._json(_kept_values_json(reply), request, status=409 if reply.would_erase else 200)
 
     async def get(self, request: Request) -> Response:
         """List the changes to keys, the catalog, config entries and ACLs after an index."""
@@ -177,7 +179,7 @@ class Changes(ServerHandlers):
                     raise
                 # A browser reconnects when a stream ends, but never after an error status. So report the error as an
                 # event.
-                return Response(200, _failure(error), EVENT_STREAM, dict(STREAM_HEADERS))
+                return Response(200, _failure_event(error), EVENT_STREAM, dict(STREAM_HEADERS))
         else:
             reply = await self._call(_non_blocking(rpc_request) if streams else rpc_request)
         headers, pretty = meta_headers(reply), self._defaults.pretty
@@ -185,25 +187,25 @@ class Changes(ServerHandlers):
             return json_response(_gone_json(reply), request, status=410, headers=headers, pretty=pretty)
         if streams:
             return Response(200, b"", EVENT_STREAM, headers | STREAM_HEADERS, self._stream(rpc_request, reply, style))
-        form = _pretty_page if pretty or "pretty" in request.query else _page
-        if _is_large(reply, SLICE_ROWS if form is _page else LARGE_ROW_COUNT):
-            return Response(200, b"", JSON, headers, self._document(rpc_request, reply, style), finite=True)
+        form = _render_pretty_page if pretty or "pretty" in request.query else _render_page
+        if _is_large(reply, SLICE_ROWS if form is _render_page else LARGE_ROW_COUNT):
+            return Response(200, b"", JSON, headers, self._stream_document(rpc_request, reply, style), finite=True)
         return Response(200, await self._render(form, reply, style), JSON, headers)
 
     async def _render(self, form: Form, reply: IndexedChanges, style: RenderOptions) -> bytes:
         """Render a reply. Readers with the same query receive the same reply in turn, so it is rendered only once."""
         if count_rows(reply.changes) > FEW_ROWS:
             await self._pacer.wait_turn()
-        last = self._last.get(how := (form, style.values, style.histories))
+        last = self._last_rendered.get(how := (form, style.values, style.histories))
         if last is None or last[0] is not reply:
-            last = self._last[how] = reply, form(reply, style)
+            last = self._last_rendered[how] = reply, form(reply, style)
         return last[1]
 
     def _parse_request(self, request: Request, streams: bool) -> ChangesRequest:
         """Parse and validate the query parameters. Raises HTTPError."""
         refuse_namespaces(request)
         query, fields = request.query, read_fields(request, self._defaults)
-        _refuse_repeated(request, SELECTORS)
+        _reject_repeated_params(request, SELECTORS)
         if fields["filter"]:
             raise bad_request(
                 "the filter parameter cannot be used here: select changes by kind, key, prefix, service or node"
@@ -214,7 +216,7 @@ class Changes(ServerHandlers):
         if unknown := [kind for kind in kinds if kind not in KINDS]:
             problem = f"unknown kind {quote(unknown[0])}: the kinds are {', '.join(KINDS)}"
             raise bad_request(problem, ErrorCode.UNKNOWN_CHANGE_KIND)
-        key, prefix = _raw(query.get("key")), _raw(query.get("prefix"))
+        key, prefix = _to_bytes(query.get("key")), _to_bytes(query.get("prefix"))
         if "key" in query and not key:
             raise bad_request("the key parameter must not be empty")
         if (key or prefix) and (query.get("service") or query.get("node")):
@@ -223,7 +225,7 @@ class Changes(ServerHandlers):
             raise bad_request("the key and prefix parameters only apply to kv changes, which were not requested")
         if kinds and not {"node", "service", "check"} & {*kinds} and (query.get("service") or query.get("node")):
             raise bad_request("service and node only apply to catalog changes, which were not requested")
-        before = _number(query.get("before"), "before") if "before" in query else 0
+        before = _parse_number(query.get("before"), "before") if "before" in query else 0
         if "before" in query and (streams or not before):
             raise bad_request("before must be an index above 0, and cannot be used with a stream")
         return ChangesRequest(
@@ -235,8 +237,8 @@ class Changes(ServerHandlers):
             service=query.get("service"),
             node=query.get("node"),
             limit=parse_limit(request, LIMIT_MAX),
-            newest=_is_on(request, "newest"),
-            values=_is_on(request, "values"),
+            newest=_is_flag_set(request, "newest"),
+            values=_is_flag_set(request, "values"),
             before=before,
             **_parse_newer_filters(request, kinds),
             **fields,
@@ -284,14 +286,14 @@ class Changes(ServerHandlers):
             reply = await self._read_next_part(asked, reply)
         return reply
 
-    async def _document(
+    async def _stream_document(
         self, asked: ChangesRequest, reply: IndexedChanges, style: RenderOptions
     ) -> AsyncIterator[bytes]:
         """Stream a large response, fetching each part when the client is ready for it.
 
         After an error, the closing brackets are missing, so a client cannot mistake the response for a complete one.
         """
-        yield _line(_head(reply))[:-1] + b',"Changes":['
+        yield _json_line(_page_header(reply))[:-1] + b',"Changes":['
         comma = b""
         while True:
             for batch in batches(reply.changes or ()):
@@ -324,16 +326,16 @@ class Changes(ServerHandlers):
                     position = replace(asked, after=reply.index, history=reply.history, min_query_index=reply.index)
                     reply = await self._call(position)
             except ConsulError as error:
-                yield _failure(error)
+                yield _failure_event(error)
                 return
-        yield b"event: gone\ndata: %s\n\n" % _line(_gone_json(reply))
+        yield b"event: gone\ndata: %s\n\n" % _json_line(_gone_json(reply))
 
 
-def _raw(text: str) -> bytes:
+def _to_bytes(text: str) -> bytes:
     return text.encode("utf-8", "surrogateescape")
 
 
-def _kept_json(reply: KeptPrefixes) -> Ordered:
+def _kept_values_json(reply: KeptPrefixes) -> Ordered:
     def texts(prefixes: tuple[bytes, ...] | None) -> list[str]:
         return [prefix.decode("utf-8", "surrogateescape") for prefix in prefixes or ()]
 
@@ -345,7 +347,7 @@ def _kept_json(reply: KeptPrefixes) -> Ordered:
     )
 
 
-def _refuse_repeated(request: Request, names: tuple[str, ...]) -> None:
+def _reject_repeated_params(request: Request, names: tuple[str, ...]) -> None:
     for name in names:
         if name in request.query and len(request.query.all(name)) > 1:
             raise bad_request(f"{name} is given more than once")
@@ -354,7 +356,7 @@ def _refuse_repeated(request: Request, names: tuple[str, ...]) -> None:
 def _reject_unknown_params(request: Request, *names: str) -> None:
     """Reject unknown parameters, so that a write with a misspelled `dry-run` or `cas` is not carried out."""
     refuse_namespaces(request)
-    _refuse_repeated(request, names)
+    _reject_repeated_params(request, names)
     for name, _ in request.query.pairs:
         if name not in (*names, "dc", "token", "pretty", "ns", "partition"):
             raise bad_request(f"unknown parameter {quote(name)}: the parameters are {', '.join(names)}")
@@ -373,10 +375,10 @@ def _parse_newer_filters(request: Request, kinds: tuple[str, ...]) -> dict[str, 
             raise bad_request("type and name only apply to config and acl changes, which were not requested")
         if any(query.get(name) for name in ("key", "prefix", "service", "node")):
             raise bad_request("the type and name parameters cannot be combined with key, prefix, service or node")
-    since_ns, until_ns = (_time_ns(query.get(name), name) if name in query else 0 for name in ("since", "until"))
+    since_ns, until_ns = (_parse_time_ns(query.get(name), name) if name in query else 0 for name in ("since", "until"))
     if 0 < until_ns < since_ns:
         raise bad_request("'until' must not be earlier than 'since'")
-    return {**texts, "since_ns": since_ns, "until_ns": until_ns, "node_checks": _is_on(request, "node-checks")}
+    return {**texts, "since_ns": since_ns, "until_ns": until_ns, "node_checks": _is_flag_set(request, "node-checks")}
 
 
 def _needs_actors(asked: ChangesRequest) -> bool:
@@ -385,7 +387,7 @@ def _needs_actors(asked: ChangesRequest) -> bool:
     return bool(narrows or {"config", "acl"} & {*(asked.kinds or ())})
 
 
-def _time_ns(text: str, name: str) -> int:
+def _parse_time_ns(text: str, name: str) -> int:
     try:
         time = parse_time(text.replace(" ", "+"))  # an unescaped "+" in the time zone arrives as a space
     except ValueError:
@@ -393,14 +395,14 @@ def _time_ns(text: str, name: str) -> int:
     return max(min(time.unix_seconds, SECONDS_MAX) * NANOSECONDS_PER_SECOND + time.nanoseconds, 1)
 
 
-def _number(text: str, name: str) -> int:
+def _parse_number(text: str, name: str) -> int:
     try:
         return parse_uint(text)
     except ValueError:
         raise HTTPError(400, f"Invalid {name}") from None
 
 
-def _is_on(request: Request, name: str) -> bool:
+def _is_flag_set(request: Request, name: str) -> bool:
     return name in request.query and request.query.get(name).lower() not in ("false", "0")
 
 
@@ -418,7 +420,7 @@ def _gone_json(reply: IndexedChanges) -> Ordered:
     return Ordered(Index=reply.index, History=reply.history, Reason=reply.gone)
 
 
-def _line(shown: Ordered) -> bytes:
+def _json_line(shown: Ordered) -> bytes:
     return gojson.encode(shown).rstrip()
 
 
@@ -426,20 +428,20 @@ def _is_large(reply: IndexedChanges, rows: int) -> bool:
     return bool(reply.rest) or count_rows(reply.changes) > rows
 
 
-def _head(reply: IndexedChanges) -> Ordered:
+def _page_header(reply: IndexedChanges) -> Ordered:
     since = Ordered(Index=reply.since_index, Time=reply.since_time)
     return Ordered(
         Index=reply.index, History=reply.history, Since=since, More=reply.more, Unattributed=reply.unattributed
     )
 
 
-def _page(reply: IndexedChanges, style: RenderOptions, *, pretty: bool = False) -> bytes:
-    shown = Ordered(_head(reply), Changes=[change_json(change, style) for change in reply.changes or ()])
+def _render_page(reply: IndexedChanges, style: RenderOptions, *, pretty: bool = False) -> bytes:
+    shown = Ordered(_page_header(reply), Changes=[change_json(change, style) for change in reply.changes or ()])
     return gojson.encode(shown, pretty=pretty)
 
 
-def _pretty_page(reply: IndexedChanges, style: RenderOptions) -> bytes:
-    return _page(reply, style, pretty=True)
+def _render_pretty_page(reply: IndexedChanges, style: RenderOptions) -> bytes:
+    return _render_page(reply, style, pretty=True)
 
 
 def _events(reply: IndexedChanges, style: RenderOptions) -> bytes:
@@ -451,18 +453,18 @@ def _event_pieces(reply: IndexedChanges, style: RenderOptions) -> Iterator[bytes
     changes = reply.changes or ()
     history = b"@" + reply.history.encode() if style.histories and reply.history else b""
     if reply.unattributed:
-        yield b"event: unattributed\ndata: %s\n\n" % _line(Ordered(Index=reply.index))
+        yield b"event: unattributed\ndata: %s\n\n" % _json_line(Ordered(Index=reply.index))
     following = chain((change.index for change in islice(changes, 1, None)), [reply.index if reply.rest else 0])
     for batch in batches(changes):
-        yield b"".join(_event(change, style, history, ends=next(following) != change.index) for change in batch)
+        yield b"".join(_render_event(change, style, history, ends=next(following) != change.index) for change in batch)
     if not reply.rest and (not changes or changes[-1].index != reply.index):
         yield b"id: %d%s\n\n" % (reply.index, history)
 
 
-def _event(change: Change, style: RenderOptions, history: bytes, *, ends: bool) -> bytes:
+def _render_event(change: Change, style: RenderOptions, history: bytes, *, ends: bool) -> bytes:
     """Render one event. `ends` says whether the change is the last of its commit."""
     inside = b"" if ends else b"-" + _change_hash(change)
-    return b"id: %d%s%s\ndata: %s\n\n" % (change.index, inside, history, _line(change_json(change, style)))
+    return b"id: %d%s%s\ndata: %s\n\n" % (change.index, inside, history, _json_line(change_json(change, style)))
 
 
 def _change_hash(change: Change) -> bytes:
@@ -478,11 +480,11 @@ def _change_hash(change: Change) -> bytes:
 def _parse_event_id(event_id: str) -> tuple[int, bytes]:
     """Parse an event ID into a commit index and a change hash, which may be empty."""
     number, has_mark, mark = event_id.partition("-")
-    index = _number(number, "Last-Event-ID")
+    index = _parse_number(number, "Last-Event-ID")
     if has_mark and not (index and len(mark) == 2 * MARK_BYTES and mark.isascii()):
         raise HTTPError(400, "Invalid Last-Event-ID")
     return index, mark.encode()
 
 
-def _failure(error: ConsulError) -> bytes:
-    return b"event: failure\ndata: %s\n\n" % _line(Ordered(Reason=str(error)))
+def _failure_event(error: ConsulError) -> bytes:
+    return b"event: failure\ndata: %s\n\n" % _json_line(Ordered(Reason=str(error)))

@@ -64,7 +64,7 @@ def _struct_for_kind(kind: str, presented: Presented) -> type[ConfigEntry] | Non
     return struct_for_kind(kind) if presented.later_entries or kind in REFERENCE_KINDS else None
 
 
-def _is_hidden(kind: str, presented: Presented) -> bool:
+def _is_hidden_kind(kind: str, presented: Presented) -> bool:
     """Return True for a kind that we know, but the presented version of Consul does not."""
     needs = KINDS[kind].needs if kind in KINDS else ""
     return bool(needs) and not getattr(presented, needs)
@@ -127,30 +127,30 @@ def _has_null(value: Any) -> bool:
 def entry_json(entry: ConfigEntry, presented: Presented = DEFAULT) -> Any:
     """Return the JSON form of an entry. Consul 1.16 shows two of its newer fields even when they are empty."""
     if entry_kind(entry) in WITHOUT_KIND:
-        return Ordered({"Kind": entry_kind(entry), **_ordered(render(entry))})
+        return Ordered({"Kind": entry_kind(entry), **_preserve_order(render(entry))})
     if not presented.empty_entry_fields or not isinstance(entry, ProxyConfigEntry | ServiceConfigEntry):
         return entry
-    shown = _ordered(render(entry))
+    shown = _preserve_order(render(entry))
     if isinstance(entry, ProxyConfigEntry):
-        return _with_member(shown, "AccessLogs", {}, after="Expose")
+        return _with_json_field(shown, "AccessLogs", {}, after="Expose")
     upstreams = shown.get("UpstreamConfig", {})
     if "Overrides" in upstreams:
         upstreams["Overrides"] = [
-            _with_member(override, "Peer", "", after="Name") for override in upstreams["Overrides"]
+            _with_json_field(override, "Peer", "", after="Name") for override in upstreams["Overrides"]
         ]
     if "Defaults" in upstreams:
-        upstreams["Defaults"] = _with_member(upstreams["Defaults"], "Peer", "", after="Name")
+        upstreams["Defaults"] = _with_json_field(upstreams["Defaults"], "Peer", "", after="Name")
     return shown
 
 
-def _ordered(rendered: Any) -> Any:
+def _preserve_order(rendered: Any) -> Any:
     """Wrap a rendered value so that its members keep their order when it is rendered again."""
     if isinstance(rendered, dict):
-        return Ordered({name: _ordered(item) for name, item in rendered.items()})
-    return [_ordered(item) for item in rendered] if isinstance(rendered, list) else rendered
+        return Ordered({name: _preserve_order(item) for name, item in rendered.items()})
+    return [_preserve_order(item) for item in rendered] if isinstance(rendered, list) else rendered
 
 
-def _with_member(shown: Ordered, name: str, empty: Any, *, after: str) -> Ordered:
+def _with_json_field(shown: Ordered, name: str, empty: Any, *, after: str) -> Ordered:
     members = list(shown.items())
     if name not in shown:
         members.insert(list(shown).index(after) + 1 if after in shown else 0, (name, empty))
@@ -175,7 +175,7 @@ class ConfigEntries(ServerHandlers):
             entry = decode_entry(parse(request.body), self._defaults.presented)
         except ValueError as error:
             raise bad_request(f"Request decoding failed: {error}") from None
-        self._require_stored(entry)
+        self._require_storable(entry)
         op = "upsert"
         if text := request.query.get("cas"):
             entry = replace(entry, modify_index=parse_parameter(parse_uint, text, 500))
@@ -184,7 +184,7 @@ class ConfigEntries(ServerHandlers):
         done = await self._caller.call(CONFIG_ENTRY_APPLY, rpc_request)
         return self._json(done, request)
 
-    def _require_stored(self, entry: ConfigEntry) -> None:
+    def _require_storable(self, entry: ConfigEntry) -> None:
         """Raise HTTPError for a kind or field that a server would drop, or reject with a less helpful error."""
         from pyconsul_agent.structs.config_effect import required_feature
 
@@ -197,7 +197,7 @@ class ConfigEntries(ServerHandlers):
         fields = self._read_fields(request)
         rpc_request = ConfigEntryQuery(kind=kind, name=name, **fields)
         presented = self._defaults.presented
-        if _is_hidden(kind, presented):
+        if _is_hidden_kind(kind, presented):
             raise HTTPError(500, f"invalid config entry kind: {kind}")
         if not slash:
             listed = await self._list(rpc_request)
@@ -232,7 +232,7 @@ class ConfigEntries(ServerHandlers):
         form = _struct_for_kind(kind, self._defaults.presented)
         if form is None:
             raise HTTPError(400, f"invalid config entry kind: {kind}")
-        entry: ConfigEntry = MeshConfigEntry() if form is MeshConfigEntry else _named(form, name)
+        entry: ConfigEntry = MeshConfigEntry() if form is MeshConfigEntry else _entry_with_name(form, name)
         if cas := self._defaults.presented.config_delete_cas and request.query.get("cas"):
             require_of_servers("config_delete_cas", "deleting with cas", self._defaults)
             entry = replace(entry, modify_index=parse_parameter(parse_uint, cas, 500))
@@ -243,6 +243,6 @@ class ConfigEntries(ServerHandlers):
         return self._json(reply.deleted if cas else {}, request)
 
 
-def _named(form: Any, name: str) -> ConfigEntry:
+def _entry_with_name(form: Any, name: str) -> ConfigEntry:
     entry: ConfigEntry = form(name=name)
     return entry

@@ -43,7 +43,7 @@ class CAEndpoints(CachingHandlers):
 
     def __init__(self, caller: Caller, defaults: Defaults, cache: Cache, leaves: LeafSource) -> None:
         super().__init__(caller, defaults, cache)
-        self._leaves = leaves
+        self._leaf_source = leaves
 
     def routes(self) -> list[Route]:
         configuration = (("GET", self.configuration), ("PUT", self.set_configuration))
@@ -100,7 +100,7 @@ class CAEndpoints(CachingHandlers):
             await self._cache.get(CA_ROOTS, DCSpecificRequest(datacenter=rpc_request.datacenter))
         finally:
             require_allowed(request.rights.service_write(name), "service:write", name)
-        found = await self._leaves(name, rpc_request)
+        found = await self._leaf_source(name, rpc_request)
         return self._json(found.value, request, {**found.headers, "X-Consul-Index": str(found.value.modify_index)})
 
 

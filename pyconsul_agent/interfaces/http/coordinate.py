@@ -54,7 +54,7 @@ class Coordinates(ServerHandlers):
         self._refuse_if_disabled()
         rpc_request = datacenter_read(request, self._defaults)
         reply = await read(self._caller, COORDINATE_LIST_NODES, rpc_request)
-        rows = self._of_segment(request, reply.coordinates or ())
+        rows = self._filter_by_segment(request, reply.coordinates or ())
         return self._json(rows, request, meta_headers(reply))
 
     async def node(self, request: Request) -> Response:
@@ -64,13 +64,13 @@ class Coordinates(ServerHandlers):
         node = request.path.removeprefix("/v1/coordinate/node/")
         rpc_request = NodeSpecificRequest(node=node, **fields)
         reply = await read(self._caller, COORDINATE_NODE, rpc_request)
-        rows = self._of_segment(request, reply.coordinates or ())
+        rows = self._filter_by_segment(request, reply.coordinates or ())
         if not rows:
             return Response(404, headers=meta_headers(reply) if self._defaults.presented.coordinate_404_index else {})
         return self._json(rows, request, meta_headers(reply))
 
     @staticmethod
-    def _of_segment(request: Request, rows: tuple[Coordinate, ...]) -> list[Coordinate]:
+    def _filter_by_segment(request: Request, rows: tuple[Coordinate, ...]) -> list[Coordinate]:
         if "segment" not in request.query:
             return list(rows)
         wanted = request.query.get("segment")

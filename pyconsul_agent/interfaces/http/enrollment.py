@@ -44,19 +44,19 @@ class EnrollmentEndpoints:
 
     async def backup_key(self, request: Request) -> Response:
         """On an enrolled agent: return the backup key, with the private keys while the servers hold them."""
-        return await self._respond(request, BACKUP_KEY, OperatorRequest())
+        return await self._call_and_respond(request, BACKUP_KEY, OperatorRequest())
 
     async def set_backup_key(self, request: Request) -> Response:
         """On an enrolled agent: encrypt later backups to the public key in `Subject`. Use `cluster rotate backup`."""
-        return await self._respond(request, SET_BACKUP_KEY, _body(request))
+        return await self._call_and_respond(request, SET_BACKUP_KEY, _decode_request(request))
 
     async def issue(self, request: Request) -> Response:
         """On an enrolled agent: issue credentials for the name `Subject`, with `Role`, `CSR` and `TTL` in seconds."""
-        return await self._respond(request, enrollment.ISSUE, _body(request))
+        return await self._call_and_respond(request, enrollment.ISSUE, _decode_request(request))
 
     async def machines(self, request: Request) -> Response:
         """On an enrolled agent: list the machines and the progress of any rotation."""
-        return await self._respond(request, enrollment.PROGRESS, OperatorRequest())
+        return await self._call_and_respond(request, enrollment.PROGRESS, OperatorRequest())
 
     async def remove(self, request: Request) -> Response:
         """On an enrolled agent: begin the removal of the machine that `Subject` names."""
@@ -65,46 +65,46 @@ class EnrollmentEndpoints:
         # progress.
         for _ in range(REMOVAL_REPEATS_MAX):
             with suppress(Disconnected):
-                return await self._respond(request, enrollment.REMOVE, asked)
-        return await self._respond(request, enrollment.REMOVE, asked)
+                return await self._call_and_respond(request, enrollment.REMOVE, asked)
+        return await self._call_and_respond(request, enrollment.REMOVE, asked)
 
     async def plan_removal(self, request: Request) -> Response:
         """On an enrolled agent: show what the removal of the machine `Subject` would do. It changes nothing."""
-        return await self._respond(request, enrollment.PLAN_REMOVAL, self._of_another_machine(request))
+        return await self._call_and_respond(request, enrollment.PLAN_REMOVAL, self._of_another_machine(request))
 
     async def retire(self, request: Request) -> Response:
         """On an enrolled agent: retire the machine `Subject`, which must be gone."""
-        return await self._respond(request, enrollment.RETIRE, _body(request))
+        return await self._call_and_respond(request, enrollment.RETIRE, _decode_request(request))
 
     async def rotate(self, request: Request) -> Response:
         """On an enrolled agent: begin the rotation of `Subject`, which is `admin`, `ca` or `gossip`."""
-        return await self._respond(request, enrollment.ROTATE, _body(request))
+        return await self._call_and_respond(request, enrollment.ROTATE, _decode_request(request))
 
     async def take_over(self, request: Request) -> Response:
         """On an enrolled agent, after a restore or a recovery: declare the earlier servers lost."""
-        return await self._respond(request, enrollment.TAKE_OVER, OperatorRequest())
+        return await self._call_and_respond(request, enrollment.TAKE_OVER, OperatorRequest())
 
     async def tokens(self, request: Request) -> Response:
         """On an enrolled agent: list the join tokens that have not expired, without their secrets."""
-        return await self._respond(request, enrollment.TOKEN_LIST, OperatorRequest())
+        return await self._call_and_respond(request, enrollment.TOKEN_LIST, OperatorRequest())
 
     async def create(self, request: Request) -> Response:
         """On an enrolled agent: create a join token for role `Subject`, with `Uses`, `TTL` and `RetireAfter` (s)."""
-        asked = _body(request)
+        asked = _decode_request(request)
         method = enrollment.EPHEMERAL_TOKEN_CREATE if asked.retire_after_s else enrollment.TOKEN_CREATE
-        return await self._respond(request, method, asked)
+        return await self._call_and_respond(request, method, asked)
 
     async def revoke(self, request: Request) -> Response:
         """On an enrolled agent: revoke the join token whose ID is `Subject`."""
-        return await self._respond(request, enrollment.TOKEN_REVOKE, _body(request))
+        return await self._call_and_respond(request, enrollment.TOKEN_REVOKE, _decode_request(request))
 
     def _of_another_machine(self, request: Request) -> OperatorRequest:
-        asked = _body(request)
+        asked = _decode_request(request)
         if asked.subject.lower() == self._defaults.node_name.lower():
             raise bad_request("an agent cannot monitor its own removal: run this on another machine")
         return asked
 
-    async def _respond(
+    async def _call_and_respond(
         self, request: Request, method: Method[OperatorRequest, Any], asked: OperatorRequest
     ) -> Response:
         try:
@@ -115,5 +115,5 @@ class EnrollmentEndpoints:
         return json_response(reply, request, pretty=self._defaults.pretty)
 
 
-def _body(request: Request) -> OperatorRequest:
+def _decode_request(request: Request) -> OperatorRequest:
     return decode_body(request, OperatorRequest, prefixed=True)

@@ -35,7 +35,7 @@ class EventEndpoints(ServerHandlers):
     ) -> None:
         super().__init__(caller, defaults)
         self._events = events
-        self._uuid = uuid
+        self._new_uuid = uuid
 
     def routes(self) -> list[Route]:
         return [
@@ -48,7 +48,7 @@ class EventEndpoints(ServerHandlers):
         name = name_in_path(request, FIRE, "Missing name")
         query = request.query
         event = Event(
-            id=self._uuid(),
+            id=self._new_uuid(),
             name=name,
             payload=request.body or None,
             node_filter=query.get("node"),
@@ -75,23 +75,25 @@ class EventEndpoints(ServerHandlers):
         limit_s = seconds(fields["max_query_time"] or self._defaults.wait_max)
         if known:
             deadline = asyncio.get_running_loop().time() + limit_s
-            await self._events.arrivals.until(lambda: _index(self._visible(name, request.rights)) != known, deadline)
-        shown = self._visible(name, request.rights)
+            await self._events.arrivals.until(
+                lambda: _last_event_index(self._visible_events(name, request.rights)) != known, deadline
+            )
+        shown = self._visible_events(name, request.rights)
         # anonymous callers must not learn of hidden events
         is_anonymous = request.caller is None or request.caller.is_anonymous
         total = len(shown) if is_anonymous else len(self._events.list(name))
         headers = filtered_headers(request, self._defaults, len(shown), total)
-        headers["X-Consul-Index"] = str(_index(shown))
+        headers["X-Consul-Index"] = str(_last_event_index(shown))
         rows = [event_json(event) for event in shown]
         return self._json(rows, request, headers)
 
-    def _visible(self, name: str, rights: Authorizer) -> Sequence[Event]:
+    def _visible_events(self, name: str, rights: Authorizer) -> Sequence[Event]:
         if rights.events.highest < READ:
             return []
         return [event for event in self._events.list(name) if rights.event_read(event.name)]
 
 
-def _index(events: Sequence[Event]) -> int:
+def _last_event_index(events: Sequence[Event]) -> int:
     return events[-1].index if events else 1
 
 

@@ -76,13 +76,13 @@ class Health(CachingHandlers):
         fields = self._read_fields(request, discovery=True)
         node = name_in_path(request, "/v1/health/node/", "Missing node name")
         rpc_request = NodeSpecificRequest(node=node, peer_name=known_peer(request, self._defaults), **fields)
-        return self._checks(request, await read(self._caller, HEALTH_NODE_CHECKS, rpc_request), rpc_request)
+        return self._checks_response(request, await read(self._caller, HEALTH_NODE_CHECKS, rpc_request), rpc_request)
 
     async def checks(self, request: Request) -> Response:
         """List the checks of a service."""
         rpc_request = service_request(request, self._defaults, "/v1/health/checks/", with_tags=False)
         rpc_request = replace(rpc_request, peer_name=known_peer(request, self._defaults))
-        return self._checks(request, await read(self._caller, HEALTH_SERVICE_CHECKS, rpc_request), rpc_request)
+        return self._checks_response(request, await read(self._caller, HEALTH_SERVICE_CHECKS, rpc_request), rpc_request)
 
     async def state(self, request: Request) -> Response:
         """List the checks in the given state, or all checks for `any`."""
@@ -95,7 +95,9 @@ class Health(CachingHandlers):
             peer_name=known_peer(request, self._defaults),
             **fields,
         )
-        return self._checks(request, await read(self._caller, HEALTH_CHECKS_IN_STATE, rpc_request), rpc_request)
+        return self._checks_response(
+            request, await read(self._caller, HEALTH_CHECKS_IN_STATE, rpc_request), rpc_request
+        )
 
     async def service(self, request: Request) -> Response:
         """List the instances of a service with their checks."""
@@ -126,7 +128,7 @@ class Health(CachingHandlers):
             reply = replace(reply, known_leader=False, last_contact=Duration(0), backend=STREAMING)
         headers = {**meta_headers(reply, asked), **more}
         nodes = of_peer(reply.nodes or (), asked.peer_name)
-        passing, pretty = _passing(request, headers), self._defaults.pretty or "pretty" in request.query
+        passing, pretty = _parse_passing(request, headers), self._defaults.pretty or "pretty" in request.query
         each = _newer_instance_json if self._defaults.presented.empty_peer_fields else _instance_json
         if len(nodes) > LARGE_ROW_COUNT or rendering is None:
             rows = await run_paced(only_passing(nodes)) if passing else nodes
@@ -143,7 +145,7 @@ class Health(CachingHandlers):
         waits = asked.use_cache or asked.min_query_index > 0
         return self._defaults.use_streaming and waits and cache.can_be_followed(asked)
 
-    def _checks(self, request: Request, reply: IndexedHealthChecks, asked: QueryOptions) -> Response:
+    def _checks_response(self, request: Request, reply: IndexedHealthChecks, asked: QueryOptions) -> Response:
         checks, headers = reply.health_checks or (), meta_headers(reply, asked)
         return json_response(checks, request, headers=headers, pretty=self._defaults.pretty, each=check_json)
 
@@ -163,7 +165,7 @@ def _newer_instance_json(node: CheckServiceNode) -> object:
     return full_instance_json(_instance_json(node))
 
 
-def _passing(request: Request, headers: dict[str, str]) -> bool:
+def _parse_passing(request: Request, headers: dict[str, str]) -> bool:
     if "passing" not in request.query:
         return False
     text = request.query.get("passing")

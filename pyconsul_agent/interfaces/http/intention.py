@@ -65,12 +65,12 @@ class Intentions(ServerHandlers):
     async def match(self, request: Request) -> Response:
         """List the intentions that apply to each given name."""
         fields = self._read_fields(request)
-        by = _required(request, "by")
+        by = _required_param(request, "by")
         if by not in ("source", "destination"):
             raise HTTPError(500, "'by' parameter must be one of 'source' or 'destination'")
-        _required(request, "name")
+        _required_param(request, "name")
         given = request.query.all("name")
-        names = [_name_of("name", text, self._defaults, "match entry") for text in given]
+        names = [_parse_service_name("name", text, self._defaults, "match entry") for text in given]
         partition = NAMESPACE if self._defaults.presented.intention_matches_name_peer else None
         entries = tuple(
             IntentionMatchEntry(partition=partition, namespace=NAMESPACE, name=name, knows_header_fields=True)
@@ -146,18 +146,18 @@ class Intentions(ServerHandlers):
     async def create(self, request: Request) -> Response:
         """Create an intention with a new ID."""
         try:
-            row = _body(request)
+            row = _parse_body(request)
         except ValueError as error:
             raise HTTPError(500, f"Failed to decode request body: {error}") from None
         if not row.destination_name and self._defaults.presented.intention_needs_destination:
             raise PermissionDenied  # compat: an intention without a destination is always denied
-        identity = await self._apply(request, "create", _plain_names(row))
+        identity = await self._apply(request, "create", _with_default_namespace(row))
         return self._json(Ordered(ID=identity), request)
 
     async def put(self, request: Request) -> Response:
         """Update an intention by ID."""
         row = replace(self._decode_intention(request), id=request.path[len(PREFIX) :])
-        await self._apply(request, "update", _plain_names(row))
+        await self._apply(request, "update", _with_default_namespace(row))
         return self._json(Ordered(ID=row.id), request)
 
     async def put_exact(self, request: Request) -> Response:
@@ -181,7 +181,7 @@ class Intentions(ServerHandlers):
 
     def _decode_intention(self, request: Request) -> Intention:
         try:
-            return _body(request)
+            return _parse_body(request)
         except ValueError as error:
             raise bad_request(f"Request decode failed: {error}") from None
 
@@ -193,14 +193,14 @@ class Intentions(ServerHandlers):
         return await self._caller.call(INTENTION_APPLY, rpc_request)
 
 
-def _body(request: Request) -> Intention:
+def _parse_body(request: Request) -> Intention:
     value = parse(request.body)
     if isinstance(value, dict):
         value = {name: item for name, item in value.items() if name.lower() not in SET_BY_SERVERS}
     return decode(Intention, value)
 
 
-def _plain_names(row: Intention) -> Intention:
+def _with_default_namespace(row: Intention) -> Intention:
     """Return the intention with both sides in the default namespace. Raises HTTPError for any other namespace."""
     for side, namespace in (("SourceNS", row.source_ns), ("DestinationNS", row.destination_ns)):
         if namespace not in ("", NAMESPACE):
@@ -208,7 +208,7 @@ def _plain_names(row: Intention) -> Intention:
     return replace(row, source_ns=NAMESPACE, destination_ns=NAMESPACE)
 
 
-def _required(request: Request, name: str) -> str:
+def _required_param(request: Request, name: str) -> str:
     value = request.query.get(name)
     if not value:
         raise HTTPError(500, f"required query parameter '{name}' not set")
@@ -218,13 +218,13 @@ def _required(request: Request, name: str) -> str:
 def _source_and_destination(request: Request, defaults: Defaults, *, is_check: bool = False) -> tuple[str, str]:
     """Return the names in the `source` and `destination` parameters."""
     source, destination = (
-        _name_of(side, _required(request, side), defaults, side if is_check else "")
+        _parse_service_name(side, _required_param(request, side), defaults, side if is_check else "")
         for side in ("source", "destination")
     )
     return source, destination
 
 
-def _name_of(parameter: str, text: str, defaults: Defaults, subject: str) -> str:
+def _parse_service_name(parameter: str, text: str, defaults: Defaults, subject: str) -> str:
     """Parse a name, optionally prefixed with a namespace and, in later versions, a partition. Raises HTTPError.
 
     Errors refer to the name as `subject` or, if that is empty, by the intention's field name.

@@ -21,7 +21,7 @@ from pyconsul_agent.wire.go.gotypes import parse_bool, quote
 RELAY_FACTOR_MAX = 5
 
 
-class _Body(GoStruct):
+class _KeyRequestBody(GoStruct):
     """The body of a request that changes the keyring."""
 
     key: str = wire("Key", default="")
@@ -40,39 +40,39 @@ class Keyring:
 
     async def list(self, request: Request) -> Response:
         """List the keys of every pool, with the number of members that have each."""
-        answers = await self._operate(request, "list")
+        answers = await self._run_key_operation(request, "list")
         return json_response([_keyring_json(answer) for answer in answers], request, pretty=self._defaults.pretty)
 
     async def install(self, request: Request) -> Response:
         """Install a key on every member."""
-        await self._operate(request, "install")
+        await self._run_key_operation(request, "install")
         return Response()
 
     async def use(self, request: Request) -> Response:
         """Make an installed key the primary key."""
-        await self._operate(request, "use")
+        await self._run_key_operation(request, "use")
         return Response()
 
     async def remove(self, request: Request) -> Response:
         """Remove a key that is not the primary key from every member."""
-        await self._operate(request, "remove")
+        await self._run_key_operation(request, "remove")
         return Response()
 
-    async def _operate(self, request: Request, operation: str) -> Sequence[KeyringResponse]:
-        key = "" if operation == "list" else decode_body(request, _Body, prefixed=True).key
+    async def _run_key_operation(self, request: Request, operation: str) -> Sequence[KeyringResponse]:
+        key = "" if operation == "list" else decode_body(request, _KeyRequestBody, prefixed=True).key
         rpc_request = KeyringRequest(
             operation=operation,
             key=key,
             datacenter=self._defaults.datacenter,
             relay_factor=_relay_factor(request),
-            local_only=_local_only(request, operation),
+            local_only=_parse_local_only(request, operation),
             token=request_token(request, self._defaults),
         )
         if not (self._delegate.is_server or self._defaults.presented.keyring_at_clients):
             raise RPCError("keyring operations must run against a server node")
         reply = await self._delegate.call(INTERNAL_KEYRING_OPERATION, rpc_request)
         answers = reply.responses or ()
-        if problems := _problems(answers):
+        if problems := _failure_message(answers):
             raise HTTPError(500, problems)
         return answers
 
@@ -88,7 +88,7 @@ def _relay_factor(request: Request) -> int:
     return int(text)
 
 
-def _local_only(request: Request, operation: str) -> bool:
+def _parse_local_only(request: Request, operation: str) -> bool:
     text = request.query.get("local-only")
     if not text:
         return False
@@ -102,7 +102,7 @@ def _local_only(request: Request, operation: str) -> bool:
     return wanted
 
 
-def _problems(answers: Sequence[KeyringResponse]) -> str | None:
+def _failure_message(answers: Sequence[KeyringResponse]) -> str | None:
     """Return the failures of all pools as one message, or None if there are none."""
     lines = []
     for answer in answers:

@@ -120,9 +120,9 @@ class KV:
         key = _key(request, self._defaults)
         query = request.query
         if query.pairs and ("limit" in query or "after" in query) and ("keys" in query or "recurse" in query):
-            return await self._page(request, KeyPageRequest(prefix=key, **fields))
+            return await self._page_response(request, KeyPageRequest(prefix=key, **fields))
         if "keys" in request.query:
-            return await self._keys(request, key, KeyListRequest(prefix=key, **fields))
+            return await self._list_keys(request, key, KeyListRequest(prefix=key, **fields))
         method = KVS_LIST if "recurse" in request.query else KVS_GET
         if method is KVS_GET and not key:
             raise HTTPError(400, "Missing key name")
@@ -136,7 +136,7 @@ class KV:
             return Response(200, reply.entries[0].value or b"", "text/plain", {**headers, **RAW_HEADERS})
         return json_response(reply.entries, request, headers=headers, pretty=self._defaults.pretty, each=_entry_json)
 
-    async def _keys(self, request: Request, prefix: bytes, asked: KeyListRequest) -> Response:
+    async def _list_keys(self, request: Request, prefix: bytes, asked: KeyListRequest) -> Response:
         asked = replace(asked, seperator=_separator(request))
         reply = await read(self._caller, KVS_LIST_KEYS, asked, error_headers=False)
         headers = meta_headers(reply)
@@ -144,7 +144,7 @@ class KV:
             return Response(404, headers=headers)
         return json_response(reply.keys or (), request, headers=headers, pretty=self._defaults.pretty)
 
-    async def _page(self, request: Request, asked: KeyPageRequest) -> Response:
+    async def _page_response(self, request: Request, asked: KeyPageRequest) -> Response:
         asked = replace(
             asked,
             names_only="keys" in request.query,
@@ -169,7 +169,7 @@ class KV:
         operation, index, session, flags = "set", 0, "", 0
         query = request.query
         if query.pairs:
-            _refuse_conflicts(request, "cas", "acquire", "release")
+            _reject_conflicting_params(request, "cas", "acquire", "release")
             if "flags" in query:
                 flags = parse_parameter(parse_uint, query.get("flags"), 500)
             if "cas" in query:
@@ -197,7 +197,7 @@ class KV:
             datacenter=request_datacenter(request, self._defaults),
             op=operation,
             dir_ent=entry,
-            expire_after=_expire_after(request),
+            expire_after=_parse_expire_after(request),
             token=request_token(request, self._defaults),
         )
         try:
@@ -212,7 +212,7 @@ class KV:
         """Delete a key, a whole prefix (`recurse`), or a key at an index (`cas`)."""
         refuse_namespaces(request)
         key = _key(request, self._defaults)
-        _refuse_conflicts(request, "recurse", "cas")
+        _reject_conflicting_params(request, "recurse", "cas")
         operation, index = "delete", 0
         if "recurse" in request.query:
             # compat: Consul ignores these and deletes everything.
@@ -239,7 +239,7 @@ class KV:
         return json_response(answer, request, pretty=self._defaults.pretty)
 
 
-def _expire_after(request: Request) -> Duration:
+def _parse_expire_after(request: Request) -> Duration:
     """Return the parameter `expire-after`. Raises HTTPError."""
     if len(request.query.all("expire-after")) > 1:
         raise HTTPError(400, "expire-after is given more than once")
@@ -286,7 +286,7 @@ def validate_key(key: bytes) -> None:
         raise HTTPError(400, "Invalid key name: it has a path segment '..' (see disable_kv_key_validation)")
 
 
-def _refuse_conflicts(request: Request, *names: str) -> None:
+def _reject_conflicting_params(request: Request, *names: str) -> None:
     if sum(name in request.query for name in names) > 1:
         raise HTTPError(400, f"Conflicting flags: {request.query.encode()}")
 

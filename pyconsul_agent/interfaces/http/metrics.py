@@ -80,8 +80,8 @@ class MetricsEndpoints:
 
     async def stream(self, request: Request) -> Response:
         """Stream the metrics of each interval, one JSON object per line, until the client disconnects."""
-        return Response(stream=self._lines())
+        return Response(stream=self._stream_json_lines())
 
-    async def _lines(self) -> AsyncIterator[bytes]:
+    async def _stream_json_lines(self) -> AsyncIterator[bytes]:
         async for interval in self._metrics.stream():
             yield gojson.encode(in_order(interval_json(interval))) + b"\n"

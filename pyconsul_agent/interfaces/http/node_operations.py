@@ -35,21 +35,21 @@ class NodeOperationEndpoints(ServerHandlers):
 
     async def maintenance(self, request: Request) -> Response:
         """Put a node, or one of its services, in or out of maintenance."""
-        enable = parse_parameter(parse_bool, _required(request, "enable"), 400, "Invalid value for enable: ")
+        enable = parse_parameter(parse_bool, _required_param(request, "enable"), 400, "Invalid value for enable: ")
         reason = request.query.get("reason") if enable else ""
         if len(reason) > REASON_CHARACTERS_MAX:
             raise HTTPError(400, f"The reason is longer than {REASON_CHARACTERS_MAX} characters")
         # An empty `service`, as from an unset variable in a script, must not drain the whole node.
-        service_id = _required(request, "service") if "service" in request.query else ""
+        service_id = _required_param(request, "service") if "service" in request.query else ""
         action = ENABLE_MAINTENANCE if enable else DISABLE_MAINTENANCE
         return await self._submit(request, Order(action=action, service_id=service_id, reason=reason))
 
     async def deregister(self, request: Request) -> Response:
         """Deregister a service from a node."""
-        return await self._submit(request, Order(action=DEREGISTER, service_id=_required(request, "service")))
+        return await self._submit(request, Order(action=DEREGISTER, service_id=_required_param(request, "service")))
 
     async def _submit(self, request: Request, order: Order) -> Response:
-        rpc_request = OrderRequest(node=_required(request, "node"), order=order, **self._write_fields(request))
+        rpc_request = OrderRequest(node=_required_param(request, "node"), order=order, **self._write_fields(request))
         try:
             outcome = await self._caller.call(ORDER_GIVE, rpc_request)
         except UnknownMethod:
@@ -62,7 +62,7 @@ class NodeOperationEndpoints(ServerHandlers):
         return self._json(Ordered(ChangedBy=outcome.changed_by, Note=outcome.note), request)
 
 
-def _required(request: Request, name: str) -> str:
+def _required_param(request: Request, name: str) -> str:
     if value := request.query.get(name):
         return value
     raise HTTPError(400, f"Missing value for {name}")

@@ -40,27 +40,27 @@ class NonAPIPaths:
         presented: Presented = REFERENCE,
     ) -> None:
         """Set up the paths. If `gate` is None, ACLs are disabled and any client may fetch the profiles, if enabled."""
-        self._presented = presented
+        self._presented_version = presented
         self._ui = ui
         self._profiles = profiles
-        self._gate = gate
+        self._acl_gate = gate
 
     def set_ui(self, ui: UIFiles | None) -> None:
         """Enable, replace or disable the web interface after a configuration reload."""
         self._ui = ui
 
     async def __call__(self, request: Request) -> Response | None:
-        response = await self._answer(request)
-        if response is None and self._presented.explains_unknown_paths:
+        response = await self._serve_path(request)
+        if response is None and self._presented_version.explains_unknown_paths:
             return text_response(UNKNOWN_ROUTE if "/v1/" in request.path else UNKNOWN_PATH, status=404)
         return response
 
-    async def _answer(self, request: Request) -> Response | None:
+    async def _serve_path(self, request: Request) -> Response | None:
         path = request.path
         if path.startswith("/debug/pprof/"):
-            return await self._debug(request)
+            return await self._serve_debug(request)
         ui = self._ui
-        if ui is None and self._presented.explains_unknown_paths:
+        if ui is None and self._presented_version.explains_unknown_paths:
             return text_response(UI_DISABLED_TEXT) if path == "/" else None
         if ui is None:
             if path == "/":
@@ -75,10 +75,12 @@ class NonAPIPaths:
             return Response(200, ROBOTS, TEXT, {"Accept-Ranges": "bytes", **ui.dated})
         return None
 
-    async def _debug(self, request: Request) -> Response:
+    async def _serve_debug(self, request: Request) -> Response:
         if self._profiles is None:
-            response = Response(404) if self._presented.disabled_profiles_404 else text_response(ACLS_OFF, status=401)
-        elif self._gate is not None and not await self._gate.admits(PROFILES, request):
+            response = (
+                Response(404) if self._presented_version.disabled_profiles_404 else text_response(ACLS_OFF, status=401)
+            )
+        elif self._acl_gate is not None and not await self._acl_gate.admits(PROFILES, request):
             response = Response(403)
         else:
             response = self._profiles.answer(request)

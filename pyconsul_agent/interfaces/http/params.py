@@ -148,7 +148,7 @@ def read_fields(request: Request, defaults: Defaults, *, discovery: bool = False
     )
     _parse_consistency(request, defaults, fields, discovery)
     _parse_cache_control(request, defaults, fields)
-    _wait(request, defaults, fields)
+    _parse_blocking_options(request, defaults, fields)
     return fields
 
 
@@ -209,7 +209,7 @@ def _parse_cache_control(request: Request, defaults: Defaults, fields: ReadField
                 fields["stale_if_error"] = span
 
 
-def _wait(request: Request, defaults: Defaults, fields: ReadFields) -> None:
+def _parse_blocking_options(request: Request, defaults: Defaults, fields: ReadFields) -> None:
     if not request.query.pairs:
         return
     if text := request.query.get("wait"):

@@ -70,13 +70,13 @@ class PeeringEndpoints(ServerHandlers):
 
     async def generate_token(self, request: Request) -> Response:
         """Generate a token, with which another cluster can peer with this one."""
-        rpc_request = self._arguments(request, "generating a new peering token")
+        rpc_request = self._parse_request(request, "generating a new peering token")
         token = await self._write(methods.PEERING_GENERATE_TOKEN, replace(rpc_request, peering_token=""))
         return self._json(Ordered(PeeringToken=token), request)
 
     async def establish(self, request: Request) -> Response:
         """Establish a peering with the cluster that generated the token."""
-        rpc_request = self._arguments(request, "establishing a peering")
+        rpc_request = self._parse_request(request, "establishing a peering")
         if not rpc_request.peering_token:
             raise HTTPError(400, "PeeringToken is required in the payload when establishing a peering.")
         try:
@@ -98,7 +98,7 @@ class PeeringEndpoints(ServerHandlers):
     async def read(self, request: Request) -> Response:
         """Read a peering with its state."""
         name = name_in_path(request, "/v1/peering/", "Must specify a name to fetch.")
-        reply = await self._peerings(request)
+        reply = await self._fetch_peerings(request)
         for peering in reply.peerings:
             if peering.name.lower() == name.lower():
                 return self._json(_peering_json(peering), request, meta_headers(reply))
@@ -106,7 +106,7 @@ class PeeringEndpoints(ServerHandlers):
 
     async def list_peerings(self, request: Request) -> Response:
         """List all peerings with their state."""
-        reply = await self._peerings(request)
+        reply = await self._fetch_peerings(request)
         return self._json([_peering_json(peering) for peering in reply.peerings], request, meta_headers(reply))
 
     async def exports(self, request: Request) -> Response:
@@ -126,7 +126,7 @@ class PeeringEndpoints(ServerHandlers):
         shown = [Ordered(Service=name, Consumers=Ordered(Peers=peers)) for name, peers in rows]
         return self._json(shown, request, meta_headers(reply))
 
-    async def _peerings(self, request: Request) -> IndexedPeerings:
+    async def _fetch_peerings(self, request: Request) -> IndexedPeerings:
         """Fetch the peerings from the leader, even for a stale read, because only it knows the streams' state."""
         asked = replace(DCSpecificRequest(**self._read_fields(request)), allow_stale=False)
         try:
@@ -142,7 +142,7 @@ class PeeringEndpoints(ServerHandlers):
         except UnknownMethod:
             raise HTTPError(501, OLD_SERVERS, code=ErrorCode.UNSUPPORTED) from None
 
-    def _arguments(self, request: Request, doing: str) -> PeeringRequest:
+    def _parse_request(self, request: Request, doing: str) -> PeeringRequest:
         if not request.body:
             raise HTTPError(400, "Body decoding failed: EOF")
         try:

@@ -33,7 +33,7 @@ class Profiles:
     """Serves the paths under `/debug/pprof/`."""
 
     def __init__(self) -> None:
-        self._running = False
+        self._is_profiling = False
 
     def answer(self, request: Request) -> Response:
         """Return the profile that the path names."""
@@ -41,14 +41,14 @@ class Profiles:
         if name == "profile":
             return self._timed_response(request.query.get("seconds"), SECONDS_DEFAULT, self._profile_loop)
         if name == "trace":
-            return self._timed_response(request.query.get("seconds"), TRACE_SECONDS_DEFAULT, _delays)
+            return self._timed_response(request.query.get("seconds"), TRACE_SECONDS_DEFAULT, _sample_loop_delays)
         plain = {
             "": lambda: INDEX,
             "cmdline": _cmdline,
             "goroutine": _tasks,
-            "heap": _heap,
-            "allocs": _heap,
-            "threadcreate": _threads,
+            "heap": _heap_report,
+            "allocs": _heap_report,
+            "threadcreate": _thread_stacks,
         }
         make = plain.get(name)
         if make is None:
@@ -62,16 +62,16 @@ class Profiles:
             seconds = -1.0
         if not 0 < seconds <= SECONDS_MAX:
             return text_response(f"seconds must be a number from 0 to {SECONDS_MAX:g}", status=400)
-        if self._running:
+        if self._is_profiling:
             return text_response(BUSY, status=500)
         return Response(200, content_type=TEXT, stream=record(seconds))
 
     async def _profile_loop(self, seconds: float) -> AsyncIterator[bytes]:
         """Profile the event loop's thread for `seconds`, and yield the report."""
-        if self._running:  # another profile started between the request and the first byte
+        if self._is_profiling:  # another profile started between the request and the first byte
             yield BUSY.encode()
             return
-        self._running = True
+        self._is_profiling = True
         import cProfile
         import pstats
 
@@ -86,10 +86,10 @@ class Profiles:
             pstats.Stats(profile, stream=out).sort_stats("tottime").print_stats(ROWS_MAX)
             yield out.getvalue().encode("utf-8", "replace")
         finally:
-            self._running = False
+            self._is_profiling = False
 
 
-async def _delays(seconds: float) -> AsyncIterator[bytes]:
+async def _sample_loop_delays(seconds: float) -> AsyncIterator[bytes]:
     """Yield one line per time step with how late a timer fired, which shows how long the event loop was blocked."""
     now = asyncio.get_running_loop().time
     started_at = now()
@@ -103,7 +103,7 @@ def _cmdline() -> str:
     return "\0".join(sys.argv)
 
 
-def _heap() -> str:
+def _heap_report() -> str:
     found = Counter(type(tracked).__qualname__ for tracked in gc.get_objects())
     rows = [f"{count:>10} {name}" for name, count in found.most_common(ROWS_MAX)]
     return f"{sum(found.values())} objects known to the garbage collector\n" + "\n".join(rows) + "\n"
@@ -120,7 +120,7 @@ def _tasks() -> str:
     for stack, names in sorted(by_stack.items(), key=lambda group: -len(group[1])):
         print(f"{len(names)} @ {', '.join(list(dict.fromkeys(names))[:NAMES_MAX])}", file=out)
         out.writelines(traceback.format_list([(*place, None) for place in stack]))
-    return out.getvalue() + _threads()
+    return out.getvalue() + _thread_stacks()
 
 
 def _await_chain(work: object) -> Iterator[tuple[str, int, str]]:
@@ -133,7 +133,7 @@ def _await_chain(work: object) -> Iterator[tuple[str, int, str]]:
         work = getattr(work, "cr_await", None) or getattr(work, "gi_yieldfrom", None)
 
 
-def _threads() -> str:
+def _thread_stacks() -> str:
     out = io.StringIO()
     frames = sys._current_frames()
     print(f"{len(frames)} threads", file=out)

@@ -76,7 +76,7 @@ class PreparedQueries(CachingHandlers):
         """List the prepared queries of the datacenter."""
         rpc_request = datacenter_read(request, self._defaults)
         reply = await read(self._caller, PREPARED_QUERY_LIST, rpc_request)
-        return self._respond(request, [self._query(query) for query in reply.queries or ()], reply, rpc_request)
+        return self._respond(request, [self._query_json(query) for query in reply.queries or ()], reply, rpc_request)
 
     async def create(self, request: Request) -> Response:
         """Store a query; the response is its ID."""
@@ -105,7 +105,7 @@ class PreparedQueries(CachingHandlers):
         fields = read_fields(request, self._defaults)
         rpc_request = PreparedQuerySpecificRequest(query_id=_query_id(request), **fields)
         reply = await self._read_or_404(PREPARED_QUERY_GET, rpc_request)
-        return self._respond(request, [self._query(query) for query in reply.queries or ()], reply, rpc_request)
+        return self._respond(request, [self._query_json(query) for query in reply.queries or ()], reply, rpc_request)
 
     async def update(self, request: Request) -> Response:
         """Replace a query."""
@@ -119,7 +119,7 @@ class PreparedQueries(CachingHandlers):
 
     async def execute(self, request: Request) -> Response:
         """Execute a query and return the instances it finds."""
-        rpc_request = self._execute_request(request, EXECUTE)
+        rpc_request = self._build_execute_request(request, EXECUTE)
         if connect := request.query.get("connect"):
             rpc_request = replace(
                 rpc_request, connect=parse_parameter(parse_bool, connect, 500, "Error parsing 'connect' value: ")
@@ -127,7 +127,7 @@ class PreparedQueries(CachingHandlers):
         try:
             reply, headers, _ = await read_cached(self._caller, self._cache, cache.QUERY_EXECUTE, rpc_request)
         except HTTPError as error:
-            raise self._not_found(error) from None
+            raise self._as_not_found(error) from None
         nodes = translate_addresses(reply, translation_datacenter(reply), self._defaults).nodes or ()
         shown = Ordered(
             Service=reply.service,
@@ -136,7 +136,7 @@ class PreparedQueries(CachingHandlers):
             Datacenter=reply.datacenter,
             **({"PeerName": reply.peer_name} if self._defaults.presented.empty_peer_fields or reply.peer_name else {}),
             Failovers=reply.failovers,
-            **_meta(reply, rpc_request, self._defaults),
+            **_query_meta_json(reply, rpc_request, self._defaults),
         )
         response = self._respond(request, shown, reply, rpc_request)
         response.headers.update(headers)
@@ -144,16 +144,16 @@ class PreparedQueries(CachingHandlers):
 
     async def explain(self, request: Request) -> Response:
         """Return the query that would run for a name."""
-        rpc_request = self._execute_request(request, EXPLAIN)
+        rpc_request = self._build_execute_request(request, EXPLAIN)
         reply = await self._read_or_404(PREPARED_QUERY_EXPLAIN, rpc_request)
         return self._respond(
             request,
-            Ordered(Query=self._query(reply.query), **_meta(reply, rpc_request, self._defaults)),
+            Ordered(Query=self._query_json(reply.query), **_query_meta_json(reply, rpc_request, self._defaults)),
             reply,
             rpc_request,
         )
 
-    def _execute_request(self, request: Request, end: str) -> PreparedQueryExecuteRequest:
+    def _build_execute_request(self, request: Request, end: str) -> PreparedQueryExecuteRequest:
         fields = read_fields(request, self._defaults)
         text = request.query.get("limit")
         limit = parse_parameter(parse_int, text, 500, "Bad limit: ") if text else 0
@@ -170,14 +170,14 @@ class PreparedQueries(CachingHandlers):
         try:
             return await read(self._caller, method, asked)
         except HTTPError as error:
-            raise self._not_found(error) from None
+            raise self._as_not_found(error) from None
 
-    def _not_found(self, error: HTTPError) -> HTTPError:
+    def _as_not_found(self, error: HTTPError) -> HTTPError:
         """Convert the error to a 404 if it reports an unknown query."""
         headers = error.headers if self._defaults.presented.unknown_query_has_headers else None
         return HTTPError(404, error.text, headers=headers) if isinstance(error.__cause__, UnknownQuery) else error
 
-    def _query(self, query: PreparedQuery) -> object:
+    def _query_json(self, query: PreparedQuery) -> object:
         return full_query_json(query) if self._defaults.presented.empty_peer_fields else query
 
     async def _apply(self, request: Request, operation: str, query: PreparedQuery) -> str:
@@ -203,7 +203,7 @@ def _query_id(request: Request) -> str:
     return request.path.removeprefix(PREFIX)
 
 
-def _meta(reply: QueryMeta, asked: QueryOptions, defaults: Defaults) -> dict[str, object]:
+def _query_meta_json(reply: QueryMeta, asked: QueryOptions, defaults: Defaults) -> dict[str, object]:
     """Return the query metadata that these responses, unlike others, also include in their body."""
     return {
         "Index": reply.index,

@@ -41,7 +41,7 @@ async def read(
     except ConsulError as error:
         if not error_headers:
             raise
-        raise _failure(error) from error
+        raise _to_http_error(error) from error
 
 
 async def read_cached(
@@ -56,7 +56,7 @@ async def read_cached(
     try:
         found = await agent_cache.get(kind, asked)
     except ConsulError as error:
-        raise _failure(error) from error
+        raise _to_http_error(error) from error
     return found.value, found.headers, found.is_current
 
 
@@ -73,5 +73,5 @@ def translation_datacenter(asked: Any) -> str:
     return f"{asked.peer_name}.peer" if asked.peer_name else str(asked.datacenter)
 
 
-def _failure(error: ConsulError) -> HTTPError:
+def _to_http_error(error: ConsulError) -> HTTPError:
     return HTTPError(status_for_error(error), str(error), headers=meta_headers(QueryMeta()))

@@ -57,7 +57,7 @@ class Sessions(ServerHandlers):
         )
         if request.body or (request.body_length is None and "transfer-encoding" in request.headers):
             try:
-                session = _decode(parse(request.body), session)
+                session = _decode_session(parse(request.body), session)
             except ValueError as error:
                 raise HTTPError(400, f"Request decode failed: {error}") from None
         reply = await self._apply(request, "create", session)
@@ -122,7 +122,7 @@ class Sessions(ServerHandlers):
         )
 
 
-def _decode(value: Any, default: Session) -> Session:
+def _decode_session(value: Any, default: Session) -> Session:
     """Decode a create request on top of its defaults, ignoring unknown fields. Raises ValueError with Go's message."""
     if value is None:
         return default
@@ -130,33 +130,33 @@ def _decode(value: Any, default: Session) -> Session:
         raise type_mismatch_error(value, "", "structs.Session")
     given = {name.lower(): item for name, item in value.items() if item is not None}
     named = {name.lower() for name in value}
-    node_checks = _strings(given, "NodeChecks") if "nodechecks" in named else default.node_checks
-    legacy = _strings(given, "Checks")
+    node_checks = _string_list_field(given, "NodeChecks") if "nodechecks" in named else default.node_checks
+    legacy = _string_list_field(given, "Checks")
     if "checks" in named and not legacy:
         # compat: the legacy check list is an alias for its replacement, so an empty or null value clears both.
         node_checks, legacy = (), None
     elif not node_checks or legacy == default.node_checks:
         legacy = None
     return Session(
-        name=_text(given, "Name", default.name),
-        node=_text(given, "Node", default.node),
-        lock_delay=_lock_delay(given.get("lockdelay"), default.lock_delay),
-        behavior=_text(given, "Behavior", default.behavior),
-        ttl=_text(given, "TTL", default.ttl),
+        name=_string_field(given, "Name", default.name),
+        node=_string_field(given, "Node", default.node),
+        lock_delay=_parse_lock_delay(given.get("lockdelay"), default.lock_delay),
+        behavior=_string_field(given, "Behavior", default.behavior),
+        ttl=_string_field(given, "TTL", default.ttl),
         node_checks=node_checks,
-        service_checks=_service_checks(given.get("servicechecks")),
+        service_checks=_parse_service_checks(given.get("servicechecks")),
         checks=legacy,
     )
 
 
-def _text(given: dict[str, Any], name: str, default: str) -> str:
+def _string_field(given: dict[str, Any], name: str, default: str) -> str:
     value = given.get(name.lower(), default)
     if not isinstance(value, str):
         raise type_mismatch_error(value, name, "string")
     return value
 
 
-def _strings(given: dict[str, Any], name: str) -> tuple[str, ...] | None:
+def _string_list_field(given: dict[str, Any], name: str) -> tuple[str, ...] | None:
     value = given.get(name.lower())
     if value is None:
         return None
@@ -169,7 +169,7 @@ def _strings(given: dict[str, Any], name: str) -> tuple[str, ...] | None:
     return tuple(("" if position else "serfHealth") if item is None else item for position, item in enumerate(value))
 
 
-def _lock_delay(value: Any, default: Duration) -> Duration:
+def _parse_lock_delay(value: Any, default: Duration) -> Duration:
     if isinstance(value, str):
         span = int(parse_duration(value))
     elif isinstance(value, int | float) and go_type_name(value) == "number":
@@ -179,7 +179,7 @@ def _lock_delay(value: Any, default: Duration) -> Duration:
     return Duration(span * 1_000_000_000 if span < LOCK_DELAY_IN_SECONDS_BELOW else span)
 
 
-def _service_checks(value: Any) -> tuple[ServiceCheck, ...] | None:
+def _parse_service_checks(value: Any) -> tuple[ServiceCheck, ...] | None:
     if value is None:
         return None
     if not isinstance(value, list):
@@ -189,5 +189,5 @@ def _service_checks(value: Any) -> tuple[ServiceCheck, ...] | None:
         if not isinstance(item, dict | None):
             raise type_mismatch_error(item, "ServiceChecks", "structs.ServiceCheck")
         given = {name.lower(): part for name, part in (item or {}).items() if part is not None}
-        checks.append(ServiceCheck(id=_text(given, "ID", ""), namespace=_text(given, "Namespace", "")))
+        checks.append(ServiceCheck(id=_string_field(given, "ID", ""), namespace=_string_field(given, "Namespace", "")))
     return tuple(checks)

@@ -83,7 +83,7 @@ class Transactions:
 
     async def put(self, request: Request) -> Response:
         """Run the operations atomically; if any fails, respond with 409 and a list of all failures."""
-        ops, writes = self._operations(request)
+        ops, writes = self._parse_operations(request)
         datacenter = request_datacenter(request, self._defaults)
         if writes:
             refuse_bad_expectations((op.check.check for op in ops if op.check), datacenter, self._defaults)
@@ -119,18 +119,18 @@ class Transactions:
 
     async def _results(self, reply: TxnResponse | TxnReadResponse) -> list[TxnResult] | None:
         """Return each result under the name of its kind, or None if the transaction failed."""
-        shown = partial(_result, self._defaults.presented.empty_peer_fields)
+        shown = partial(_result_json, self._defaults.presented.empty_peer_fields)
         return None if reply.errors else await run_paced(map_in_slices(reply.results or (), shown))
 
     def _respond(self, request: Request, shown: Ordered, headers: dict[str, str]) -> Response:
         status = 409 if shown["Errors"] else 200
         return json_response(shown, request, status=status, headers=headers, pretty=self._defaults.pretty)
 
-    def _operations(self, request: Request) -> tuple[tuple[TxnOp, ...], bool]:
+    def _parse_operations(self, request: Request) -> tuple[tuple[TxnOp, ...], bool]:
         """Parse the operations, and return them with whether any of them writes. Raises HTTPError."""
         most = LONG_OPERATIONS_MAX if self._defaults.presented.long_transactions else OPERATIONS_MAX
         try:
-            bodies = _bodies(parse(request.body), most)
+            bodies = _decode_op_bodies(parse(request.body), most)
         except ValueError as error:
             raise HTTPError(400, f"Failed to parse body: {error}") from None
         ops, writes = [], False
@@ -151,7 +151,7 @@ class Transactions:
         return tuple(ops), writes
 
 
-def _bodies(value: Any, most: int) -> list[OpBody]:
+def _decode_op_bodies(value: Any, most: int) -> list[OpBody]:
     if value is None:
         return []
     if not isinstance(value, list):
@@ -184,7 +184,7 @@ def _convert_op(body: OpBody, datacenter: str) -> TxnOp:
     return TxnOp(check=body.check)
 
 
-def _result(empty_peer_fields: bool, result: TxnResult) -> TxnResult:
+def _result_json(empty_peer_fields: bool, result: TxnResult) -> TxnResult:
     """Return a result ready for display."""
     if result.kv is not None and result.kv.value == b"":
         return TxnResult(kv=replace(result.kv, value=None))

@@ -19,12 +19,12 @@ Read = Callable[[str], str]
 
 _IMPORT = patterns.pattern(r'^import (?:\{([^}]*)\} from )?"(\.[^"]+)";$', re.MULTILINE)
 _EXPORT = patterns.pattern(r"^export (?=(?:async )?(?:function|class|const) (\w+))", re.MULTILINE)
-_NOTHING = patterns.pattern(r"^export \{\};$", re.MULTILINE)
-_OTHER = patterns.pattern(r"^(?:import|export)\b.*", re.MULTILINE)
-_OPEN_TEMPLATE = patterns.pattern(r"^[^`\n]*`(?:[^`\n]*`[^`\n]*`)*[^`\n]*$", re.MULTILINE)
+_EMPTY_EXPORT = patterns.pattern(r"^export \{\};$", re.MULTILINE)
+_ANY_IMPORT_OR_EXPORT = patterns.pattern(r"^(?:import|export)\b.*", re.MULTILINE)
+_UNCLOSED_TEMPLATE = patterns.pattern(r"^[^`\n]*`(?:[^`\n]*`[^`\n]*`)*[^`\n]*$", re.MULTILINE)
 _LINE_COMMENT = patterns.pattern(r"^[ \t]*//.*\n", re.MULTILINE)
 _BLOCK_COMMENT = patterns.pattern(r"^[ \t]*/\*.*?\*/[ \t]*\n", re.MULTILINE | re.DOTALL)
-_ANNOTATION = patterns.pattern(r"/\*\* @type \{.*?\} \*/ ?")
+_TYPE_ANNOTATION = patterns.pattern(r"/\*\* @type \{.*?\} \*/ ?")
 _INDENTATION = patterns.pattern(r"^\s+", re.MULTILINE)
 """Matches indentation and blank lines."""
 _STYLE_IMPORT = patterns.pattern(r'^@import "([^"]+)";$', re.MULTILINE)
@@ -65,10 +65,10 @@ def _add(path: str, read: Read, names: dict[str, str], parts: list[str], above: 
     inside = (*above, path)
     text = _IMPORT.sub(imported, _without_comments(read(path)))
     exports = _EXPORT.findall(text)
-    text = _NOTHING.sub("", _EXPORT.sub("", text)).strip()
-    if other := _OTHER.search(text) or _OPEN_TEMPLATE.search(text):
+    text = _EMPTY_EXPORT.sub("", _EXPORT.sub("", text)).strip()
+    if other := _ANY_IMPORT_OR_EXPORT.search(text) or _UNCLOSED_TEMPLATE.search(text):
         raise ValueError(f"{path}: cannot bundle unsupported syntax: {other[0]}")
-    text = _INDENTATION.sub("", _ANNOTATION.sub("", text))
+    text = _INDENTATION.sub("", _TYPE_ANNOTATION.sub("", text))
     text = "".join(map(_without_needless_break, text.splitlines(keepends=True)))
     name = names[path] = f"m{len(names)}"
     parts.append(f"const {name} = (() => {{\n{text}\nreturn {{{', '.join(exports)}}};\n}})();\n")

@@ -47,10 +47,10 @@ class EnrolledUI(ServerHandlers):
         certificate_ends: Callable[[], Awaitable[Mapping[str, int]]],
     ) -> None:
         super().__init__(caller, defaults)
-        self._uuid = uuid
+        self._new_uuid = uuid
         self._monotonic = monotonic
         self._certificate_expiry = certificate_ends
-        self._codes: BoundedCache[bytes, tuple[float, str, str]] = BoundedCache(CODES_MAX)
+        self._login_codes: BoundedCache[bytes, tuple[float, str, str]] = BoundedCache(CODES_MAX)
         """For each code's hash: its expiry time, the token that created it, and the user's name."""
 
     def routes(self) -> list[Route]:
@@ -69,9 +69,9 @@ class EnrolledUI(ServerHandlers):
         person = request.query.get("user")
         if len(person) > PERSON_CHARACTERS_MAX or not person.isprintable():
             raise HTTPError(400, f"user must be at most {PERSON_CHARACTERS_MAX} printable characters")
-        code = self._uuid()
+        code = self._new_uuid()
         ends = self._monotonic() + CODE_TTL_S
-        self._codes.put(sha256(code.encode()).digest(), (ends, request_token(request, self._defaults), person))
+        self._login_codes.put(sha256(code.encode()).digest(), (ends, request_token(request, self._defaults), person))
         return self._json({"Code": code, "TTL": CODE_TTL_S}, request)
 
     async def login(self, request: Request) -> Response:
@@ -79,7 +79,7 @@ class EnrolledUI(ServerHandlers):
         digest = sha256(request.body).digest()
         # Remove the code before the first await. Otherwise a second request could arrive while the token is being
         # created, and redeem the same code.
-        ends, maker, person = self._codes.pop(digest, (None, "", ""))
+        ends, maker, person = self._login_codes.pop(digest, (None, "", ""))
         if ends is None or ends <= self._monotonic():
             raise HTTPError(403, "This login link was already used or has expired. Run `pyconsul ui` to get a new one.")
         token = replace(LOGIN_TOKEN, description=f"{person} (login by pyconsul ui)") if person else LOGIN_TOKEN
@@ -89,6 +89,6 @@ class EnrolledUI(ServerHandlers):
         try:
             made = await self._caller.call(TOKEN_SET, rpc_request)
         except NoLeader:  # no token was created, so the code can be used again
-            self._codes.put(digest, (ends, maker, person))
+            self._login_codes.put(digest, (ends, maker, person))
             raise
         return self._json(made, request)

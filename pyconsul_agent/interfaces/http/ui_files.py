@@ -60,9 +60,9 @@ class UIFiles:
     ) -> None:
         self.content_path = f"/{content_path.strip('/')}/".replace("//", "/")
         self.dated = {"Last-Modified": since} if since else {}
-        self._folder = _resolved(folder) if folder else None
+        self._folder = _resolve_path(folder) if folder else None
         self._settings = json.dumps(settings or {}, separators=(",", ":"))
-        self._page = b""
+        self._index_html = b""
 
     def answer(self, request: Request) -> Response | None:
         """Return the requested file, falling back to the HTML page. Return None if `folder` contains neither."""
@@ -71,8 +71,8 @@ class UIFiles:
             return self._serve_from_directory(self._folder, name)
         file = built_in().get(name)
         if file is None:
-            self._page = self._page or self._fill_placeholders(_source(PAGE), versions=True)
-            return self._response(self._page, HTML, "no-cache")
+            self._index_html = self._index_html or self._fill_placeholders(_read_ui_file(PAGE), versions=True)
+            return self._response(self._index_html, HTML, "no-cache")
         is_current = request.query.get("v") == file.version
         if not accepts_gzip(request.headers.get("accept-encoding", "")):
             response = self._response(file.body, file.content_type, FOR_EVER if is_current else "no-cache")
@@ -96,7 +96,9 @@ class UIFiles:
                 continue
             if path.name == PAGE:
                 body = self._fill_placeholders(body.decode("utf-8", "surrogateescape"), versions=False)
-            return Response(200, body, _type_of(path.name), {"Last-Modified": changed, "Cache-Control": "no-cache"})
+            return Response(
+                200, body, _content_type_of(path.name), {"Last-Modified": changed, "Cache-Control": "no-cache"}
+            )
         return None
 
     def _fill_placeholders(self, page: str, *, versions: bool) -> bytes:
@@ -123,30 +125,30 @@ def built_in() -> dict[str, File]:
     from pyconsul_agent.interfaces.http import ui_bundle
 
     texts = {
-        "app.js": ui_bundle.bundle_script("app.js", _source),
-        "style.css": ui_bundle.bundle_styles("style.css", _source),
-        "mark.svg": _source("mark.svg"),
+        "app.js": ui_bundle.bundle_script("app.js", _read_ui_file),
+        "style.css": ui_bundle.bundle_styles("style.css", _read_ui_file),
+        "mark.svg": _read_ui_file("mark.svg"),
     }
     found = {}
     for name, text in texts.items():
         body = text.encode()
-        found[name] = File(body, gzip.compress(body, 5, mtime=0), _type_of(name), sha256(body).hexdigest()[:16])
+        found[name] = File(body, gzip.compress(body, 5, mtime=0), _content_type_of(name), sha256(body).hexdigest()[:16])
     return found
 
 
-def _resolved(folder: str) -> Path:
+def _resolve_path(folder: str) -> Path:
     from pathlib import Path
 
     return Path(folder).resolve()
 
 
-def _source(name: str) -> str:
+def _read_ui_file(name: str) -> str:
     from pyconsul_agent.env import package_files
 
     return package_files.read_text(f"{package_files.UI}/{name}")
 
 
-def _type_of(name: str) -> str:
+def _content_type_of(name: str) -> str:
     """Return the content type for a file's extension. Text is declared as UTF-8."""
     import mimetypes
 

@@ -25,7 +25,7 @@ Instance = tuple[str, NodeService, tuple[HealthCheck, ...]]
 """The node's name, the service, and the non-passing checks of both."""
 
 
-class _Service:
+class _ServiceSummary:
     """The data collected for one service name."""
 
     __slots__ = ("alone", "count", "destination", "kind", "nodes", "tags", "upstreams")
@@ -41,15 +41,15 @@ class _Service:
         """For a proxy service, True if one of its proxies has no service instance on the same node."""
 
 
-class _Catalog:
+class _SummaryBuilder:
     """The services by name. Each method is one pass over the instances, and they run in the order defined."""
 
     def __init__(self) -> None:
-        self.services: dict[str, _Service] = {}
+        self.services: dict[str, _ServiceSummary] = {}
         self.instances: list[Instance] = []
         self.proxies: list[Instance] = []
         self.failing: list[Ordered] = []
-        self._places: set[Place] = set()
+        self._instance_keys: set[Place] = set()
         self._sidecar_checks: dict[Place, list[HealthCheck]] = {}
 
     def gather(self, row: CheckServiceNode) -> None:
@@ -58,24 +58,24 @@ class _Catalog:
         node, service, name = row.node.node, row.service, row.service.service
         failing = tuple(check for check in row.checks if check.status != "passing") if row.checks else ()
         self.instances.append((node, service, failing))
-        found = self.services.get(name) or self.services.setdefault(name, _Service(service.kind))
+        found = self.services.get(name) or self.services.setdefault(name, _ServiceSummary(service.kind))
         found.count += 1
         found.nodes.add(node)
         found.tags.update(service.tags or ())
         if service.kind == "connect-proxy":
             self.proxies.append(self.instances[-1])
         else:
-            self._places.update(((node, name, service.id), (node, name, "")))
+            self._instance_keys.update(((node, name, service.id), (node, name, "")))
 
     def attach(self, instance: Instance) -> None:
         node, service, failing = instance
         proxy, own = service.proxy, self.services[service.service]
         own.destination = proxy.destination_service_name
         place = (node, own.destination, proxy.destination_service_id)
-        own.alone = own.alone or place not in self._places
+        own.alone = own.alone or place not in self._instance_keys
         self._sidecar_checks.setdefault(place, []).extend(check for check in failing if check.service_id)
         self.services.get(own.destination, own).upstreams.update(
-            (upstream.destination_name, upstream.datacenter, _type_of(upstream))
+            (upstream.destination_name, upstream.datacenter, _upstream_type(upstream))
             for upstream in proxy.upstreams or ()
             if upstream.destination_name != "*"
         )
@@ -91,15 +91,17 @@ class _Catalog:
 
 def service_health(rows: Sequence[CheckServiceNode]) -> Steps[Ordered]:
     """Return `Services`, sorted by name, and the `Failing` instances without their node checks."""
-    catalog = _Catalog()
+    catalog = _SummaryBuilder()
     yield from map_in_slices(rows, catalog.gather)
     yield from map_in_slices(catalog.proxies, catalog.attach)
     yield from map_in_slices(catalog.instances, catalog.judge)
-    services = yield from map_in_slices(sorted(catalog.services), lambda name: _row(name, catalog.services[name]))
+    services = yield from map_in_slices(
+        sorted(catalog.services), lambda name: _summary_row(name, catalog.services[name])
+    )
     return Ordered(Services=services, Failing=catalog.failing)
 
 
-def _type_of(upstream: Upstream) -> str:
+def _upstream_type(upstream: Upstream) -> str:
     """Return an upstream's type. A peer's service has its own type, because it is not in this catalog."""
     return "peer" if upstream.destination_peer else upstream.destination_type or "service"
 
@@ -109,7 +111,7 @@ def rights_json(rights: Authorizer, intention_policy: str) -> Ordered:
     return Ordered(
         SeesAllServices=rights.service_read_all(),
         SeesAllNodes=rights.node_read_all(),
-        Writes=_writable(rights),
+        Writes=_writable_resources(rights),
         AllowsByDefault=intention_policy == "allow" if intention_policy else rights.default_allow,
     )
 
@@ -119,7 +121,7 @@ def rights_hash(shown: Ordered) -> str:
     return f"{zlib.crc32(repr(list(shown.values())).encode()):08x}"
 
 
-def _writable(rights: Authorizer) -> list[str]:
+def _writable_resources(rights: Authorizer) -> list[str]:
     """Return the resource types in which the token may write at least one name."""
     highest = {
         "intention": rights.intentions.highest,
@@ -131,7 +133,7 @@ def _writable(rights: Authorizer) -> list[str]:
     return [resource for resource, level in highest.items() if level >= WRITE]
 
 
-def _row(name: str, service: _Service) -> Ordered:
+def _summary_row(name: str, service: _ServiceSummary) -> Ordered:
     """Return a service's summary row, omitting empty fields."""
     row: dict[str, Any] = {
         "Kind": service.kind,

@@ -89,7 +89,7 @@ class InternalUI(ServerHandlers):
     async def nodes(self, request: Request) -> Response:
         """List all nodes with their services and checks."""
         reply = await self._read_with_fallback(methods.INTERNAL_NODE_DUMP, DCSpecificRequest(**self._fields(request)))
-        return self._respond([self._node(row) for row in reply.dump or ()], request, reply)
+        return self._respond([self._node_json(row) for row in reply.dump or ()], request, reply)
 
     async def node(self, request: Request) -> Response:
         """Read a node with its services and checks; 404 if it does not exist."""
@@ -98,20 +98,20 @@ class InternalUI(ServerHandlers):
         reply = await self._read_with_fallback(methods.INTERNAL_NODE_INFO, NodeSpecificRequest(**fields, node=name))
         if not reply.dump:
             return Response(404)
-        return self._respond(self._node(reply.dump[0]), request, reply)
+        return self._respond(self._node_json(reply.dump[0]), request, reply)
 
     async def services(self, request: Request) -> Response:
         """List all services, with counts of their instances and checks."""
         fields = self._fields(request)
         reply = await self._read_with_fallback(methods.INTERNAL_SERVICE_DUMP, ServiceDumpRequest(**fields))
-        found = await _summarize(request, self._service_summaries, reply.nodes or (), reply.gateways or ())
+        found = await _cached_summary(request, self._service_summaries, reply.nodes or (), reply.gateways or ())
         return self._respond(found, request, reply)
 
     def _service_summaries(
         self, instances: Sequence[CheckServiceNode], links: Sequence[GatewayService]
     ) -> Steps[list[Ordered]]:
         found = yield from summarize_services(instances, presented=self._defaults.presented)
-        yield from _note_gateways(found, links)
+        yield from _add_gateway_info(found, links)
         return found
 
     async def health_summary(self, request: Request) -> Response:
@@ -134,7 +134,7 @@ class InternalUI(ServerHandlers):
             rpc_request = ChecksInStateRequest(**fields, state=state)
             found = await self._read_with_fallback(methods.HEALTH_CHECKS_IN_STATE, rpc_request)
             node_checks += await run_paced(map_in_slices(found.health_checks or (), check_json))
-        shown = Ordered(await _summarize(request, service_health, reply.nodes or ()))
+        shown = Ordered(await _cached_summary(request, service_health, reply.nodes or ()))
         shown.update(NodeChecks=node_checks, **rights)
         return self._json(shown, request, {**meta_headers(reply), "X-Pyconsul-Rights": current})
 
@@ -189,8 +189,10 @@ class InternalUI(ServerHandlers):
         shown = Ordered(
             Protocol=found.metrics_protocol,
             TransparentProxy=found.transparent_proxy,
-            Upstreams=_neighbors(found.upstreams, found.upstream_sources, found.upstream_decisions, presented),
-            Downstreams=_neighbors(found.downstreams, found.downstream_sources, found.downstream_decisions, presented),
+            Upstreams=_topology_neighbors(found.upstreams, found.upstream_sources, found.upstream_decisions, presented),
+            Downstreams=_topology_neighbors(
+                found.downstreams, found.downstream_sources, found.downstream_decisions, presented
+            ),
             FilteredByACLs=reply.filtered_by_acls,
         )
         return self._respond(shown, request, reply)
@@ -205,7 +207,7 @@ class InternalUI(ServerHandlers):
         """Not supported: Consul can proxy requests to a metrics server, but this agent does not."""
         raise HTTPError(404, "Metrics proxy is not enabled" if self._ui_enabled else "UI is not enabled")
 
-    def _node(self, row: NodeInfo) -> object:
+    def _node_json(self, row: NodeInfo) -> object:
         return full_node_info_json(node_json(row)) if self._empty_peer_fields else node_json(row)
 
     def _fields(self, request: Request) -> ReadFields:
@@ -246,7 +248,7 @@ class InternalUI(ServerHandlers):
         return self._json(value, request, meta_headers(reply))
 
 
-async def _summarize(request: Request, summarize: Callable[..., Steps[T]], *lists: Sequence[object]) -> T:
+async def _cached_summary(request: Request, summarize: Callable[..., Steps[T]], *lists: Sequence[object]) -> T:
     """Return `summarize(*lists)`, from the cache if the lists are unchanged. The result must not be modified."""
     if request.lists is None:
         return await run_paced(summarize(*lists))
@@ -278,7 +280,7 @@ def summarize_services(
     yield from map_in_slices(rows, note)
     found, count = [], 0
     for name in sorted(by_name):
-        found.append(_summary(name, by_name[name], proxies.get(name, ()), presented))
+        found.append(_service_summary(name, by_name[name], proxies.get(name, ()), presented))
         count += len(by_name.pop(name)) + len(proxies.pop(name, ()))
         if count > LARGE_ROW_COUNT:
             count = 0
@@ -286,7 +288,7 @@ def summarize_services(
     return found
 
 
-def _note_gateways(found: Sequence[Ordered], links: Sequence[GatewayService]) -> Steps[list[None]]:
+def _add_gateway_info(found: Sequence[Ordered], links: Sequence[GatewayService]) -> Steps[list[None]]:
     """Count the services of each gateway, and mark those that have an instance and a listed gateway."""
     by_name = {summary["Name"]: summary for summary in found}
 
@@ -313,7 +315,7 @@ def _gateway_addresses(
     return found
 
 
-def _neighbors(
+def _topology_neighbors(
     rows: Sequence[CheckServiceNode] | None,
     sources: Mapping[str, str] | None,
     decisions: Mapping[str, IntentionDecisionSummary] | None,
@@ -335,7 +337,7 @@ def _neighbors(
     return found
 
 
-def _summary(
+def _service_summary(
     name: str, rows: Sequence[CheckServiceNode], proxies: Sequence[CheckServiceNode], presented: Presented
 ) -> Ordered:
     """Summarize one service. The checks of its proxies count toward it, and each node check counts only once."""

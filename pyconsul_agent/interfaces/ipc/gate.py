@@ -31,17 +31,17 @@ class CommandGate:
     ) -> None:
         """Set up the gate. `refused` is called with the command and the token's accessor ID for each denied request."""
         self._tokens = tokens
-        self._own = own
-        self._refused = refused
-        self._node = node
+        self._agent_tokens = own
+        self._on_denied = refused
+        self._node_name = node
 
     async def admit(self, command: str, access: Access, secret: str) -> Peer:
         """Authorize a command and return its sender. Raises PermissionDenied, TokenNotFound or RPCError."""
-        secret = secret or self._own.default
+        secret = secret or self._agent_tokens.default
         caller = await self._tokens.resolve(secret)
-        peer = Peer(secret, caller.authorizer, self._node)
+        peer = Peer(secret, caller.authorizer, self._node_name)
         if not is_allowed(access, peer.rights, peer):
-            self._refused(command, caller.accessor_id)
+            self._on_denied(command, caller.accessor_id)
             raise PermissionDenied
         return peer
 

@@ -146,7 +146,7 @@ class Handlers:
         if not self._delegate.is_server:
             raise RPCError("keyring operations must run against a server node")
         if self._delegate.stats().get("serf_lan", {}).get("encrypted") != "true":
-            return self._without_encryption(name, body.key)
+            return self._unencrypted_responses(name, body.key)
         request = KeyringRequest(
             operation=_KEY_OPERATIONS[name],
             key=body.key,
@@ -157,7 +157,7 @@ class Handlers:
         reply = await self._delegate.call(INTERNAL_KEYRING_OPERATION, request)
         return keyring_response(reply.responses or ())
 
-    def _without_encryption(self, name: str, key: str) -> KeyringAnswer:
+    def _unencrypted_responses(self, name: str, key: str) -> KeyringAnswer:
         """Build the responses of an unencrypted pool without querying its nodes, since encryption is pool-wide."""
         text = EMPTY_KEYRING if name == LIST_KEYS else NO_KEYRING
         problem = None if name == LIST_KEYS else base64_problem(key)

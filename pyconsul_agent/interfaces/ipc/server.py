@@ -81,7 +81,7 @@ class IPCServer:
         self._net = net
         self._log = log
         self._quotas = PeerQuotas(connections_max)
-        self._shared = SharedServerState(handlers, actions, log, gate)
+        self._server_state = SharedServerState(handlers, actions, log, gate)
         self._listeners: list[Listener] = []
         self._connections: set[asyncio.Task[Any]] = set()
         self._stopping = False
@@ -93,7 +93,7 @@ class IPCServer:
         """
         for host, port in addresses:
             if host.startswith(UNIX):
-                listener = await self._net.listen_unix(self._unix_connection, host.removeprefix(UNIX), mode=UNIX_MODE)
+                listener = await self._net.listen_unix(self._new_unix_protocol, host.removeprefix(UNIX), mode=UNIX_MODE)
             else:
                 listener = await self._net.listen(self._connection, host, port)
             self._listeners.append(listener)
@@ -122,7 +122,7 @@ class IPCServer:
     def _connection(self) -> asyncio.BaseProtocol:
         return stream_protocol(self._serve_tcp, asyncio.StreamReader(limit=READ_BYTES))
 
-    def _unix_connection(self) -> asyncio.BaseProtocol:
+    def _new_unix_protocol(self) -> asyncio.BaseProtocol:
         return stream_protocol(self._serve_unix, asyncio.StreamReader(limit=READ_BYTES))
 
     async def _serve_tcp(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -143,7 +143,7 @@ class IPCServer:
         assert task is not None
         self._connections.add(task)
         self._log.event("ipc_client", address=name)
-        session = Session(self._shared, reader, writer, name)
+        session = Session(self._server_state, reader, writer, name)
         try:
             await session.run()
         except asyncio.CancelledError:
@@ -181,14 +181,14 @@ class SharedServerState(MutableRecord):
     monitors: int = 0
 
 
-class _Stream(MutableRecord):
+class _LogStream(MutableRecord):
     """An active log stream, started by `monitor`."""
 
     seq: int
     monitor: LogMonitor
 
 
-class _Ended(Exception):
+class _SessionEnded(Exception):
     """Raised to end the session."""
 
 
@@ -199,14 +199,14 @@ class Session:
         self, shared: SharedServerState, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, peer: str
     ) -> None:
         self.peer = peer
-        self._shared = shared
+        self._server_state = shared
         self._reader = reader
         self._writer = writer
-        self._messages = MessageSplitter()
+        self._splitter = MessageSplitter()
         self._header = RequestHeader()
         self._handshake_done = False
         self._body_may_follow = False
-        self._stream: _Stream | None = None
+        self._stream: _LogStream | None = None
         self._tasks = TaskOwner(shared.log)
 
     async def run(self) -> None:
@@ -221,7 +221,7 @@ class Session:
                 limit.reschedule(None)
                 while True:
                     await self._handle_request()
-        except _Ended:
+        except _SessionEnded:
             return
 
     async def _handle_request(self) -> None:
@@ -233,8 +233,8 @@ class Session:
                 return
             self._header = decode_header(value, self._header)
         except DecodeError as error:
-            self._shared.log.error("failed to decode request header", error=str(error), from_=self.peer)
-            raise _Ended from None
+            self._server_state.log.error("failed to decode request header", error=str(error), from_=self.peer)
+            raise _SessionEnded from None
         self._body_may_follow = False
         command = self._header.command
         if not self._handshake_done and command != "handshake":
@@ -242,21 +242,23 @@ class Session:
         try:
             await self._dispatch(command)
         except DecodeError as error:
-            self._shared.log.error("failed to decode request body", command=command, error=str(error), from_=self.peer)
-            raise _Ended from None
+            self._server_state.log.error(
+                "failed to decode request body", command=command, error=str(error), from_=self.peer
+            )
+            raise _SessionEnded from None
 
     async def _dispatch(self, name: str) -> None:
         if name == "handshake":
             await self._respond(self._handshake(decode_body(Handshake, await self._read_body())))
         elif name == "monitor":
-            await self._monitor(decode_body(Monitor, await self._read_body()))
+            await self._start_monitor(decode_body(Monitor, await self._read_body()))
         elif name == "stop":
-            await self._stop(decode_body(Stop, await self._read_body()))
+            await self._stop_monitor(decode_body(Stop, await self._read_body()))
         else:
             await self._handle_command(name)
 
     async def _handle_command(self, name: str) -> None:
-        command = self._shared.handlers.table.get(name)
+        command = self._server_state.handlers.table.get(name)
         if command is None:
             await self._refuse(UNSUPPORTED_COMMAND, f"command '{name}' not recognized")
             return
@@ -271,7 +273,7 @@ class Session:
 
     async def _authorize(self, access: Access) -> Peer:
         """Authorize the current request and return its sender. Raises RPCError if it is denied."""
-        gate, header = self._shared.gate, self._header
+        gate, header = self._server_state.gate, self._header
         return Peer(header.token, MANAGE) if gate is None else await gate.admit(header.command, access, header.token)
 
     def _handshake(self, body: Handshake) -> CommandResult:
@@ -284,8 +286,8 @@ class Session:
 
     # --- monitor ----------------------------------------------------------------------------------------------
 
-    async def _monitor(self, body: Monitor) -> None:
-        shared, level = self._shared, body.log_level.upper()
+    async def _start_monitor(self, body: Monitor) -> None:
+        shared, level = self._server_state, body.log_level.upper()
         try:
             peer = await self._authorize(AGENT_READ)
         except ConsulError as error:
@@ -304,7 +306,7 @@ class Session:
         wake = asyncio.Event()
         monitor = shared.actions.monitor(level, wake.set)
         shared.monitors += 1
-        self._stream = _Stream(self._header.seq, monitor)
+        self._stream = _LogStream(self._header.seq, monitor)
         self._tasks.start(self._stream_logs(self._header.seq, monitor, wake, peer), "monitor")
 
     async def _stream_logs(self, seq: int, monitor: LogMonitor, wake: asyncio.Event, peer: Peer) -> None:
@@ -312,7 +314,7 @@ class Session:
 
         That warning is itself a log line that this client may lose, so it is logged once per batch, not once per line.
         """
-        header, gate = encode(ResponseHeader(seq=seq)), self._shared.gate
+        header, gate = encode(ResponseHeader(seq=seq)), self._server_state.gate
         reported = 0
         try:
             while True:
@@ -320,17 +322,17 @@ class Session:
                 wake.clear()
                 for line in monitor.take():
                     self._writer.write(header + encode(LogRecord(log=line)))
-                    while not await self._drained():
-                        reported = self._report_losses(monitor, reported)
-                reported = self._report_losses(monitor, reported)
+                    while not await self._try_drain():
+                        reported = self._report_dropped_lines(monitor, reported)
+                reported = self._report_dropped_lines(monitor, reported)
         except PermissionRevoked as error:
             # The protocol has no message that ends a stream.
-            self._shared.log.warn("Monitor ended", from_=self.peer, error=str(error))
+            self._server_state.log.warn("Monitor ended", from_=self.peer, error=str(error))
             self._writer.transport.abort()
         except (OSError, NetError) as error:
-            self._shared.log.debug("Monitor ended", from_=self.peer, error=str(error))
+            self._server_state.log.debug("Monitor ended", from_=self.peer, error=str(error))
 
-    async def _drained(self) -> bool:
+    async def _try_drain(self) -> bool:
         try:
             async with timeout(STALL_REPORT_S):
                 await self._writer.drain()
@@ -338,13 +340,13 @@ class Session:
             return False
         return True
 
-    def _report_losses(self, monitor: LogMonitor, reported: int) -> int:
+    def _report_dropped_lines(self, monitor: LogMonitor, reported: int) -> int:
         lost = monitor.dropped
         if lost > reported:
-            self._shared.log.warn("Dropping logs", client=self.peer, lines=lost - reported)
+            self._server_state.log.warn("Dropping logs", client=self.peer, lines=lost - reported)
         return monitor.dropped
 
-    async def _stop(self, body: Stop) -> None:
+    async def _stop_monitor(self, body: Stop) -> None:
         if self._stream is not None and self._stream.seq == body.stop:
             await self.end_monitor()
         await self._respond(CommandResult())
@@ -354,32 +356,32 @@ class Session:
         stream, self._stream = self._stream, None
         if stream is None:
             return
-        self._shared.actions.unmonitor(stream.monitor)
-        self._shared.monitors -= 1
+        self._server_state.actions.unmonitor(stream.monitor)
+        self._server_state.monitors -= 1
         await self._tasks.close()
 
     # --- bytes ------------------------------------------------------------------------------------------------
 
     async def _read_value(self) -> object:
         """Read the next object. The wait for its first byte has no timeout, but the rest does."""
-        if (value := self._messages.next_value()) is not None:
+        if (value := self._splitter.next_value()) is not None:
             return value[0]
-        if not len(self._messages):
+        if not len(self._splitter):
             await self._read()
         return await self._read_body()
 
     async def _read_body(self) -> object:
         """Read the next object, which must arrive within MESSAGE_TIMEOUT_S."""
         async with timeout(MESSAGE_TIMEOUT_S):
-            while (value := self._messages.next_value()) is None:
+            while (value := self._splitter.next_value()) is None:
                 await self._read()
             return value[0]
 
     async def _read(self) -> None:
         data = await self._reader.read(READ_BYTES)
         if not data:
-            raise _Ended
-        self._messages.feed(data)
+            raise _SessionEnded
+        self._splitter.feed(data)
 
     async def _respond(self, answer: CommandResult) -> None:
         header = ResponseHeader(seq=self._header.seq, error=answer.error)
@@ -390,5 +392,5 @@ class Session:
     async def _refuse(self, error: str, reason: str) -> None:
         """Send a response that has only a header, and end the session."""
         await self._respond(CommandResult(error=error))
-        self._shared.log.error("Failed to evaluate request", error=reason, from_=self.peer)
-        raise _Ended
+        self._server_state.log.error("Failed to evaluate request", error=reason, from_=self.peer)
+        raise _SessionEnded

@@ -149,44 +149,44 @@ class CollectionHandlers(ServerHandlers):
 
     def __init__(self, kind: Collection, caller: Caller, defaults: Defaults) -> None:
         super().__init__(caller, defaults)
-        self._kind = kind
-        self._one = f"/v1/acl/{kind.one}/"
+        self._collection = kind
+        self._item_path = f"/v1/acl/{kind.one}/"
 
     def routes(self) -> list[Route]:
-        kind = self._kind
+        kind = self._collection
         single = (("GET", self.get), ("PUT", self.put), ("DELETE", self.delete))
         found = [
             Route(f"/v1/acl/{kind.many}", (("GET", self.all),), READ, blocking=True),
             Route(f"/v1/acl/{kind.one}", (("PUT", self.create),), WRITE),
-            Route(self._one, single, BOTH, blocking=True),
+            Route(self._item_path, single, BOTH, blocking=True),
         ]
         if kind.by_name:
-            found.append(Route(f"{self._one}name/", (("GET", self.get_by_name),), READ, blocking=True))
+            found.append(Route(f"{self._item_path}name/", (("GET", self.get_by_name),), READ, blocking=True))
         return found
 
     async def all(self, request: Request) -> Response:
         """List all objects of this kind."""
-        kind = self._kind
+        kind = self._collection
         narrowed = {kind.by_field: request.query.get(kind.by)} if kind.by else {}
         reply = await read(self._caller, kind.list, self._build_request(kind.list, request, narrowed))
         return self._json(getattr(reply, kind.rows) or (), request, meta_headers(reply))
 
     async def get(self, request: Request) -> Response:
         """Read one object."""
-        return await self._read(request, self._kind.asked, self._key(request))
+        return await self._read(request, self._collection.asked, self._key(request))
 
     async def get_by_name(self, request: Request) -> Response:
         """Read one object by name.
 
         The Go client escapes slashes in the name twice. Decoding twice is safe, because names cannot contain `%`.
         """
-        name = request.path.removeprefix(f"{self._one}name/").replace("%2F", "/")
+        name = request.path.removeprefix(f"{self._item_path}name/").replace("%2F", "/")
         if not name:
-            raise bad_request(f"Missing {self._kind.said} Name")
-        return await self._read(request, self._kind.by_name, name)
+            raise bad_request(f"Missing {self._collection.said} Name")
+        return await self._read(request, self._collection.by_name, name)
 
     async def _read(self, request: Request, field: str, key: str) -> Response:
-        kind = self._kind
+        kind = self._collection
         reply = await read(self._caller, kind.read, self._build_request(kind.read, request, {field: key}))
         row = getattr(reply, kind.row)
         if row is None:
@@ -205,10 +205,10 @@ class CollectionHandlers(ServerHandlers):
 
     async def put(self, request: Request) -> Response:
         """Replace an object."""
-        return await self._write(request, request.path.removeprefix(self._one))
+        return await self._write(request, request.path.removeprefix(self._item_path))
 
     async def _write(self, request: Request, key: str) -> Response:
-        kind = self._kind
+        kind = self._collection
         row = decode_acl_body(request, kind.form, kind.title)
         given = getattr(row, kind.key)
         if given and not key and kind.new_ones_have_no_key:
@@ -220,14 +220,14 @@ class CollectionHandlers(ServerHandlers):
 
     async def delete(self, request: Request) -> Response:
         """Delete an object."""
-        with translate_delete_errors(self._kind.said):
-            await self._call(self._kind.delete, request, {self._kind.asked: self._key(request)})
+        with translate_delete_errors(self._collection.said):
+            await self._call(self._collection.delete, request, {self._collection.asked: self._key(request)})
         return self._json(True, request)
 
     def _key(self, request: Request) -> str:
-        key = request.path.removeprefix(self._one)
+        key = request.path.removeprefix(self._item_path)
         if not key:
-            kind = self._kind
+            kind = self._collection
             raise bad_request(f"Missing {kind.said} {kind.key_said if kind.key == 'id' else kind.key}")
         return key
 

@@ -36,21 +36,21 @@ class LegacyTokens(ServerHandlers):
 
     async def create(self, request: Request) -> Response:
         """Create a legacy token with its own rules."""
-        return await self._set(request, _token(request))
+        return await self._set_token(request, _decode_token(request))
 
     async def update(self, request: Request) -> Response:
         """Replace a token's rules and name."""
-        token = _token(request)
+        token = _decode_token(request)
         if not token.id:
             raise HTTPError(400, "ACL ID must be set")
-        return await self._set(request, token)
+        return await self._set_token(request, token)
 
     async def clone(self, request: Request) -> Response:
         """Clone a token with its rules."""
         reply = await self._read(request, name_in_path(request, CLONE, "Missing ACL"))
         if not reply.acls:
             raise HTTPError(404, "Target ACL not found")
-        response = await self._set(request, replace(reply.acls[0], id="", create_index=0, modify_index=0))
+        response = await self._set_token(request, replace(reply.acls[0], id="", create_index=0, modify_index=0))
         response.headers |= meta_headers(reply)
         return response
 
@@ -74,7 +74,7 @@ class LegacyTokens(ServerHandlers):
         rpc_request = ACLSpecificRequest(acl=secret, **read_fields(request, self._defaults))
         return await read(self._caller, methods.GET, rpc_request)
 
-    async def _set(self, request: Request, token: ACL) -> Response:
+    async def _set_token(self, request: Request, token: ACL) -> Response:
         return self._json(Ordered(ID=await self._apply(request, "set", token)), request)
 
     async def _apply(self, request: Request, op: str, token: ACL) -> str:
@@ -84,7 +84,7 @@ class LegacyTokens(ServerHandlers):
         return await self._caller.call(methods.APPLY, rpc_request)
 
 
-def _token(request: Request) -> ACL:
+def _decode_token(request: Request) -> ACL:
     """Decode the token in the request body. Its type defaults to `client`."""
     given = decode_body(request, ACL) if request.body else ACL()
     return given if given.type else replace(given, type="client")

@@ -44,7 +44,7 @@ class ReadOnlyRoutes(ServerHandlers):
 
     async def translate(self, request: Request) -> Response:
         """Translate legacy rules (before Consul 1.4) to the current syntax."""
-        found = _translated(request.body.decode("utf-8", "surrogateescape"))
+        found = _translate_rules(request.body.decode("utf-8", "surrogateescape"))
         return Response(200, found, TEXT if found else "")
 
     async def translate_token(self, request: Request) -> Response:
@@ -59,7 +59,7 @@ class ReadOnlyRoutes(ServerHandlers):
             raise HTTPError(403, str(TokenNotFound()), headers=headers)
         if not reply.token.rules:
             raise HTTPError(500, "The specified token does not have any rules set", headers=headers)
-        return Response(200, _translated(reply.token.rules), TEXT, headers)
+        return Response(200, _translate_rules(reply.token.rules), TEXT, headers)
 
     async def authorize(self, request: Request) -> Response:
         """Check several permissions of the caller, here or in another datacenter."""
@@ -79,10 +79,10 @@ class ReadOnlyRoutes(ServerHandlers):
             )
             replies = await self._caller.call(methods.AUTHORIZE, there)
         else:
-            replies = [self._answer(request, question) for question in asked]
+            replies = [self._check_permission(request, question) for question in asked]
         return self._json(replies, request)
 
-    def _answer(self, request: Request, asked: ACLAuthorizationRequest) -> ACLAuthorizationResponse:
+    def _check_permission(self, request: Request, asked: ACLAuthorizationRequest) -> ACLAuthorizationResponse:
         try:
             allowed = evaluate_permission(request.rights, asked.resource, asked.access, asked.segment)
         except RPCError as error:
@@ -101,7 +101,7 @@ class ReadOnlyRoutes(ServerHandlers):
         return self._json(shown, request)
 
 
-def _translated(text: str) -> bytes:
+def _translate_rules(text: str) -> bytes:
     try:
         return translate(text).encode("utf-8", "surrogateescape")
     except DecodeError as error:

@@ -99,7 +99,9 @@ class Tokens(ServerHandlers):
             raise HTTPError(403, f"token does not exist: {TokenNotFound()}", headers=meta_headers(QueryMeta()))
         if reply.token is None:
             raise HTTPError(403, str(TokenNotFound()), headers=meta_headers(reply))
-        return self._json(_expanded(reply) if rpc_request.expanded else reply.token, request, meta_headers(reply))
+        return self._json(
+            _expanded_token_json(reply) if rpc_request.expanded else reply.token, request, meta_headers(reply)
+        )
 
     async def create(self, request: Request) -> Response:
         """Create a token."""
@@ -143,7 +145,7 @@ class Tokens(ServerHandlers):
         return self._json(written, request)
 
 
-def _expanded(reply: ACLTokenResponse) -> Ordered:
+def _expanded_token_json(reply: ACLTokenResponse) -> Ordered:
     if not reply.resolved_by_agent:
         raise HTTPError(500, "the server that responded cannot expand tokens: this requires Consul 1.12 or later")
     return Ordered(

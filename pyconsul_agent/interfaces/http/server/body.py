@@ -20,7 +20,7 @@ class BodyStream:
         self._pause = pause
         self._resume = resume
         self._pieces: deque[bytes] = deque()
-        self._size = 0
+        self._buffered_bytes = 0
         self._paused = False
         self._wake = asyncio.Event()
         self._error: ConsulError | None = None
@@ -30,9 +30,9 @@ class BodyStream:
     def feed(self, data: bytes) -> None:
         """Buffer the next bytes of the body."""
         self._pieces.append(data)
-        self._size += len(data)
+        self._buffered_bytes += len(data)
         self._wake.set()
-        if self._size >= WAITING_BYTES_MAX and not self._paused:
+        if self._buffered_bytes >= WAITING_BYTES_MAX and not self._paused:
             self._paused = True
             self._pause()
 
@@ -50,7 +50,7 @@ class BodyStream:
     def discard(self) -> None:
         """Drop the buffered bytes, because the handler will not read them."""
         self._pieces.clear()
-        self._size = 0
+        self._buffered_bytes = 0
         self._unpause()
 
     def __aiter__(self) -> BodyStream:
@@ -65,8 +65,8 @@ class BodyStream:
             self._wake.clear()
             await self._wake.wait()
         data = self._pieces.popleft()
-        self._size -= len(data)
-        if self._size < WAITING_BYTES_MAX // 2:
+        self._buffered_bytes -= len(data)
+        if self._buffered_bytes < WAITING_BYTES_MAX // 2:
             self._unpause()
         return data
 

@@ -16,7 +16,7 @@ ON_LOOP_BYTES_MAX = 32 * 1024
 KEPT_BYTES_MAX = 16 * 1024 * 1024
 """The size limit of the cache, counting both the bodies and their compressed forms."""
 
-_HEADER = b"\x1f\x8b\x08\0\0\0\0\0\x04\xff"
+_GZIP_HEADER = b"\x1f\x8b\x08\0\0\0\0\0\x04\xff"
 """The gzip header (RFC 1952): deflate, no file name, no timestamp, fastest compression, unknown OS."""
 _LAST_BLOCK = b"\x03\0"
 """An empty final deflate block (RFC 1951)."""
@@ -63,7 +63,7 @@ class GzipPieces:
 
     def __init__(self, compressor: Compressor) -> None:
         self._compressor = compressor
-        self._unsent = _HEADER
+        self._unsent = _GZIP_HEADER
         self._checksum = self._size = 0
 
     async def pack(self, chunk: bytes) -> bytes:

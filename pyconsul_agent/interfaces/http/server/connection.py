@@ -101,21 +101,21 @@ class Connection(TimedProtocol):
     __slots__ = (
         "_admitted",
         "_busy",
-        "_client",
+        "_client_address",
         "_close_timer",
         "_closing",
+        "_discarded_bytes",
         "_drained",
-        "_dropped",
+        "_has_rejected",
         "_in_progress",
         "_is_traced",
         "_job",
         "_log_finished",
         "_paused",
         "_reader",
-        "_refused",
+        "_request_queue",
         "_server",
         "_transport",
-        "_waiting",
         "_writable",
     )
 
@@ -123,11 +123,11 @@ class Connection(TimedProtocol):
         super().__init__(server.deadlines)
         self._server = server
         self._transport: asyncio.Transport | None = None
-        self._client = ""
+        self._client_address = ""
         self._reader: RequestReader | None = None
         """The request parser, which exists only while a request is being read."""
         self._admitted = False
-        self._waiting: list[Head | Response] = []
+        self._request_queue: list[Head | Response] = []
         self._job: inline.Job | None = None
         self._in_progress: Head | Response | None = None
         """The request that the job is handling, and then its response."""
@@ -137,8 +137,8 @@ class Connection(TimedProtocol):
         """The callback that logs the request being handled by a fast path."""
         self._is_traced = False
         """Whether the client has sent tracing headers. They are then removed before the caches are searched."""
-        self._refused = False
-        self._dropped = 0
+        self._has_rejected = False
+        self._discarded_bytes = 0
         self._closing = False
         self._paused = False
         self._writable = True
@@ -156,8 +156,8 @@ class Connection(TimedProtocol):
             self._closing = True
             self._transport.abort()
             return
-        self._client = peer_address(transport)[0]
-        self._admitted = self._server.admit(self, self._client)
+        self._client_address = peer_address(transport)[0]
+        self._admitted = self._server.admit(self, self._client_address)
         if not self._admitted:
             self._closing = True
             self._transport.write(TOO_MANY)
@@ -167,9 +167,9 @@ class Connection(TimedProtocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         if self._admitted:
-            self._server.release(self, self._client)
+            self._server.release(self, self._client_address)
         self._cancel_timers()
-        self._waiting.clear()
+        self._request_queue.clear()
         self._fail_body(truncated_body_error())
         self._drop_reader()
         self.resume_writing()
@@ -198,16 +198,16 @@ class Connection(TimedProtocol):
             self._drained.set_result(None)
 
     def data_received(self, data: bytes) -> None:
-        if self._closing or self._refused:
-            self._drop(len(data))
+        if self._closing or self._has_rejected:
+            self._discard_input(len(data))
             return
-        reader, first = self._reader, not self._busy and not self._waiting
+        reader, first = self._reader, not self._busy and not self._request_queue
         alone = first and (reader is None or reader.between)
         if alone and self._is_traced:
             data = without_tracing(data, self._server.head_bytes_max) or data
         if not (alone and self._try_without_parser(data)):
             self._parse(data, first=first, alone=alone)
-        if self._waiting:
+        if self._request_queue:
             self._start_responding()
 
     def _try_without_parser(self, data: bytes) -> bool:
@@ -224,7 +224,7 @@ class Connection(TimedProtocol):
             if head is None and server.shortcuts is not None and server.recorder is None:
                 answer = server.shortcuts.try_handle(data, self._on_fast_path_result)
             if answer is not DECLINED and server.request_log is not None:
-                self._log_finished = server.request_log.started_unparsed(data, self._client)
+                self._log_finished = server.request_log.started_unparsed(data, self._client_address)
             if isinstance(answer, bytes):
                 self._transport.write(answer)
                 if self._log_finished is not None:
@@ -242,7 +242,7 @@ class Connection(TimedProtocol):
             elif not accepts_whole_body(head.target, head.length or 0):
                 return False
         if head is not None:
-            self._waiting.append(head)
+            self._request_queue.append(head)
             return True
         untraced = None if self._is_traced else without_tracing(data, server.head_bytes_max)
         if untraced is not None:
@@ -258,7 +258,9 @@ class Connection(TimedProtocol):
 
     def _parse(self, data: bytes, *, first: bool, alone: bool) -> None:
         server = self._server
-        reader = self._reader or RequestReader(self, server.pipeline, server.log, self._client, server.head_bytes_max)
+        reader = self._reader or RequestReader(
+            self, server.pipeline, server.log, self._client_address, server.head_bytes_max
+        )
         self._reader = reader
         if reader.in_body:
             self._set_deadline(server.timeouts.body_s)
@@ -292,32 +294,36 @@ class Connection(TimedProtocol):
         uses_agent_cache = "cached" in target.query
         if not (uses_agent_cache or target.route.shows) or not server.cache.seen_before(data):
             return
-        if server.pipeline.is_cacheable(target, head.request(target, self._client), AGENT_CACHE_PARAMETERS):
+        if server.pipeline.is_cacheable(target, head.request(target, self._client_address), AGENT_CACHE_PARAMETERS):
             head.cacheable, head.uses_agent_cache = not uses_agent_cache, uses_agent_cache
             server.cache.keep(data, head)
 
     def _cached_response(self, head: Head) -> bytes | None:
         answer = self._server.cached_response(head)
         if answer is not None and self._server.recorder is not None and isinstance(head.target, Target):
-            self._server.recorder(head.request(head.target, self._client))(status_of_rendered(answer))
+            self._server.recorder(head.request(head.target, self._client_address))(status_of_rendered(answer))
         return answer
 
-    def _drop(self, size: int) -> None:
+    def _discard_input(self, size: int) -> None:
         """Discard bytes that follow a rejected request. Reading them lets the client see the response."""
-        self._dropped += size
-        if self._dropped > LINGER_BYTES_MAX and self._transport is not None and not self._transport.is_closing():
+        self._discarded_bytes += size
+        if (
+            self._discarded_bytes > LINGER_BYTES_MAX
+            and self._transport is not None
+            and not self._transport.is_closing()
+        ):
             self._transport.pause_reading()
 
     def eof_received(self) -> bool:
         """Handle the client closing its sending side. It may still be reading."""
-        if self._reader is not None and not self._reader.between and not self._refused:
+        if self._reader is not None and not self._reader.between and not self._has_rejected:
             self._refuse(bad_request_error().response, truncated_body_error())
         if self._busy:
-            self._refused = True
-            self._limit_reads(None, 0.0)
+            self._has_rejected = True
+            self._limit_requests_after_eof(None, 0.0)
         return self._busy
 
-    def _limit_reads(self, seen: Head | Response | None, waited_s: float) -> None:
+    def _limit_requests_after_eof(self, seen: Head | Response | None, waited_s: float) -> None:
         """Check periodically, after EOF, that no request keeps the connection open indefinitely.
 
         `seen` is the request that was in progress at the previous check. If it is still in progress, it has been
@@ -327,16 +333,18 @@ class Connection(TimedProtocol):
         if now is not seen or now is None or job is None:
             waited_s = 0.0
         elif now.is_blocking if isinstance(now, Head) else now.stream is not None and not now.finite:
-            if self._waiting and self._writable and not now.http10:
+            if self._request_queue and self._writable and not now.http10:
                 rest = now.without_wait() if isinstance(now, Head) else b"0\r\n\r\n"
                 job.cancel()
                 job.add_done_callback(lambda _: self._on_fast_path_result(rest))
             else:
                 self._close()
-        elif waited_s >= EOF_READ_GRACE_S and isinstance(now, Head) and now.method == "GET" and not self._waiting:
+        elif waited_s >= EOF_READ_GRACE_S and isinstance(now, Head) and now.method == "GET" and not self._request_queue:
             self._close()
         if not self._closing:
-            self._close_timer = self._loop.call_later(EOF_GRACE_S, self._limit_reads, now, waited_s + EOF_GRACE_S)
+            self._close_timer = self._loop.call_later(
+                EOF_GRACE_S, self._limit_requests_after_eof, now, waited_s + EOF_GRACE_S
+            )
 
     def _fail_body(self, error: ConsulError) -> bool:
         """Report an error to the handler that is streaming a request body. Returns whether there is one."""
@@ -349,8 +357,8 @@ class Connection(TimedProtocol):
     # --- what the reader says ---------------------------------------------------------------------------------
 
     def send_continue(self) -> None:
-        if self._busy or self._waiting:
-            self._waiting.append(_CONTINUE)
+        if self._busy or self._request_queue:
+            self._request_queue.append(_CONTINUE)
         elif self._transport is not None:
             self._transport.write(CONTINUE)
 
@@ -361,13 +369,13 @@ class Connection(TimedProtocol):
         return BodyStream(self._pause_body, self._resume_body)
 
     def on_body_overflow(self) -> None:
-        self._refused = True
+        self._has_rejected = True
 
     def on_stream_end(self) -> None:
         self._stop_timer()
 
     def received(self, head: Head) -> None:
-        self._waiting.append(head)
+        self._request_queue.append(head)
 
     def _pause_body(self) -> None:
         self._stop_timer()
@@ -387,34 +395,36 @@ class Connection(TimedProtocol):
         if not self._busy:
             self._busy = True
             self._job = inline.start(self._loop, self._respond_to_queue())
-        if len(self._waiting) >= PIPELINED_MAX and not self._paused and self._transport is not None:
+        if len(self._request_queue) >= PIPELINED_MAX and not self._paused and self._transport is not None:
             self._paused = True
             self._transport.pause_reading()
 
     def _refuse(self, response: Response, error: ConsulError) -> None:
         """Stop reading, and send `response` after the earlier ones. A handler streaming the body gets `error`."""
-        self._refused = True
+        self._has_rejected = True
         if not self._fail_body(error) and response.status:
             response.close = True
-            self._waiting.append(response)
+            self._request_queue.append(response)
             self._start_responding()
 
     async def _respond_to_queue(self) -> None:
         """Respond to the queued requests in order, until the queue is empty."""
         server = self._server
         try:
-            while self._waiting and not self._closing:
+            while self._request_queue and not self._closing:
                 self._deadline = NEVER
-                item, stamp = self._waiting.pop(0), None
+                item, stamp = self._request_queue.pop(0), None
                 self._in_progress = item
                 response = item.target if isinstance(item, Head) else item
                 if isinstance(item, Head) and isinstance(target := response, Target):
                     if item.stream is not None and not item.stream.complete:
                         self._set_deadline(server.timeouts.body_s)  # here the handler itself waits for the body
-                    request = item.request(target, self._client)
+                    request = item.request(target, self._client_address)
                     answered = None if server.recorder is None else server.recorder(request)
                     request_log = server.request_log
-                    finished = None if request_log is None else request_log.started(item.method, target, self._client)
+                    finished = (
+                        None if request_log is None else request_log.started(item.method, target, self._client_address)
+                    )
                     stamp_of = server.pipeline.caller_stamp if item.uses_agent_cache else server.pipeline.stamp
                     stamp = stamp_of(target, item.headers) if item.cacheable or item.uses_agent_cache else None
                     response = await server.pipeline.answer(target, request)
@@ -446,20 +456,20 @@ class Connection(TimedProtocol):
                 if self._paused and self._transport is not None:
                     self._paused = False
                     self._transport.resume_reading()
-                if len(self._waiting) % PIPELINED_MAX == PIPELINED_MAX - 1:
+                if len(self._request_queue) % PIPELINED_MAX == PIPELINED_MAX - 1:
                     await sleep(0)  # a long pipeline must not block the event loop
-            if self._refused:
+            if self._has_rejected:
                 self._linger()
         except TimeoutError:
-            self._server.log.debug("Client is not reading its response", from_=self._client)
+            self._server.log.debug("Client is not reading its response", from_=self._client_address)
             self.end()
         except Exception as error:
             # Aborting omits the last chunk, so the client cannot mistake the response for a complete one.
-            self._server.log.error("Response not completed", from_=self._client, error=str(error))
+            self._server.log.error("Response not completed", from_=self._client_address, error=str(error))
             self.end()
         finally:
             self._busy, self._job, self._in_progress = False, None, None
-            if not self._closing and not self._waiting:
+            if not self._closing and not self._request_queue:
                 self._set_deadline(self._server.timeouts.idle_s)
 
     def _on_fast_path_result(self, answer: bytes | Head) -> None:
@@ -471,13 +481,13 @@ class Connection(TimedProtocol):
             return
         if isinstance(answer, Head):
             # Pipelined requests may have been queued while the shortcut waited. This one arrived before them.
-            self._waiting.insert(0, answer)
+            self._request_queue.insert(0, answer)
         else:
             self._transport.write(answer)
             if type(answer) is LastResponse:
                 self._close()
                 return
-        if self._waiting or self._refused:
+        if self._request_queue or self._has_rejected:
             self._start_responding()
         else:
             self._set_deadline(self._server.timeouts.idle_s)
@@ -491,7 +501,7 @@ class Connection(TimedProtocol):
         if isinstance(item, Head):
             response.http10 = item.http10
             if item.stream is not None and not item.stream.complete:
-                self._refused = response.close = True
+                self._has_rejected = response.close = True
                 item.stream.discard()
             if item.http10 and response.stream is not None:
                 response.close = True  # HTTP/1.0 has no chunks: the body ends with the connection
@@ -535,7 +545,7 @@ class Connection(TimedProtocol):
 
     def _linger(self) -> None:
         """Close the connection, but give a client still sending a rejected body time to read the response."""
-        if not self._refused or self._transport is None or self._close_timer is not None:
+        if not self._has_rejected or self._transport is None or self._close_timer is not None:
             self._close()
             return
         self._closing = True

@@ -48,7 +48,7 @@ REPLY_BYTES_MAX = 512 * 1024
 GZIP_BYTES_MAX = 256 * 1024
 """The largest reply that is decoded, and the largest body that is compressed, without yielding to the event loop."""
 
-_LINE = re.compile(rb"GET /v1/(?:kv|catalog|health)/\S*+ HTTP/1\.1\r\n")
+_REQUEST_LINE = re.compile(rb"GET /v1/(?:kv|catalog|health)/\S*+ HTTP/1\.1\r\n")
 
 
 class Outcome(Enum):
@@ -71,7 +71,7 @@ class LastResponse(bytes):
     __slots__ = ()
 
 
-class _Client(Record):
+class _HeaderBlock(Record):
     """A block of request headers, divided into the token and the rest."""
 
     headers: Mapping[str, str]
@@ -80,7 +80,7 @@ class _Client(Record):
     other_headers: frozenset[tuple[str, str]]
 
 
-class _Query:
+class _CachedQuery:
     """A URL with its headers other than the token, and the response to its latest reply."""
 
     __slots__ = (
@@ -130,14 +130,14 @@ class ForwardedReads:
         date: Callable[[], bytes],
     ) -> None:
         self._reads = reads
-        self._servers = servers
+        self._caller = servers
         self._handlers_for = handlers
         self._handlers = handlers(SUSPENDING)
         self._pipeline = pipeline
         self._cache = cache
-        self._date = date
-        self._clients = BoundedCache[bytes, _Client](HEADER_BLOCKS_MAX)
-        self._queries = ReadCache[Hashable, _Query](BYTES_MAX, trial_bytes_max=BYTES_MAX // 4)
+        self._date_header = date
+        self._clients = BoundedCache[bytes, _HeaderBlock](HEADER_BLOCKS_MAX)
+        self._queries = ReadCache[Hashable, _CachedQuery](BYTES_MAX, trial_bytes_max=BYTES_MAX // 4)
 
     def clear(self) -> None:
         """Release all cached responses."""
@@ -145,11 +145,11 @@ class ForwardedReads:
 
     def try_handle(self, data: bytes, done: DoneCallback) -> bytes | Outcome:
         """Return the response to a request, PENDING if `done` will receive it later, or DECLINED."""
-        line = _LINE.match(data)
+        line = _REQUEST_LINE.match(data)
         if line is None or len(data) > self._cache.bytes_max or b"index=" in line[0]:
             return DECLINED
         block = data[line.end() :]
-        client = self._clients.get(block) or self._new_client(data, block)
+        client = self._clients.get(block) or self._add_header_block(data, block)
         if client is None:
             return DECLINED
         key = line[0], client.other_headers, self._pipeline.reloads
@@ -186,18 +186,18 @@ class ForwardedReads:
         if (read := self.plain_read(head)) is None:
             done(head)
         else:
-            self._on_rpc_reply(_Query(head, read), head.headers, began, done, outcome)
+            self._on_rpc_reply(_CachedQuery(head, read), head.headers, began, done, outcome)
 
-    def _new_client(self, data: bytes, block: bytes) -> _Client | None:
+    def _add_header_block(self, data: bytes, block: bytes) -> _HeaderBlock | None:
         parsed = self._cache.parse(data)
         if parsed is None or not parsed[0].keep_alive:
             return None
         headers = parsed[0].headers
         secret = request_secret(Query(""), headers)
         others = frozenset(header for header in headers.items() if header[0] not in TOKEN_HEADERS)
-        return self._clients.put(block, _Client(headers, secret, msgpack.encode(secret), others))
+        return self._clients.put(block, _HeaderBlock(headers, secret, msgpack.encode(secret), others))
 
-    def _new_query(self, data: bytes, client: _Client, key: Hashable) -> _Query | None:
+    def _new_query(self, data: bytes, client: _HeaderBlock, key: Hashable) -> _CachedQuery | None:
         if (parsed := self._cache.parse(data)) is None:
             return None
         head, raw_target = parsed
@@ -206,14 +206,14 @@ class ForwardedReads:
             head.headers = dict(client.other_headers)  # a later caller without a token must not inherit this one
         if (read := self.plain_read(head)) is None:
             return None
-        query = _Query(head, read)
+        query = _CachedQuery(head, read)
         if is_shared:
             query.key = key
             if query.target.query is not None and not request_secret(query.target.query, {}):
                 query.around_token = split_at_token(read.request)
         return query
 
-    def _respond_locally(self, query: _Query, request: Any, began: float) -> bytes | Outcome:
+    def _respond_locally(self, query: _CachedQuery, request: Any, began: float) -> bytes | Outcome:
         reply: Any = self._reads.answer(query.read.method, request)
         if reply is None:
             return DECLINED
@@ -225,11 +225,11 @@ class ForwardedReads:
                 return DECLINED
             self._cache_response(query, answer, None, content)
         self._pipeline.measure(query.pattern, answer.status, began)
-        return answer.with_date(self._date(), last_contact)
+        return answer.with_date(self._date_header(), last_contact)
 
     def _on_rpc_reply(
         self,
-        query: _Query,
+        query: _CachedQuery,
         headers: Mapping[str, str],
         began: float,
         done: DoneCallback,
@@ -250,9 +250,9 @@ class ForwardedReads:
             if query.key is not None and isinstance(outcome, bytes):
                 self._cache_response(query, answer, CachedReply(outcome, last_contact), None)
         self._pipeline.measure(query.pattern, answer.status, began)
-        done(answer.with_date(self._date(), last_contact))
+        done(answer.with_date(self._date_header(), last_contact))
 
-    def _render(self, query: _Query, reply: object, reply_bytes: int = 0) -> CachedResponse | None:
+    def _render(self, query: _CachedQuery, reply: object, reply_bytes: int = 0) -> CachedResponse | None:
         """Return the handler's response to a reply or an error, or None if it needs slices or another RPC."""
         if (rows := count_rows(reply)) > query.rows_max:
             self._lower_limits(query, query.rows_max, reply_bytes)
@@ -269,24 +269,26 @@ class ForwardedReads:
         self._pipeline.with_common_headers(response)
         return CachedResponse(None, *render_response(response, keep_alive=True, accepts=query.accepts, method="GET"))
 
-    def _lower_limits(self, query: _Query, rows_max: int, reply_bytes: int) -> None:
+    def _lower_limits(self, query: _CachedQuery, rows_max: int, reply_bytes: int) -> None:
         query.answer = query.reply = query.local_reply = None
         query.rows_max, query.reply_bytes_max = rows_max, reply_bytes * 9 // 10 or query.reply_bytes_max
         if query.key is not None:
             self._queries.put(query.key, query, REQUEST_BYTES)
 
     def _cache_response(
-        self, query: _Query, answer: CachedResponse, reply: CachedReply | None, local_reply: object
+        self, query: _CachedQuery, answer: CachedResponse, reply: CachedReply | None, local_reply: object
     ) -> None:
         if query.key is not None and answer.status in CACHED_STATUSES:
             query.answer, query.reply, query.local_reply = answer, reply, local_reply
             reply_bytes = ROW_BYTES * count_rows(local_reply) if reply is None else len(reply)
             self._queries.put(query.key, query, REQUEST_BYTES + answer.size + reply_bytes)
 
-    def _for_general_path(self, query: _Query, headers: Mapping[str, str], outcome: bytes | RPCError | None) -> Head:
+    def _for_general_path(
+        self, query: _CachedQuery, headers: Mapping[str, str], outcome: bytes | RPCError | None
+    ) -> Head:
         """Return the request for the pipeline. If a reply has arrived, its handler uses that instead of a new call."""
         target = query.target
         if isinstance(outcome, bytes) and target.route is not None:
-            handler = self._handlers_for(ReceivedReply(outcome, self._reads, self._servers))[query.pattern]
+            handler = self._handlers_for(ReceivedReply(outcome, self._reads, self._caller))[query.pattern]
             target = replace(target, route=replace(target.route, methods=(("GET", handler),)))
         return Head.for_get(target, headers)

@@ -29,10 +29,10 @@ class ACLGate:
     ) -> None:
         """Create a gate. `refused` receives the route of each denied request and the token's accessor ID, or ""."""
         self._tokens = tokens
-        self._own = own
-        self._servers = servers
+        self._agent_tokens = own
+        self._caller = servers
         self._datacenter = datacenter
-        self._refused = refused
+        self._on_denied = refused
 
     async def identify(self, request: Request) -> ResolvedToken:
         """Resolve the request's token. Raises TokenNotFound or RPCError."""
@@ -40,7 +40,7 @@ class ACLGate:
         return self._tokens.resolve_nowait(secret) or await self._tokens.resolve(secret)
 
     def _secret(self, request: Request) -> str:
-        return request_secret(request.query, request.headers) or self._own.default
+        return request_secret(request.query, request.headers) or self._agent_tokens.default
 
     async def run_handler(
         self, route: Route, request: Request, handler: Callable[[Request], Awaitable[Response]]
@@ -64,7 +64,7 @@ class ACLGate:
         else:
             response = await handler(request)
         if response.stream is not None and not response.finite:
-            response.stream = _Stream(response.stream, self._while_admitted(route, request))
+            response.stream = _AuthorizedStream(response.stream, self._while_admitted(route, request))
         return response
 
     def _while_admitted(self, route: Route, request: Request) -> Callable[[Awaitable[bytes]], Awaitable[bytes]]:
@@ -87,7 +87,7 @@ class ACLGate:
         A token that this agent does not know yet, or that belongs to another datacenter, passes if the leader there
         knows it.
         """
-        secret = request_secret(request.query, request.headers) or self._own.default
+        secret = request_secret(request.query, request.headers) or self._agent_tokens.default
         datacenter = request.query.get("dc") or request.query.get("datacenter") or self._datacenter
         refusal: RPCError
         try:
@@ -100,16 +100,16 @@ class ACLGate:
             refusal = PermissionDenied()
             if datacenter == self._datacenter or access.uses_token:
                 raise refusal
-        if not secret or not await self._is_known(secret, datacenter):
+        if not secret or not await self._is_known_token(secret, datacenter):
             raise refusal
 
-    async def _is_known(self, secret: str, datacenter: str) -> bool:
+    async def _is_known_token(self, secret: str, datacenter: str) -> bool:
         from pyconsul_agent.structs.acl_methods import TOKEN_READ  # agents without ACLs never load these
         from pyconsul_agent.structs.acl_requests import BY_SECRET, ACLTokenGetRequest
 
         rpc_request = ACLTokenGetRequest(datacenter=datacenter, token_id=secret, token_id_type=BY_SECRET, token=secret)
         try:
-            return (await self._servers.call(TOKEN_READ, rpc_request)).token is not None
+            return (await self._caller.call(TOKEN_READ, rpc_request)).token is not None
         except UnknownToken:  # newer servers report an unknown token as an error
             return False
 
@@ -123,7 +123,7 @@ class ACLGate:
     def rights_nowait(self, query: Query, headers: Mapping[str, str]) -> Authorizer | None:
         """Return the caller's rights without waiting, or None if the token must be fetched or is invalid."""
         try:
-            caller = self._tokens.resolve_nowait(request_secret(query, headers) or self._own.default)
+            caller = self._tokens.resolve_nowait(request_secret(query, headers) or self._agent_tokens.default)
         except RPCError:
             return None
         return None if caller is None else caller.authorizer
@@ -131,10 +131,10 @@ class ACLGate:
     def report_denial(self, route: Route, request: Request) -> None:
         """Report a request that this agent denied. Servers count their own denials."""
         if route.access.uses_token:
-            self._refused(route.pattern, "" if request.caller is None else request.caller.accessor_id)
+            self._on_denied(route.pattern, "" if request.caller is None else request.caller.accessor_id)
 
 
-class _Stream:
+class _AuthorizedStream:
     """A streamed body whose pieces are each authorized.
 
     This is not a generator, because a generator that is closed before it starts could not close its source.
@@ -144,7 +144,7 @@ class _Stream:
         self._source = source
         self._authorize_piece = judged
 
-    def __aiter__(self) -> _Stream:
+    def __aiter__(self) -> _AuthorizedStream:
         return self
 
     def __anext__(self) -> Awaitable[bytes]:

@@ -25,9 +25,9 @@ class Handshakes:
     def __init__(self, tls: AgentTLS, log: Log, clock: Clock, *, timeout_s: float, limit: Callable[[], int]) -> None:
         self._tls = tls
         self._log = log
-        self._throttled = ThrottledLog(clock.monotonic)
+        self._throttled_log = ThrottledLog(clock.monotonic)
         self._timeout_s = timeout_s
-        self._limit = limit
+        self._per_client_limit = limit
         self._under_way: dict[TLSLayer, tuple[str, asyncio.TimerHandle]] = {}
         self._clients = PeerQuotas(HANDSHAKES_MAX)
 
@@ -41,13 +41,13 @@ class Handshakes:
     def close(self) -> None:
         """Abort the handshakes in progress."""
         for layer in list(self._under_way):
-            self._forget(layer)
+            self._stop_tracking(layer)
             layer.abort()
 
     def try_begin(self, layer: TLSLayer, transport: asyncio.BaseTransport) -> bool:
         """Count a new handshake. Returns False if its client has too many."""
         client = peer_address(transport)[0]
-        self._clients.each_max = self._limit()
+        self._clients.each_max = self._per_client_limit()
         if not self._clients.try_acquire(client):
             self._fail(transport, "too many TLS handshakes are in progress")
             return False
@@ -55,7 +55,7 @@ class Handshakes:
         self._under_way[layer] = client, timer
         return True
 
-    def _forget(self, layer: TLSLayer) -> bool:
+    def _stop_tracking(self, layer: TLSLayer) -> bool:
         """Stop tracking a handshake. Returns False if it was no longer tracked."""
         client, timer = self._under_way.pop(layer, (None, None))
         if client is None or timer is None:
@@ -65,12 +65,12 @@ class Handshakes:
         return True
 
     def _on_timeout(self, layer: TLSLayer) -> None:
-        self._forget(layer)
+        self._stop_tracking(layer)
         self._fail(layer, "TLS handshake timed out")
         layer.abort()
 
     def _on_finished(self, layer: TLSLayer, error: Exception | None) -> None:
-        if not self._forget(layer):
+        if not self._stop_tracking(layer):
             return
         if error is None:
             if not self._tls.accepts_user(layer):
@@ -83,7 +83,7 @@ class Handshakes:
 
     def _fail(self, connection: asyncio.BaseTransport, reason: str) -> None:
         host, port = peer_address(connection)
-        self._throttled.emit(self._log.warn, "TLS handshake failed", from_=f"{host}:{port}", error=reason)
+        self._throttled_log.emit(self._log.warn, "TLS handshake failed", from_=f"{host}:{port}", error=reason)
 
 
 class _TrackedTLS(TLSLayer):

@@ -27,15 +27,15 @@ OTHER_VERSION = patterns.pattern(rb"[!#$%&'*+\-.^_`|~0-9A-Za-z]{1,32} \S{1,8192}
 """A well-formed request line with a version that the parser does not accept."""
 
 WHITESPACE = b" \t"
-_BEYOND_ASCII = patterns.pattern(rb"[\x80-\xff]")
-_FOLD = patterns.pattern(rb"\r\n[ \t]+")
+_NON_ASCII = patterns.pattern(rb"[\x80-\xff]")
+_HEADER_FOLD = patterns.pattern(rb"\r\n[ \t]+")
 
-_UNREAD = Response(400)
+_PLACEHOLDER_TARGET = Response(400)
 """The placeholder target of a request whose head is incomplete. It is never sent."""
 
 CACHED_STATUSES = frozenset({200, 404})
 """The statuses of cacheable responses."""
-_LAST_CONTACT = b"\r\nX-Consul-Lastcontact: "
+_LAST_CONTACT_HEADER = b"\r\nX-Consul-Lastcontact: "
 
 
 def milliseconds(last_contact: int) -> int:
@@ -50,7 +50,7 @@ class CachedResponse:
     `is_current` checks. `forwarded` uses neither, and compares replies instead.
     """
 
-    __slots__ = ("_contact_ms", "after", "before", "is_current", "size", "stamp", "status")
+    __slots__ = ("_last_contact_ms", "after", "before", "is_current", "size", "stamp", "status")
 
     def __init__(self, stamp: Hashable | None, before: bytes, after: bytes) -> None:
         self.stamp = stamp
@@ -59,14 +59,14 @@ class CachedResponse:
         self.after = after
         self.status = int(before[9:12] or 0)
         self.size = len(after)
-        self._contact_ms = -1
+        self._last_contact_ms = -1
 
     def with_date(self, date: bytes, last_contact: int) -> bytes:
         """Return the response with this date and `LastContact`."""
         contact_ms = last_contact and milliseconds(last_contact)
-        if contact_ms != self._contact_ms:
-            self._contact_ms = contact_ms
-            start, name, rest = self.before.partition(_LAST_CONTACT)
+        if contact_ms != self._last_contact_ms:
+            self._last_contact_ms = contact_ms
+            start, name, rest = self.before.partition(_LAST_CONTACT_HEADER)
             if name:
                 self.before = b"%b%b%d%b" % (start, name, contact_ms, rest[rest.index(b"\r") :])
         return b"".join((self.before, date, self.after))
@@ -109,7 +109,7 @@ class Head:
         self.length: int | None = None
         self.body_limit = 0
         self.stream: BodyStream | None = None
-        self.target: Target | Response = _UNREAD
+        self.target: Target | Response = _PLACEHOLDER_TARGET
 
     @classmethod
     def for_get(cls, target: Target | Response, headers: Mapping[str, str]) -> Head:
@@ -218,9 +218,9 @@ def normalize_request(data: bytes) -> bytes | None:
     else:
         head, end, body = data.partition(b"\r\n\r\n")
     first, _, rest = head.partition(b"\r\n")
-    lines = [_BEYOND_ASCII.sub(lambda found: b"%%%02X" % found[0][0], first)]
+    lines = [_NON_ASCII.sub(lambda found: b"%%%02X" % found[0][0], first)]
     lengths: set[bytes] = set()
-    for line in _FOLD.sub(b" ", rest).split(b"\r\n") if rest else ():
+    for line in _HEADER_FOLD.sub(b" ", rest).split(b"\r\n") if rest else ():
         name, _, value = line.partition(b":")
         if name.lower() == b"content-length":
             if (length := value.strip(WHITESPACE)) in lengths:

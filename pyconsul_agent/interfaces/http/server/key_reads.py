@@ -44,11 +44,13 @@ ENTRIES_MAX = 512
 BODY_BYTES_MAX = 8 * 1024
 """The largest response body that this fast path handles. Longer responses are left to `forwarded`."""
 
-_SEGMENT = rb"[\w~@:,=+-][\w.~@:,=+-]*+"
+_PATH_SEGMENT = rb"[\w~@:,=+-][\w.~@:,=+-]*+"
 _PARAMETER = rb"(?:raw|stale|consistent|dc|token)(?:=[\w-]*+)?"
-_KEY = re.compile(rb"GET /v1/kv/(%b(?:/%b)*+/?)(?=(?:\?%b(?:&%b)*+)? )" % (_SEGMENT, _SEGMENT, _PARAMETER, _PARAMETER))
-_NUMBERS = re.compile(rb"(\r\n(?:X-Consul-Index|X-Consul-Lastcontact): )\d+")
-_SAMPLE = DirEntry(lock_index=1, key=b"k", flags=2, value=b"v", session="s", create_index=3, modify_index=4)
+_KEY_REQUEST_LINE = re.compile(
+    rb"GET /v1/kv/(%b(?:/%b)*+/?)(?=(?:\?%b(?:&%b)*+)? )" % (_PATH_SEGMENT, _PATH_SEGMENT, _PARAMETER, _PARAMETER)
+)
+_NUMERIC_HEADERS = re.compile(rb"(\r\n(?:X-Consul-Index|X-Consul-Lastcontact): )\d+")
+_SAMPLE_ENTRY = DirEntry(lock_index=1, key=b"k", flags=2, value=b"v", session="s", create_index=3, modify_index=4)
 
 
 class _RequestShape(Record):
@@ -96,15 +98,15 @@ class KeyReads:
         answers: ResponseBatch,
     ) -> None:
         self._reads = reads
-        self._others = others
+        self._forwarded_reads = others
         self._pipeline = pipeline
         self._cache = cache
-        self._date = date
-        self._batch = answers
-        self._reloads = pipeline.reloads
+        self._date_header = date
+        self._response_batch = answers
+        self._reload_count = pipeline.reloads
         # In both caches, DECLINED marks what this shortcut cannot handle.
-        self._shapes = BoundedCache[bytes, _RequestShape | Outcome](HEADER_BLOCKS_MAX)
-        self._recent: dict[bytes, _KeyRead | Outcome] = {}
+        self._request_shapes = BoundedCache[bytes, _RequestShape | Outcome](HEADER_BLOCKS_MAX)
+        self._recent_requests: dict[bytes, _KeyRead | Outcome] = {}
         """The recently seen requests, keyed by their bytes.
 
         This is a plain dict because every read of a new key writes to it, and clearing a full dict is four times
@@ -114,11 +116,11 @@ class KeyReads:
     def try_handle(self, data: bytes, done: DoneCallback) -> bytes | Outcome:
         """Return the response to a request, PENDING if `done` will receive it later, or DECLINED."""
         pipeline, reads = self._pipeline, self._reads
-        if self._reloads != pipeline.reloads:
-            self._reloads = pipeline.reloads
-            self._shapes.clear()
-            self._recent.clear()
-        recent = self._recent.get(data)
+        if self._reload_count != pipeline.reloads:
+            self._reload_count = pipeline.reloads
+            self._request_shapes.clear()
+            self._recent_requests.clear()
+        recent = self._recent_requests.get(data)
         read = self._parse(data) if recent is None else recent
         if not isinstance(read, _KeyRead):
             return DECLINED
@@ -135,7 +137,7 @@ class KeyReads:
             return DECLINED
         pipeline.cache_hits[ROUTE] = pipeline.cache_hits.get(ROUTE, 0) + 1
         if recent is None or form.closes:
-            self._batch.add(done, answer)
+            self._response_batch.add(done, answer)
             return PENDING
         return answer
 
@@ -143,17 +145,17 @@ class KeyReads:
         """Render the response for a row, or for the index of a missing key. Returns None if the value is too long."""
         form, contact_ms = read.form, last_contact and milliseconds(last_contact)
         if isinstance(found, int):
-            answer = form.absent % (found, contact_ms, self._date(), 0, b"")
+            answer = form.absent % (found, contact_ms, self._date_header(), 0, b"")
         else:
             # Compare by identity, not by index. After a restore, the key may have a lower or even the same index with
             # another value.
             if found is not read.shown:
                 body = found.value or b"" if form.raw else _json(found)
                 if len(body) > form.body_bytes_max or found.key != read.key:
-                    self._remember(data, DECLINED)
+                    self._remember_request(data, DECLINED)
                     return None
                 read.shown, read.body = found, body
-            answer = form.found % (found.modify_index or 1, contact_ms, self._date(), len(read.body), read.body)
+            answer = form.found % (found.modify_index or 1, contact_ms, self._date_header(), len(read.body), read.body)
         return LastResponse(answer) if form.closes else answer
 
     def _on_rpc_reply(
@@ -170,59 +172,66 @@ class KeyReads:
         target = self._pipeline.locate(data.split(b" ", 2)[1].decode("ascii"), "GET")
         head = Head.for_get(target, read.form.sample.headers)
         head.keep_alive = not read.form.closes
-        self._others.respond(head, began, done, outcome)
+        self._forwarded_reads.respond(head, began, done, outcome)
 
     # --- requests and their forms ---------------------------------------------------------------------------------
 
     def _parse(self, data: bytes) -> _KeyRead | Outcome:
         if len(data) > self._cache.bytes_max:
             return DECLINED
-        key = _KEY.match(data)
+        key = _KEY_REQUEST_LINE.match(data)
         if key is None:
             return DECLINED
         rest = data[key.end() :]
-        form = self._shapes.get(rest)
+        form = self._request_shapes.get(rest)
         if form is None:
             parsed = self._cache.parse(data)
             if parsed is None or not self._cache.seen_before(rest):
                 return DECLINED
-            form = self._shapes.put(rest, self._build_shape(*parsed) or DECLINED)
+            form = self._request_shapes.put(rest, self._build_shape(*parsed) or DECLINED)
         read = _KeyRead(form, key[1]) if isinstance(form, _RequestShape) else DECLINED
-        self._remember(data, read)
+        self._remember_request(data, read)
         return read
 
-    def _remember(self, data: bytes, read: _KeyRead | Outcome) -> None:
-        if len(self._recent) >= ENTRIES_MAX:
-            self._recent.clear()
-        self._recent[data] = read
+    def _remember_request(self, data: bytes, read: _KeyRead | Outcome) -> None:
+        if len(self._recent_requests) >= ENTRIES_MAX:
+            self._recent_requests.clear()
+        self._recent_requests[data] = read
 
     def _build_shape(self, head: Head, raw_target: str) -> _RequestShape | None:
         target = head.target = self._pipeline.locate(raw_target, "GET")
         closes, head.keep_alive = not head.keep_alive, True  # the call is the same either way
-        read = None if self._pipeline.blocks_any_of(ROUTE) else self._others.plain_read(head)
+        read = None if self._pipeline.blocks_any_of(ROUTE) else self._forwarded_reads.plain_read(head)
         if read is None or read.method is not KVS_GET or not isinstance(target, Target) or target.query is None:
             return None
         raw = "raw" in target.query
-        present = read.result(IndexedDirEntries(index=_SAMPLE.modify_index, known_leader=True, entries=(_SAMPLE,)))
-        found = self._template(present, closes)
-        absent = self._template(read.result(IndexedDirEntries(known_leader=True)), closes)
+        present = read.result(
+            IndexedDirEntries(index=_SAMPLE_ENTRY.modify_index, known_leader=True, entries=(_SAMPLE_ENTRY,))
+        )
+        found = self._response_template(present, closes)
+        absent = self._response_template(read.result(IndexedDirEntries(known_leader=True)), closes)
         call = split_key_call(read.encoded())
-        if call is None or not found or not absent or present.body != (_SAMPLE.value if raw else _json(_SAMPLE)):
+        if (
+            call is None
+            or not found
+            or not absent
+            or present.body != (_SAMPLE_ENTRY.value if raw else _json(_SAMPLE_ENTRY))
+        ):
             return None
         limit = GZIP_BYTES_MIN - 1 if accepts_gzip(head.headers.get("accept-encoding", "")) else BODY_BYTES_MAX
         before_key, _, after_key = call
         secret, stale, consistent = read.request.token, read.request.allow_stale, read.request.require_consistent
         return _RequestShape(head, secret, stale, consistent, closes, raw, before_key, after_key, found, absent, limit)
 
-    def _template(self, response: Response, closes: bool) -> bytes:
+    def _response_template(self, response: Response, closes: bool) -> bytes:
         """Return the template for a response like this one, or b"" if configured headers interfere."""
         before, _ = render_response(
             self._pipeline.with_common_headers(response), keep_alive=True, accepts="", method="GET"
         )
-        if _NUMBERS.findall(before) != [b"\r\nX-Consul-Index: ", b"\r\nX-Consul-Lastcontact: "]:
+        if _NUMERIC_HEADERS.findall(before) != [b"\r\nX-Consul-Index: ", b"\r\nX-Consul-Lastcontact: "]:
             return b""
         end = b"%b\r\nContent-Length: %d\r\n" + (b"Connection: close\r\n" if closes else b"") + b"\r\n%b"
-        return _NUMBERS.sub(rb"\1%d", before.replace(b"%", b"%%")) + end
+        return _NUMERIC_HEADERS.sub(rb"\1%d", before.replace(b"%", b"%%")) + end
 
 
 def _json(row: DirEntry) -> bytes:

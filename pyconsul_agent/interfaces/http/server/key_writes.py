@@ -32,11 +32,11 @@ from pyconsul_agent.wire.write_shortcuts import FALSE, TRUE, WriteTemplate, enco
 ROUTE = "/v1/kv/"
 FORMS_MAX = 512
 
-_SEGMENT = rb"[\w~@:,=+-][\w.~@:,=+-]*+"
+_PATH_SEGMENT = rb"[\w~@:,=+-][\w.~@:,=+-]*+"
 _PARAMETER = rb"(?:flags|dc|token|cas|acquire|release)=[\w-]*+"
-_HEAD = re.compile(
+_REQUEST_HEAD = re.compile(
     rb"PUT /v1/kv/(%b(?:/%b)*+/?)((?:\?%b(?:&%b)*+)? (?:[^\r]++\r\n)++\r\n)"
-    % (_SEGMENT, _SEGMENT, _PARAMETER, _PARAMETER)
+    % (_PATH_SEGMENT, _PATH_SEGMENT, _PARAMETER, _PARAMETER)
 )
 
 
@@ -59,7 +59,7 @@ class _RequestShape(Record):
     responses: Mapping[bytes, tuple[bytes, bytes]]
 
 
-class _DryRun:
+class _RecordingCaller:
     """A `Caller` that records the request instead of sending it, and returns `result`."""
 
     def __init__(self, result: bool) -> None:
@@ -75,13 +75,13 @@ class KeyWrites:
     """Performs one HTTP server's writes of single keys without running their handler."""
 
     def __init__(self, path: WritePath, pipeline: Pipeline, cache: RequestCache, date: Callable[[], bytes]) -> None:
-        self._writes = path.writes
-        self._handler = path.handler
+        self._fast_writes = path.writes
+        self._make_handler = path.handler
         self._pipeline = pipeline
         self._cache = cache
-        self._date = date
-        self._reloads = pipeline.reloads
-        self._shapes = BoundedCache[bytes, _RequestShape | None](FORMS_MAX)
+        self._date_header = date
+        self._reload_count = pipeline.reloads
+        self._request_shapes = BoundedCache[bytes, _RequestShape | None](FORMS_MAX)
         """The cached templates by parameters and headers.
 
         None marks a combination that this fast path cannot handle.
@@ -89,18 +89,18 @@ class KeyWrites:
 
     def try_handle(self, data: bytes, done: DoneCallback) -> Outcome:
         """Start the write and return PENDING if `data` is one complete plain write. Otherwise return DECLINED."""
-        head = _HEAD.match(data, 0, self._cache.bytes_max)
-        if head is None or not self._writes.is_open():
+        head = _REQUEST_HEAD.match(data, 0, self._cache.bytes_max)
+        if head is None or not self._fast_writes.is_open():
             return DECLINED
-        if self._reloads != self._pipeline.reloads:
-            self._reloads = self._pipeline.reloads
-            self._shapes.clear()
+        if self._reload_count != self._pipeline.reloads:
+            self._reload_count = self._pipeline.reloads
+            self._request_shapes.clear()
         key, rest = head.groups()
-        form, value = self._shapes.get(rest) or self._cache_shape(data, rest), data[head.end() :]
+        form, value = self._request_shapes.get(rest) or self._cache_shape(data, rest), data[head.end() :]
         if form is None or len(value) != form.length:
             return DECLINED
         answered = partial(self._on_rpc_reply, data, form, self._pipeline.now(), done)
-        return PENDING if self._writes.write(encode_write(form.template, key, value), answered) else DECLINED
+        return PENDING if self._fast_writes.write(encode_write(form.template, key, value), answered) else DECLINED
 
     def _on_rpc_reply(
         self, data: bytes, form: _RequestShape, began: float, done: DoneCallback, outcome: bytes | RPCError | None
@@ -114,9 +114,9 @@ class KeyWrites:
             if isinstance(outcome, bytes):
                 outcome = RPCError(netrpc.call_failed(netrpc.decoder_failed("the result is not a boolean")))
             response = self._pipeline.error_response(form.sample, outcome)
-            status, parts = response.status, self._rendered(form.sample, response)
+            status, parts = response.status, self._render_response(form.sample, response)
         self._pipeline.measure(ROUTE, status, began, "PUT")
-        done(self._date().join(parts))
+        done(self._date_header().join(parts))
 
     def _for_general_path(self, data: bytes, form: _RequestShape) -> Head:
         head = Head()
@@ -126,10 +126,10 @@ class KeyWrites:
         return head
 
     def _cache_shape(self, data: bytes, rest: bytes) -> _RequestShape | None:
-        parsed = None if rest in self._shapes else self._cache.parse(data)
+        parsed = None if rest in self._request_shapes else self._cache.parse(data)
         if parsed is None or not self._cache.seen_before(rest):
             return None
-        return self._shapes.put(rest, self._build_shape(*parsed))
+        return self._request_shapes.put(rest, self._build_shape(*parsed))
 
     def _build_shape(self, head: Head, raw_target: str) -> _RequestShape | None:
         pipeline, length = self._pipeline, head.length or 0
@@ -141,19 +141,19 @@ class KeyWrites:
         if pipeline.blocks_any_of(ROUTE) or pipeline.refuse(target, "PUT", "") is not None:
             return None
         sample, responses = Request("PUT", target.path, target.query, head.headers, b"", ""), {}
-        for encoded, caller in ((TRUE, _DryRun(True)), (FALSE, _DryRun(False))):
+        for encoded, caller in ((TRUE, _RecordingCaller(True)), (FALSE, _RecordingCaller(False))):
             try:
-                next(self._handler(caller)(sample).__await__())
+                next(self._make_handler(caller)(sample).__await__())
             except HTTPError:
                 return None
             except StopIteration as returned:
-                responses[encoded] = self._rendered(sample, returned.value)
+                responses[encoded] = self._render_response(sample, returned.value)
         template = template_of(caller.request)
-        if template is None or caller.request.datacenter != self._writes.datacenter:
+        if template is None or caller.request.datacenter != self._fast_writes.datacenter:
             return None
         return _RequestShape(sample, length, template, responses)
 
-    def _rendered(self, request: Request, response: Response) -> tuple[bytes, bytes]:
+    def _render_response(self, request: Request, response: Response) -> tuple[bytes, bytes]:
         accepts = request.headers.get("accept-encoding", "")
         return render_response(
             self._pipeline.with_common_headers(response), keep_alive=True, accepts=accepts, method="PUT"

@@ -91,20 +91,20 @@ def percent_decode(text: str) -> str:
     position = text.find("%")
     while position >= 0:
         digits = text[position + 1 : position + 3]
-        if len(digits) != 2 or any(digit not in _HEX for digit in digits):
+        if len(digits) != 2 or any(digit not in _HEX_DIGITS for digit in digits):
             raise BadQuery(text)
         position = text.find("%", position + 1)
     return unquote_to_bytes(text.encode("utf-8", "surrogateescape")).decode("utf-8", "surrogateescape")
 
 
-_HEX = frozenset("0123456789abcdefABCDEF")
-_SAFE = frozenset("ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_.~")
+_HEX_DIGITS = frozenset("0123456789abcdefABCDEF")
+_URL_SAFE_CHARS = frozenset("ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_.~")
 
 
 def _escape(text: str) -> str:
     return "".join(
         character
-        if character in _SAFE
+        if character in _URL_SAFE_CHARS
         else "+"
         if character == " "
         else "".join(f"%{byte:02X}" for byte in character.encode("utf-8", "surrogateescape"))
@@ -118,15 +118,15 @@ def request_secret(query: Query, headers: Mapping[str, str]) -> str:
         return secret
     if secret := headers.get("x-consul-token", ""):
         return secret
-    return _bearer(given) if (given := headers.get("authorization")) else ""
+    return _bearer_token(given) if (given := headers.get("authorization")) else ""
 
 
 def has_password(headers: Mapping[str, str]) -> bool:
     """Return whether `Authorization` contains anything other than a bearer token."""
-    return "authorization" in headers and not _bearer(headers["authorization"])
+    return "authorization" in headers and not _bearer_token(headers["authorization"])
 
 
-def _bearer(given: str) -> str:
+def _bearer_token(given: str) -> str:
     scheme, _, rest = given.strip().partition(" ")
     return words[0] if scheme.lower() == "bearer" and (words := rest.split()) else ""
 

@@ -124,8 +124,8 @@ class Pipeline:
 
         `cache_hits` counts cached responses by route pattern.
         """
-        self._gate = gate
-        self._observe = observe
+        self._acl_gate = gate
+        self._record_metrics = observe
         self.cache_hits: dict[str, int] = {} if cache_hits is None else cache_hits
         self.now = now
         self._table = table
@@ -162,16 +162,16 @@ class Pipeline:
         state = target.route.shows()
         if state is None:
             return None
-        if self._gate is None:
+        if self._acl_gate is None:
             return state, self.reloads
-        rights = self._gate.rights_nowait(target.query, headers)
+        rights = self._acl_gate.rights_nowait(target.query, headers)
         return None if rights is None else (state, rights, self.reloads)
 
     def caller_stamp(self, target: Target, headers: Mapping[str, str]) -> Hashable | None:
         """Return the part of the cache validator that covers the caller's permissions and the configuration."""
-        if self._gate is None or target.query is None:
+        if self._acl_gate is None or target.query is None:
             return self.reloads
-        rights = self._gate.rights_nowait(target.query, headers)
+        rights = self._acl_gate.rights_nowait(target.query, headers)
         return None if rights is None else (rights, self.reloads)
 
     def is_cacheable(self, target: Target, request: Request, allowed: frozenset[str] = CACHED_PARAMETERS) -> bool:
@@ -190,8 +190,8 @@ class Pipeline:
 
     def measure(self, pattern: str, status: int, began: float, method: str = "GET") -> None:
         """Record the metrics of a request that arrived at `began` and was served by a fast path."""
-        if self._observe is not None:
-            self._observe(pattern, method, status, self.now() - began)
+        if self._record_metrics is not None:
+            self._record_metrics(pattern, method, status, self.now() - began)
 
     def locate(self, raw_target: str, method: str) -> Target | Response:
         """Decode, clean and route a raw target, before the body is read. A redirect or error is a Response."""
@@ -206,9 +206,9 @@ class Pipeline:
             path = percent_decode(raw_path) if "%" in raw_path else raw_path
         except BadQuery:
             return Response(400, b"400 Bad Request", TEXT, close=True, bare=True)
-        if self._rules.filter_unprintable and not _printable(path):
+        if self._rules.filter_unprintable and not _is_printable(path):
             return Response(400)
-        if (clean := clean_path(path)) != path and not self._is_name(raw_path, path):
+        if (clean := clean_path(path)) != path and not self._are_slashes_in_name(raw_path, path):
             return self._redirect(clean, raw_query, method)
         if (moved := self._table.redirect(path)) is not None:
             return self._redirect(moved, raw_query, method)
@@ -218,7 +218,7 @@ class Pipeline:
             query = None
         return Target(path, query, self._table.find(path))
 
-    def _is_name(self, raw_path: str, path: str) -> bool:
+    def _are_slashes_in_name(self, raw_path: str, path: str) -> bool:
         """Return whether the extra slashes are part of a name: they were encoded, and follow a route's prefix."""
         route = self._table.find(path)
         return (
@@ -244,7 +244,7 @@ class Pipeline:
         """Return the response that rejects a request before its body is read, or None to continue."""
         if target.route is None:
             return None
-        response = self._refusal(target, target.route, method, remote)
+        response = self._rejection_response(target, target.route, method, remote)
         return None if response is None else self.with_common_headers(response)
 
     def with_common_headers(self, response: Response) -> Response:
@@ -259,7 +259,7 @@ class Pipeline:
             response = other or Response(404)
             response.headers = {**self._common_headers, **response.headers}
             return response
-        refusal = self._refusal(target, target.route, request.method, request.remote)
+        refusal = self._rejection_response(target, target.route, request.method, request.remote)
         if refusal is not None:
             return self.with_common_headers(refusal)
         handler = target.route.handler(request.method)
@@ -272,27 +272,27 @@ class Pipeline:
             set_frozen_fields(request, shared=self.shared)
         try:
             if target.route.access.uses_token:
-                if self._gate is None:
+                if self._acl_gate is None:
                     set_frozen_fields(request, caller=UNRESTRICTED)
                 else:
-                    set_frozen_fields(request, caller=await self._gate.identify(request))
+                    set_frozen_fields(request, caller=await self._acl_gate.identify(request))
                     enforce(target.route.access, request.rights, request)
-            if self._gate is not None and request.body and _needs_admission(target.route, request):
-                await self._gate.admit_large(target.route.access, request)
-            if self._gate is not None and target.route.access.uses_token:
-                response = await self._gate.run_handler(target.route, request, handler)
+            if self._acl_gate is not None and request.body and _needs_admission(target.route, request):
+                await self._acl_gate.admit_large(target.route.access, request)
+            if self._acl_gate is not None and target.route.access.uses_token:
+                response = await self._acl_gate.run_handler(target.route, request, handler)
             else:
                 response = await handler(request)
         except (PermissionDenied, TokenNotFound) as error:
-            if self._gate is not None:
-                self._gate.report_denial(target.route, request)
+            if self._acl_gate is not None:
+                self._acl_gate.report_denial(target.route, request)
             shown = explain_denial(error, request.caller) if self._rules.presented.names_permissions else error
             response = self.error_response(request, shown)
         except Exception as error:
             response = self.error_response(request, error)
         self.with_common_headers(response)
-        if self._observe is not None:
-            self._observe(target.route.pattern, request.method, response.status, self.now() - started_at)
+        if self._record_metrics is not None:
+            self._record_metrics(target.route.pattern, request.method, response.status, self.now() - started_at)
         return response
 
     def _v1_headers(self) -> dict[str, str]:
@@ -303,7 +303,7 @@ class Pipeline:
             headers["X-Consul-Translate-Addresses"] = "true"
         return headers
 
-    def _refusal(self, target: Target, route: Route, method: str, remote: str) -> Response | None:
+    def _rejection_response(self, target: Target, route: Route, method: str, remote: str) -> Response | None:
         if target.query is None:
             return Response(500)
         if self._blocked_prefixes and target.path.startswith(self._blocked_prefixes):
@@ -390,7 +390,7 @@ def clean_path(path: str) -> str:
     return clean
 
 
-def _printable(path: str) -> bool:
+def _is_printable(path: str) -> bool:
     if path.isascii():
         return path.isprintable()
     return all(character.isprintable() or "\udc80" <= character <= "\udcff" for character in path)

@@ -67,7 +67,7 @@ class RequestReader:
     """Reads one connection's requests."""
 
     __slots__ = (
-        "_client",
+        "_client_address",
         "_head_bytes_max",
         "_headers",
         "_is_last_request",
@@ -87,7 +87,7 @@ class RequestReader:
         self._sink = sink
         self._pipeline = pipeline
         self._log = log
-        self._client = client
+        self._client_address = client
         self._head_bytes_max = head_bytes_max
         self._parser: Any = httptools.HttpRequestParser(self)
         self._is_last_request = False
@@ -164,7 +164,7 @@ class RequestReader:
 
     def _on_parse_error(self, data: bytes, error: str, first: bool) -> Response | None:
         """Handle a parse error. `first` must be true only if `data` starts a request, not if it continues a head."""
-        self._log.debug("Malformed request", from_=self._client, error=error[:200])
+        self._log.debug("Malformed request", from_=self._client_address, error=error[:200])
         if (whole := self._as_go_reads(data, first)) is not None:
             return self.feed(whole, first=first)
         if OTHER_VERSION.match(data):
@@ -189,7 +189,7 @@ class RequestReader:
         """
         line = ODD_METHOD.match(data) if at_start else None
         if line is None:
-            self._log.debug("Malformed request", from_=self._client, error="no request line")
+            self._log.debug("Malformed request", from_=self._client_address, error="no request line")
             return bad_request_error().response
         head = Head()
         head.method, head.keep_alive = line.group(1).decode("ascii"), False
@@ -244,7 +244,7 @@ class RequestReader:
         if isinstance(head.target, Target):
             head.body_limit = body_limit(head.target, head.method)
         if head.length is not None and head.length > head.body_limit:
-            raise Refused(self._too_large(head, head.length))
+            raise Refused(self._too_large_response(head, head.length))
         expect = head.headers.get("expect")
         if expect is not None:
             if expect.lower() != "100-continue":
@@ -263,7 +263,7 @@ class RequestReader:
         target = head.target
         if head.method not in STREAMED_METHODS or not isinstance(target, Target) or target.route is None:
             return False
-        refused = self._pipeline.refuse(target, head.method, self._client)
+        refused = self._pipeline.refuse(target, head.method, self._client_address)
         return target.route.body_bytes_max is None and refused is None
 
     def on_body(self, body: bytes) -> None:
@@ -274,18 +274,18 @@ class RequestReader:
                 head.stream.fail(RPCError(f"request body is larger than {head.body_limit} bytes"))
                 self._sink.on_body_overflow()
                 return
-            raise Refused(self._too_large(head, head.size))
+            raise Refused(self._too_large_response(head, head.size))
         if head.stream is not None:
             head.stream.feed(body)
         else:
             head.body.append(body)
 
-    def _too_large(self, head: Head, size: int) -> Response:
+    def _too_large_response(self, head: Head, size: int) -> Response:
         """Return the response to an oversized body. The route's own rejections, such as a wrong method, come first."""
         target = head.target
         if isinstance(target, Response) or target.route is None:
             return target if isinstance(target, Response) else Response(404, close=True)
-        refusal = self._pipeline.refuse(target, head.method, self._client)
+        refusal = self._pipeline.refuse(target, head.method, self._client_address)
         response = body_too_large(size, head.body_limit, target.route.body_setting, self._pipeline.presented)
         return refusal or self._pipeline.with_common_headers(response)
 

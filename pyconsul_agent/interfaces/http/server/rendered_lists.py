@@ -34,9 +34,9 @@ class RenderedLists:
         encoded = self._cache.get(key)
         if encoded is None and not self._cache.admits(key):
             return gojson.encode_chunks(rows, each=convert)
-        return self._pieces(key, encoded or EncodedList(partial(_render_rows, convert), LIST_BYTES_MAX), rows)
+        return self._render_pieces(key, encoded or EncodedList(partial(_render_rows, convert), LIST_BYTES_MAX), rows)
 
-    def _pieces(self, key: Hashable, encoded: EncodedList, rows: Sequence[Any]) -> Iterator[bytes]:
+    def _render_pieces(self, key: Hashable, encoded: EncodedList, rows: Sequence[Any]) -> Iterator[bytes]:
         separator = b"["
         for batch in encoded.batches(rows):
             yield separator + b",".join(batch)

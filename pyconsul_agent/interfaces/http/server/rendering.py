@@ -65,7 +65,7 @@ def render_response(response: Response, *, keep_alive: bool, accepts: str, metho
         extra += b"Connection: close\r\n"
     elif response.http10:
         extra += b"Connection: keep-alive\r\n"  # else the client waits for the connection to end
-    head = _head_of(response)
+    head = _response_head(response)
     if response.bare:
         return b"%s%s\r\n%s" % (head, extra, body), b""
     return head, b"\r\n%s\r\n%s" % (extra, body)
@@ -106,7 +106,7 @@ def _status_line(response: Response) -> str:
     return f"HTTP/1.{0 if response.http10 else 1} {response.status} {reason}\r\n"
 
 
-def _head_of(response: Response) -> bytes:
+def _response_head(response: Response) -> bytes:
     """Return the status line and headers up to the date's value, without the length and connection headers."""
     headers = response.headers
     if response.bare or INDEX_HEADER in headers:

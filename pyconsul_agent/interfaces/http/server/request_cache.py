@@ -39,9 +39,9 @@ BODY_BYTES_MAX = 8 * 1024
 ANSWER_BYTES_MAX = 256 * 1024
 ANSWERS_BYTES_MAX = 8 * 1024 * 1024
 
-_LINE = re.compile(rb"(GET|PUT|POST) (/[A-Za-z0-9/_.~%?&=,:@+*!$'()-]*) HTTP/1\.1\r\n")
-_END = b"\r\n\r\n"
-_NOT_CACHED = ("cookie", "transfer-encoding", "expect", "upgrade")
+_REQUEST_LINE = re.compile(rb"(GET|PUT|POST) (/[A-Za-z0-9/_.~%?&=,:@+*!$'()-]*) HTTP/1\.1\r\n")
+_HEAD_END = b"\r\n\r\n"
+_UNCACHEABLE_HEADERS = ("cookie", "transfer-encoding", "expect", "upgrade")
 """Headers that may contain passwords, or that change how the rest of the request is read."""
 
 
@@ -51,11 +51,11 @@ class RequestCache:
     def __init__(self, head_bytes_max: int) -> None:
         self.bytes_max = min(REQUEST_BYTES_MAX, head_bytes_max)
         self._requests: dict[bytes, Head] = {}
-        self._headers = BoundedCache[bytes, tuple[Mapping[str, str], bool]](HEADER_BLOCKS_MAX)
+        self._header_blocks = BoundedCache[bytes, tuple[Mapping[str, str], bool]](HEADER_BLOCKS_MAX)
         """The parsed headers of each block, and whether the connection is kept alive."""
         self._headers_with_length = BoundedCache[bytes, tuple[Mapping[str, str], int | None]](HEADER_BLOCKS_MAX)
         self._seen: set[int] = set()
-        self._answer_bytes = 0
+        self._response_bytes = 0
         self.find = self._requests.get
         """Returns the parsed request for these bytes, or None."""
 
@@ -66,7 +66,7 @@ class RequestCache:
     @property
     def header_blocks(self) -> int:
         """The number of cached header blocks."""
-        return len(self._headers) + len(self._headers_with_length)
+        return len(self._header_blocks) + len(self._headers_with_length)
 
     def seen_before(self, data: bytes) -> bool:
         """Record these bytes, and return whether they (or others with the same hash) were seen before.
@@ -95,15 +95,15 @@ class RequestCache:
         """Reserve room for a response that replaces `replaced`. Returns False if it does not fit."""
         if len(answer.after) > ANSWER_BYTES_MAX:
             return False
-        self._answer_bytes += answer.size - (0 if replaced is None else replaced.size)
-        if self._answer_bytes > ANSWERS_BYTES_MAX:
+        self._response_bytes += answer.size - (0 if replaced is None else replaced.size)
+        if self._response_bytes > ANSWERS_BYTES_MAX:
             self._drop_requests()
             return False
         return True
 
     def _drop_requests(self) -> None:
         self._requests.clear()
-        self._answer_bytes = 0
+        self._response_bytes = 0
 
     # --- header blocks --------------------------------------------------------------------------------------------
 
@@ -112,14 +112,14 @@ class RequestCache:
 
         The caller must still check that the route of a PUT or POST accepts such a body.
         """
-        line = _LINE.match(data)
+        line = _REQUEST_LINE.match(data)
         if line is None:
             return None
         method, target = line.groups()
         if method == b"GET":
             if len(data) > self.bytes_max:
                 return None
-            known = self._headers.get(data[line.end() :])
+            known = self._header_blocks.get(data[line.end() :])
             if known is None:
                 return None
             head = Head()
@@ -138,17 +138,17 @@ class RequestCache:
 
     def keep_headers(self, data: bytes, head: Head) -> None:
         """Cache the header block of `data`, which the parser has read as exactly one whole request."""
-        line = _LINE.match(data)
+        line = _REQUEST_LINE.match(data)
         if line is None or head.hosts != 1 or head.stream is not None:
             return
         if not head.keep_alive and (line[1] != b"GET" or head.headers.get("connection") != "close"):
             return
-        if has_password(head.headers) or any(name in head.headers for name in _NOT_CACHED):
+        if has_password(head.headers) or any(name in head.headers for name in _UNCACHEABLE_HEADERS):
             return
         begin, length = line.end(), head.headers.get("content-length")
         if line[1] == b"GET":
             if length is None and not head.body and len(data) <= self.bytes_max and self.seen_before(data[begin:]):
-                self._headers.put(data[begin:], (head.headers, head.keep_alive))
+                self._header_blocks.put(data[begin:], (head.headers, head.keep_alive))
             return
         body = self._body_offset(data, begin)
         block, size = data[begin:body], len(data) - body
@@ -161,5 +161,5 @@ class RequestCache:
 
     def _body_offset(self, data: bytes, begin: int) -> int:
         """Return the offset after the header block that starts at `begin`, or 0 if it is too long or incomplete."""
-        end = data.find(_END, begin, self.bytes_max)
-        return 0 if end < 0 else end + len(_END)
+        end = data.find(_HEAD_END, begin, self.bytes_max)
+        return 0 if end < 0 else end + len(_HEAD_END)

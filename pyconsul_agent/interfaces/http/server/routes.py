@@ -71,20 +71,20 @@ class RouteTable:
 
     def __init__(self, routes: Sequence[Route]) -> None:
         self.routes = tuple(routes)
-        self._exact = {route.pattern: route for route in routes if not route.pattern.endswith("/")}
+        self._exact_routes = {route.pattern: route for route in routes if not route.pattern.endswith("/")}
         prefixes = [route for route in routes if route.pattern.endswith("/")]
-        self._prefixes = {route.pattern: route for route in prefixes}
-        self._prefix_length_max = max(map(len, self._prefixes), default=0)
-        self._without_slash = {route.pattern[:-1] for route in prefixes} - self._exact.keys()
+        self._prefix_routes = {route.pattern: route for route in prefixes}
+        self._prefix_length_max = max(map(len, self._prefix_routes), default=0)
+        self._prefixes_without_slash = {route.pattern[:-1] for route in prefixes} - self._exact_routes.keys()
         assert len({route.pattern for route in routes}) == len(routes), "two routes share a pattern"
 
     def find(self, path: str) -> Route | None:
         """Return the route for a decoded, clean path."""
-        route, end = self._exact.get(path), self._prefix_length_max
+        route, end = self._exact_routes.get(path), self._prefix_length_max
         while route is None and (end := path.rfind("/", 0, end)) >= 0:
-            route = self._prefixes.get(path[: end + 1])
+            route = self._prefix_routes.get(path[: end + 1])
         return route
 
     def redirect(self, path: str) -> str | None:
         """Return the redirect target for a path that only lacks its final slash, or None."""
-        return path + "/" if path in self._without_slash else None
+        return path + "/" if path in self._prefixes_without_slash else None

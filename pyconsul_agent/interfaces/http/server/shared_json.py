@@ -29,7 +29,7 @@ VIEWS_MAX = 4
 """The maximum number of equally long results cached per query. Different tokens may see different rows."""
 
 
-class _Pieces:
+class _SharedPieces:
     """A large response that several readers share. The reader that is furthest ahead renders the next piece."""
 
     def __init__(self, source: Iterator[bytes]) -> None:
@@ -56,7 +56,7 @@ class _Pieces:
         return self._rendered[number]
 
 
-class _Tree(_Pieces):
+class _LargeResponse(_SharedPieces):
     """A response with more than ROWS_MAX rows, together with the rows that it was rendered from."""
 
     def __init__(self, source: Iterator[bytes], rows: tuple[Any, ...], size: int) -> None:
@@ -65,15 +65,15 @@ class _Tree(_Pieces):
         self.size = size
 
 
-_View = tuple[tuple[Any, ...], bytes | _Pieces]
+_RenderedRows = tuple[tuple[Any, ...], bytes | _SharedPieces]
 
 
 class SharedJSON:
     """One pipeline's cache of rendered JSON, keyed by the rows that it was rendered from."""
 
     def __init__(self) -> None:
-        self._views = ShortLivedCache[Hashable, tuple[_View, ...]](ROWS_MAX)
-        self._trees = WeakValueDictionary[Hashable, _Tree]()
+        self._rendered_by_query = ShortLivedCache[Hashable, tuple[_RenderedRows, ...]](ROWS_MAX)
+        self._large_responses = WeakValueDictionary[Hashable, _LargeResponse]()
         self._pacer = Pacer()
 
     def render(
@@ -90,17 +90,17 @@ class SharedJSON:
         `question` identifies the read and its index, `size` counts rows. `pieces` is a faster source of the same JSON.
         """
         key, rows = (question, size, pretty, each), tuple(rows)
-        views = self._views.get(key) or ()
+        views = self._rendered_by_query.get(key) or ()
         made = next((made for shown, made in views if shown == rows), None)
         if made is None:
             if size > LARGE_ROW_COUNT:
-                made = _Pieces(pieces or gojson.encode_chunks(rows, pretty=pretty, each=each))
+                made = _SharedPieces(pieces or gojson.encode_chunks(rows, pretty=pretty, each=each))
             elif pieces is not None:
                 made = b"".join(pieces)
             else:
                 made = gojson.encode(rows if each is None else list(map(each, rows)), pretty=pretty)
             views = ((rows, made), *views)[: min(VIEWS_MAX, ROWS_MAX // size)]
-            self._views.put(key, views, size * len(views))
+            self._rendered_by_query.put(key, views, size * len(views))
         return made if isinstance(made, bytes) else self._stream(made)
 
     def render_tree(
@@ -114,21 +114,21 @@ class SharedJSON:
     ) -> AsyncIterator[bytes] | None:
         """Return a stream of the JSON of more than ROWS_MAX rows, or None if it cannot be shared."""
         key, rows = (question, size, pretty, each), tuple(rows)
-        tree = self._trees.get(key)
+        tree = self._large_responses.get(key)
         if tree is None:
             weight = weight_of(rows)
-            if weight + sum(other.size for other in self._trees.values()) > TREE_ROWS_MAX:
+            if weight + sum(other.size for other in self._large_responses.values()) > TREE_ROWS_MAX:
                 return None
-            tree = self._trees[key] = _Tree(
+            tree = self._large_responses[key] = _LargeResponse(
                 pieces or gojson.encode_chunks(rows, pretty=pretty, each=each), rows, weight
             )
         return self._stream(tree) if tree.rows == rows else None
 
     def clear(self) -> None:
         """Empty the cache."""
-        self._views.clear()
+        self._rendered_by_query.clear()
 
-    async def _stream(self, pieces: _Pieces) -> AsyncIterator[bytes]:
+    async def _stream(self, pieces: _SharedPieces) -> AsyncIterator[bytes]:
         for number in itertools.count():
             await self._pacer.wait_turn()
             if (piece := pieces.piece(number)) is None:

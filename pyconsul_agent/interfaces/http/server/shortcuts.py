@@ -41,14 +41,14 @@ class Shortcuts:
         answers: ResponseBatch,
     ) -> None:
         self._forwarded = ForwardedReads(parts.reads, parts.servers, parts.handlers, pipeline, cache, date)
-        self._keys = KeyReads(parts.reads, self._forwarded, pipeline, cache, date, answers)
-        self._writes = KeyWrites(parts.writes, pipeline, cache, date)
+        self._key_reads = KeyReads(parts.reads, self._forwarded, pipeline, cache, date, answers)
+        self._key_writes = KeyWrites(parts.writes, pipeline, cache, date)
 
     def try_handle(self, data: bytes, done: DoneCallback) -> bytes | Outcome:
         """Return the response to a request, PENDING if `done` will receive it later, or DECLINED."""
         if not data.startswith(b"GET"):
-            return self._writes.try_handle(data, done)
-        if data.startswith(b"GET /v1/kv/") and (answer := self._keys.try_handle(data, done)) is not DECLINED:
+            return self._key_writes.try_handle(data, done)
+        if data.startswith(b"GET /v1/kv/") and (answer := self._key_reads.try_handle(data, done)) is not DECLINED:
             return answer
         return self._forwarded.try_handle(data, done)
 

@@ -30,7 +30,7 @@ class TimedProtocol(asyncio.Protocol, ABC):
     Most deadlines are only ever postponed, so the shared timer is updated lazily.
     """
 
-    __slots__ = ("_deadline", "_deadlines", "_instant", "_loop", "_now", "_registered_deadline")
+    __slots__ = ("_deadline", "_deadline_slot", "_deadlines", "_loop", "_now", "_registered_deadline")
 
     def __init__(self, deadlines: Deadlines) -> None:
         self._deadlines = deadlines
@@ -39,7 +39,7 @@ class TimedProtocol(asyncio.Protocol, ABC):
         self._deadline = NEVER
         self._registered_deadline = NEVER
         """The deadline that is registered with `deadlines`, at `instant`. It may be earlier than the real one."""
-        self._instant = 0
+        self._deadline_slot = 0
 
     @abstractmethod
     def _timed_out(self) -> None:
@@ -47,7 +47,7 @@ class TimedProtocol(asyncio.Protocol, ABC):
 
     def on_deadline(self) -> None:
         """Called at the registered deadline. Time out, or register the real deadline if it was postponed."""
-        self._instant, self._registered_deadline = 0, NEVER
+        self._deadline_slot, self._registered_deadline = 0, NEVER
         if self._now() >= self._deadline:
             self._timed_out()
         elif self._deadline != NEVER:
@@ -60,10 +60,10 @@ class TimedProtocol(asyncio.Protocol, ABC):
             self._register_deadline()
 
     def _register_deadline(self) -> None:
-        if self._instant:
-            self._deadlines.remove(self, self._instant)
+        if self._deadline_slot:
+            self._deadlines.remove(self, self._deadline_slot)
         ahead_s = self._loop.time() - self._now()
-        self._instant = self._deadlines.add(self, self._deadline + ahead_s)
+        self._deadline_slot = self._deadlines.add(self, self._deadline + ahead_s)
         self._registered_deadline = self._deadline
 
     def _stop_timer(self) -> None:
@@ -71,6 +71,6 @@ class TimedProtocol(asyncio.Protocol, ABC):
 
     def _cancel_deadline(self) -> None:
         self._deadline = NEVER
-        if self._instant:
-            self._deadlines.remove(self, self._instant)
-            self._instant = 0
+        if self._deadline_slot:
+            self._deadlines.remove(self, self._deadline_slot)
+            self._deadline_slot = 0

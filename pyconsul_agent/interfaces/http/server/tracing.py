@@ -12,11 +12,11 @@ from pyconsul_agent import patterns
 HEAD_BYTES_MAX = 4096
 HEADERS_MAX = 64
 
-_HEAD = patterns.pattern(
+_REQUEST_HEAD = patterns.pattern(
     rb"(?:GET|PUT) /v1/(?:kv|catalog|health|status)/[!-~]*+ HTTP/1\.1\r\n(?:[\w-]++:[ -~]*+\r\n){1,%d}+\r\n"
     % HEADERS_MAX
 )
-_TRACING = patterns.pattern(
+_TRACING_HEADER = patterns.pattern(
     rb"\r\n(?:traceparent|tracestate|baggage|b3|x-b3-[\w-]++|uber-trace-id|sentry-trace|x-datadog-[\w-]++|newrelic"
     rb"|x-amzn-trace-id|x-cloud-trace-context|elastic-apm-traceparent|(?:x-)?(?:request|correlation)-id):[^\r]*+",
     re.IGNORECASE,
@@ -28,8 +28,8 @@ def without_tracing(data: bytes, head_bytes_max: int) -> bytes | None:
 
     Returns None unless the head is complete, has only plain characters, and contains such a header.
     """
-    match = _HEAD.match(data, 0, min(HEAD_BYTES_MAX, head_bytes_max))
+    match = _REQUEST_HEAD.match(data, 0, min(HEAD_BYTES_MAX, head_bytes_max))
     if match is None:
         return None
-    head, removed = _TRACING.subn(b"", match[0])
+    head, removed = _TRACING_HEADER.subn(b"", match[0])
     return head + data[match.end() :] if removed else None

@@ -73,7 +73,7 @@ class HTTPServer:
         self._refused_client: str | None = None
         self._connections: dict[Connection, None] = {}  # an ordered set, so that simulations are deterministic
         self.stopped = False
-        self._date = (0, b"")
+        self._cached_date = (0, b"")
         self.cache = RequestCache(self.head_bytes_max)
         self.deadlines = Deadlines()
         self.answers = answers = ResponseBatch(log)
@@ -182,6 +182,6 @@ class HTTPServer:
     def date(self) -> bytes:
         """Return the value of the Date header, which is formatted once a second."""
         second = self._clock.wall_ns() // 1_000_000_000
-        if second != self._date[0]:
-            self._date = (second, format_date_time(second).encode())
-        return self._date[1]
+        if second != self._cached_date[0]:
+            self._cached_date = (second, format_date_time(second).encode())
+        return self._cached_date[1]
