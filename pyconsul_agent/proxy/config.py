@@ -73,8 +73,11 @@ def _public_listener(service: Mapping[str, Any], proxy: Mapping[str, Any]) -> Li
     if not (port := config.get("bind_port") or service.get("Port")):
         return None
     host = str(config.get("bind_address") or service.get("Address") or EVERY_ADDRESS)
-    timeouts = _seconds(config, "local_connect_timeout_ms", 1000), _seconds(config, "handshake_timeout_ms", 10_000)
-    return Listener((host, _number("bind_port", port, PORT_MAX)), LocalService(local, *timeouts))
+    timeouts = (
+        _parse_timeout_s(config, "local_connect_timeout_ms", 1000),
+        _parse_timeout_s(config, "handshake_timeout_ms", 10_000),
+    )
+    return Listener((host, _parse_number("bind_port", port, PORT_MAX)), LocalService(local, *timeouts))
 
 
 def _upstream_listener(row: Mapping[str, Any], datacenter: str) -> Listener | None:
@@ -82,7 +85,7 @@ def _upstream_listener(row: Mapping[str, Any], datacenter: str) -> Listener | No
     name, is_query = row["DestinationName"], row.get("DestinationType") == "prepared_query"
     if row.get("DestinationPeer"):
         raise ConfigError(f'upstream "{name}": the built-in proxy cannot connect to peered clusters')
-    timeout_s = _seconds(row.get("Config") or {}, "connect_timeout_ms", 10_000)
+    timeout_s = _parse_timeout_s(row.get("Config") or {}, "connect_timeout_ms", 10_000)
     upstream = Upstream(name, row.get("Datacenter") or datacenter, is_query, timeout_s)
     if port := row.get("LocalBindPort"):
         return Listener((row.get("LocalBindAddress") or LOOPBACK, port), upstream)
@@ -104,14 +107,14 @@ def from_flags(service: str, listen: str, local: str, upstreams: Sequence[str], 
         )
     if not listen and not upstreams:
         raise ConfigError("-service needs -listen or -upstream")
-    listeners = [_upstream_flag(text, datacenter) for text in upstreams]
+    listeners = [_parse_upstream_flag(text, datacenter) for text in upstreams]
     if listen:
         target = LocalService(host_and_port("-service-addr", local, LOOPBACK))
         listeners.append(Listener(host_and_port("-listen", listen, EVERY_ADDRESS), target))
     return ProxyConfig(service, tuple(listeners))
 
 
-def _upstream_flag(text: str, datacenter: str) -> Listener:
+def _parse_upstream_flag(text: str, datacenter: str) -> Listener:
     name, _, bind = text.partition(":")
     is_query = name.endswith(".query")
     name = name.removesuffix(".query" if is_query else ".service")
@@ -126,14 +129,14 @@ def host_and_port(name: str, text: str, default_host: str) -> tuple[str, int]:
     host, colon, port = text.rpartition(":")
     if not colon or "/" in host:
         raise ConfigError(f'{name} must be host:port or :port, not "{text}"')
-    return host.strip("[]") or default_host, _number(f"{name}: a port", port, PORT_MAX)
+    return host.strip("[]") or default_host, _parse_number(f"{name}: a port", port, PORT_MAX)
 
 
-def _seconds(config: Mapping[str, Any], key: str, default_ms: int) -> float:
-    return _number(key, config.get(key) or default_ms, TIMEOUT_MS_MAX) / 1000
+def _parse_timeout_s(config: Mapping[str, Any], key: str, default_ms: int) -> float:
+    return _parse_number(key, config.get(key) or default_ms, TIMEOUT_MS_MAX) / 1000
 
 
-def _number(name: str, value: object, most: int) -> int:
+def _parse_number(name: str, value: object, most: int) -> int:
     text = str(value).removesuffix(".0")
     if not (text.isdecimal() and len(text) <= len(str(most)) and 1 <= int(text) <= most):
         raise ConfigError(f'{name} must be a number from 1 to {most}, not "{value}"')

@@ -67,12 +67,12 @@ class Proxy:
     async def apply(self, config: ProxyConfig) -> None:
         """Apply a configuration. A listener that cannot be opened does not block the others. Raises ConsulError."""
         credentials = await self._credentials_of(config.service)
-        self._close_others(config.listeners)
+        self._close_unwanted_listeners(config.listeners)
         failures = []
         for listener in config.listeners:
             if self._open.get(listener.bind) == listener:
                 continue
-            route = self._route(credentials, listener.target)
+            route = self._route_for(credentials, listener.target)
             if listener.bind in self._open:
                 self.listeners.routes[listener.bind] = route
                 self._log.info("Changed listener", listener=listener.name, bind_addr=format_address(listener.bind))
@@ -97,7 +97,7 @@ class Proxy:
                 logged = ""
             except ConsulError as error:
                 if isinstance(error, NotRegistered):
-                    self._close_others(())
+                    self._close_unwanted_listeners(())
                 if str(error) != logged:
                     self._log.error("Cannot apply the registration", error=str(error))
                 known, logged = "", str(error)
@@ -105,7 +105,7 @@ class Proxy:
 
     async def _credentials_of(self, service: str) -> Credentials:
         if self.credentials is None or service != self._service:
-            self._close_others(())
+            self._close_unwanted_listeners(())
             old, self.credentials = self.credentials, None
             if old is not None:
                 await old.stop()
@@ -115,7 +115,7 @@ class Proxy:
             self._log.info("Parsed TLS identity", uri=new.leaf.value.identity.uri)
         return self.credentials
 
-    def _close_others(self, wanted: tuple[Listener, ...]) -> None:
+    def _close_unwanted_listeners(self, wanted: tuple[Listener, ...]) -> None:
         kept = {(listener.bind, listener.mode) for listener in wanted}
         for bind, listener in list(self._open.items()):
             if (bind, listener.mode) not in kept:
@@ -123,7 +123,7 @@ class Proxy:
                 del self._open[bind]
                 self._log.info("Stopped listener", listener=listener.name, bind_addr=format_address(bind))
 
-    def _route(self, credentials: Credentials, target: LocalService | Upstream) -> Inbound | Outbound:
+    def _route_for(self, credentials: Credentials, target: LocalService | Upstream) -> Inbound | Outbound:
         if isinstance(target, LocalService):
             return Inbound(ServiceContext(credentials, server_side=True), target)
         context = ServiceContext(credentials, server_side=False)
