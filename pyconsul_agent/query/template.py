@@ -57,23 +57,23 @@ def render(query: PreparedQuery, name: str, *, segment: str) -> PreparedQuery:
         left -= len(expanded)
         return expanded
 
-    service = _walk(query.service, "", visit)
+    service = _map_strings(query.service, "", visit)
     if query.template.remove_empty_tags:
         service = replace(service, tags=tuple(tag for tag in service.tags or () if tag))
     return replace(query, service=service)
 
 
-def _walk(value: Any, path: str, visit: Callable[[str, str], str]) -> Any:
+def _map_strings(value: Any, path: str, visit: Callable[[str, str], str]) -> Any:
     """Return `value` with `visit` applied to every string in it, except map keys."""
     if isinstance(value, str):
         return visit(path, value)
     if isinstance(value, tuple):
-        return tuple(_walk(item, f"{path}[{position}]", visit) for position, item in enumerate(value))
+        return tuple(_map_strings(item, f"{path}[{position}]", visit) for position, item in enumerate(value))
     if isinstance(value, Mapping):
-        return {key: _walk(item, f"{path}[{key}]", visit) for key, item in value.items()}
+        return {key: _map_strings(item, f"{path}[{key}]", visit) for key, item in value.items()}
     if is_record(value) and not isinstance(value, type):
         parts = {
-            field.name: _walk(getattr(value, field.name), f"{path}.{field.metadata['wire']}", visit)
+            field.name: _map_strings(getattr(value, field.name), f"{path}.{field.metadata['wire']}", visit)
             for field in fields(value)
         }
         return replace(value, **parts)
@@ -106,7 +106,7 @@ def _expand(text: str, variables: Mapping[str, str], groups: tuple[str, ...], ch
         match = _EXPRESSION.match(text, start + 2)
         if match is None:
             raise BadTemplate(Unsupported.TEMPLATE.refusal())
-        out.append(_value(match, variables, groups))
+        out.append(_evaluate_expression(match, variables, groups))
         left -= len(out[-1])
         if left < 0:
             raise BadTemplate("the rendered template is too long")
@@ -115,7 +115,7 @@ def _expand(text: str, variables: Mapping[str, str], groups: tuple[str, ...], ch
     return "".join(out)
 
 
-def _value(found: re.Match[str], variables: Mapping[str, str], groups: tuple[str, ...]) -> str:
+def _evaluate_expression(found: re.Match[str], variables: Mapping[str, str], groups: tuple[str, ...]) -> str:
     if (variable := found["variable"]) is not None:
         if variable not in variables:
             raise BadTemplate(f"unknown variable accessed: {variable}")

@@ -57,21 +57,21 @@ class Filter:
     """A compiled expression for rows of one type."""
 
     def __init__(self, tree: Expression, form: type) -> None:
-        self._meter = _Meter()
-        self._passes = _compile(tree, fields_of(form), self._meter)
+        self._regex_budget = _RegexBudget()
+        self._predicate = _compile(tree, fields_of(form), self._regex_budget)
 
     def select(self, rows: Iterable[RowT]) -> list[RowT]:
         """Return the rows that match. Raises ValueError if the regular expression searches could take too long."""
-        self._meter.left = SEARCH_STEPS_MAX
-        return [row for row in rows if self._passes(row)]
+        self._regex_budget.left = SEARCH_STEPS_MAX
+        return [row for row in rows if self._predicate(row)]
 
     def select_in_steps(self, rows: Sequence[RowT]) -> Steps[list[RowT]]:
         """Return the rows that match, like `select`, but yield between slices of rows."""
-        self._meter.left = SEARCH_STEPS_MAX
-        return in_slices(rows, lambda part: filter(self._passes, part))
+        self._regex_budget.left = SEARCH_STEPS_MAX
+        return in_slices(rows, lambda part: filter(self._predicate, part))
 
 
-class _Meter(Budget):
+class _RegexBudget(Budget):
     """Tracks a filter's search budget and the total size of its regular expressions."""
 
     size = 0
@@ -98,7 +98,7 @@ def _comparisons(tree: Expression) -> Iterator[Match]:
             yield from _comparisons(part)
 
 
-def _compile(tree: Expression, known: Mapping[str, Field], meter: _Meter) -> Predicate:
+def _compile(tree: Expression, known: Mapping[str, Field], meter: _RegexBudget) -> Predicate:
     if isinstance(tree, Match):
         return _compile_comparison(tree, known, meter)
     if isinstance(tree, Not):
@@ -114,9 +114,9 @@ def _compile(tree: Expression, known: Mapping[str, Field], meter: _Meter) -> Pre
 # --- one comparison -------------------------------------------------------------------------------------------------
 
 
-def _compile_comparison(match: Match, known: Mapping[str, Field], meter: _Meter) -> Predicate:
+def _compile_comparison(match: Match, known: Mapping[str, Field], meter: _RegexBudget) -> Predicate:
     """Validate the selector, the operator and the value, in this order, and compile them into a predicate."""
-    path = _path(match.selector, known)
+    path = _selector_fields(match.selector, known)
     last, shown = path[-1], quote(".".join(match.selector))
     if match.operator not in last.operators:
         raise FilterError(f"Invalid match operator {quote(match.operator)} for selector {shown}")
@@ -132,7 +132,7 @@ def _compile_comparison(match: Match, known: Mapping[str, Field], meter: _Meter)
     return test
 
 
-def _path(selector: tuple[str, ...], known: Mapping[str, Field]) -> list[Field]:
+def _selector_fields(selector: tuple[str, ...], known: Mapping[str, Field]) -> list[Field]:
     """Return the fields along a selector's path."""
     path: list[Field] = []
     for name in selector:
@@ -150,7 +150,7 @@ _INTEGER = patterns.pattern(
 _INTEGER_CHARACTERS_MAX = 80
 
 
-def _integer(text: str) -> int:
+def _parse_integer(text: str) -> int:
     """Parse an integer like strconv.ParseInt with base 0. Raises ValueError with Go's text."""
     problem = "invalid syntax"
     if _INTEGER.fullmatch(text):
@@ -166,12 +166,14 @@ def _integer(text: str) -> int:
 
 def _coerce(field: Field, text: str, shown: str) -> object:
     try:
-        return _integer(text) if field.value == "integer" else parse_bool(text) if field.value == "boolean" else text
+        return (
+            _parse_integer(text) if field.value == "integer" else parse_bool(text) if field.value == "boolean" else text
+        )
     except ValueError as error:
         raise FilterError(f"Failed to coerce value {quote(text)} for selector {shown}: {error}") from None
 
 
-def _value_predicate(operator: str, wanted: Any, meter: _Meter) -> Predicate:
+def _value_predicate(operator: str, wanted: Any, meter: _RegexBudget) -> Predicate:
     """Return the predicate for the selected value. A list or map may be None, which counts as empty."""
     if operator == "Equal":
         return lambda value: bool(value == wanted)
@@ -185,10 +187,10 @@ def _value_predicate(operator: str, wanted: Any, meter: _Meter) -> Predicate:
         return lambda value: value is not None and wanted in value
     if operator == "Not In":
         return lambda value: value is None or wanted not in value
-    return _search(operator, wanted, meter)
+    return _regex_predicate(operator, wanted, meter)
 
 
-def _search(operator: str, wanted: str, meter: _Meter) -> Predicate:
+def _regex_predicate(operator: str, wanted: str, meter: _RegexBudget) -> Predicate:
     try:
         expression = compile_regexp(wanted)
     except ValueError as error:

@@ -60,13 +60,13 @@ def fields_of(form: type) -> Mapping[str, Field]:
     found: dict[str, Field] = {}
     for field in fields(form):
         name = field.metadata["wire"]
-        shape = None if name in hidden or not name else _field(hints[field.name])
+        shape = None if name in hidden or not name else _field_for_type(hints[field.name])
         if shape is not None:
             found[name] = Field(shape.kind, shape.operators, shape.value, shape.inner, field.name)
     return found
 
 
-def _field(hint: Any) -> Field | None:
+def _field_for_type(hint: Any) -> Field | None:
     """Return the `Field` for a type, or None if it cannot be filtered on."""
     if isinstance(hint, types.UnionType):
         (hint,) = (part for part in hint.__args__ if part is not type(None))
@@ -75,9 +75,9 @@ def _field(hint: Any) -> Field | None:
         return simple
     origin = typing.get_origin(hint)
     if origin is tuple:
-        return _list(_field(hint.__args__[0]))
+        return _list(_field_for_type(hint.__args__[0]))
     if origin is Mapping:
-        inner = _field(hint.__args__[1])
+        inner = _field_for_type(hint.__args__[1])
         return Field("map", EMPTY | CONTAINMENT_OPERATORS, "text", {} if inner is None else {"": inner})
     if is_record(hint) and hint is not GoTime:
         return Field("struct", frozenset(), None, fields_of(typing.cast(type, hint)))

@@ -78,23 +78,25 @@ _ = rule("_", "whitespace", many(one_of(r"[ \t\r\n]", " \t\r\n"), least=1))
 _space = maybe(_)
 _end = rule("EOF", "", not_followed_by(any_character))
 
-_text = Rule("StringLiteral", "string")
-_raw = many(rule("RawStringChar", "", sequence(not_followed_by(literal("`")), any_character)))
-_double = many(rule("DoubleStringChar", "", sequence(not_followed_by(literal('"')), any_character)))
-_text.body = choice(
+_string_literal = Rule("StringLiteral", "string")
+_raw_chars = many(rule("RawStringChar", "", sequence(not_followed_by(literal("`")), any_character)))
+_double_quoted_chars = many(rule("DoubleStringChar", "", sequence(not_followed_by(literal('"')), any_character)))
+_string_literal.body = choice(
     capture_text(
-        choice(sequence(literal("`"), _raw, literal("`")), sequence(literal('"'), _double, literal('"'))),
+        choice(
+            sequence(literal("`"), _raw_chars, literal("`")), sequence(literal('"'), _double_quoted_chars, literal('"'))
+        ),
         unquote,
     ),
     sequence(
-        choice(sequence(literal("`"), _raw), sequence(literal('"'), _double)),
+        choice(sequence(literal("`"), _raw_chars), sequence(literal('"'), _double_quoted_chars)),
         _end,
         error("Unterminated string literal"),
     ),
 )
 
 _digits = many(one_of("[0-9]", string.digits))
-_amount = rule(
+_integer_or_float = rule(
     "IntegerOrFloat",
     "",
     sequence(
@@ -107,8 +109,10 @@ _number = rule(
     "NumberLiteral",
     "number",
     choice(
-        capture_text(sequence(maybe(literal("-")), _amount, followed_by(_after_number))),
-        sequence(maybe(literal("-")), _amount, not_followed_by(_after_number), error("Invalid number literal")),
+        capture_text(sequence(maybe(literal("-")), _integer_or_float, followed_by(_after_number))),
+        sequence(
+            maybe(literal("-")), _integer_or_float, not_followed_by(_after_number), error("Invalid number literal")
+        ),
     ),
 )
 
@@ -126,26 +130,31 @@ _index = rule(
     "IndexExpression",
     "index",
     choice(
-        sequence(literal("["), _space, _text, _space, literal("]"), build=lambda _1, _2, key, _3, _4: key),
-        sequence(literal("["), _space, not_followed_by(_text), error("Invalid index")),
+        sequence(literal("["), _space, _string_literal, _space, literal("]"), build=lambda _1, _2, key, _3, _4: key),
+        sequence(literal("["), _space, not_followed_by(_string_literal), error("Invalid index")),
         sequence(
-            literal("["), _space, _text, _space, not_followed_by(literal("]")), error("Unclosed index expression")
+            literal("["),
+            _space,
+            _string_literal,
+            _space,
+            not_followed_by(literal("]")),
+            error("Unclosed index expression"),
         ),
     ),
 )
-_further = rule(
+_selector_or_index = rule(
     "SelectorOrIndex", "", choice(sequence(literal("."), _identifier, build=lambda _dot, name: name), _index)
 )
 _selector = rule(
-    "Selector", "selector", sequence(_identifier, many(_further), build=lambda first, rest: (first, *rest))
+    "Selector", "selector", sequence(_identifier, many(_selector_or_index), build=lambda first, rest: (first, *rest))
 )
 
 
-def _joined(selector: tuple[str, ...]) -> str:
+def _join_selector(selector: tuple[str, ...]) -> str:
     return ".".join(selector)
 
 
-_value = rule("Value", "value", choice(sequence(_selector, build=_joined), _number, _text))
+_value = rule("Value", "value", choice(sequence(_selector, build=_join_selector), _number, _string_literal))
 
 # --- comparisons ----------------------------------------------------------------------------------------------------
 
@@ -203,21 +212,21 @@ _not = Rule("NotExpression", nested=True)
 _group = Rule("ParenthesizedExpression", "grouping", nested=True)
 
 
-def _negated(_word: str, _between: Any, part: Expression) -> Expression:
+def _build_not(_word: str, _between: Any, part: Expression) -> Expression:
     return part.part if isinstance(part, Not) else Not(part)
 
 
-def _both(parts: list[Expression]) -> Expression:
+def _build_and(parts: list[Expression]) -> Expression:
     return And(tuple(parts))
 
 
-def _either(parts: list[Expression]) -> Expression:
+def _build_or(parts: list[Expression]) -> Expression:
     return Or(tuple(parts))
 
 
-_or.body = chain(_and, sequence(_, literal("or"), _), _either)
-_and.body = chain(_not, sequence(_, literal("and"), _), _both)
-_not.body = choice(sequence(literal("not"), _, _not, build=_negated), _group)
+_or.body = chain(_and, sequence(_, literal("or"), _), _build_or)
+_and.body = chain(_not, sequence(_, literal("and"), _), _build_and)
+_not.body = choice(sequence(literal("not"), _, _not, build=_build_not), _group)
 _group.body = choice(
     sequence(literal("("), _space, _or, _space, literal(")"), build=lambda _1, _2, inner, _3, _4: inner),
     _match,

@@ -40,7 +40,7 @@ class ParseState:
         self.wanted_at = 0
         self.wanted: set[str] = set()
         self._errors: dict[str, None] = {}
-        if text and _is_bad(text[0]):
+        if text and _is_invalid_utf8(text[0]):
             self.report("invalid encoding", 0)
 
     def record_expected(self, failed: bool, at: int, what: str) -> None:
@@ -55,7 +55,7 @@ class ParseState:
     def step(self, at: int) -> int:
         """Return the position after the character at `at`, and report an error if the next one is invalid UTF-8."""
         at += 1
-        if at < len(self.text) and _is_bad(self.text[at]):
+        if at < len(self.text) and _is_invalid_utf8(self.text[at]):
             self.report("invalid encoding", at)
         return at
 
@@ -84,7 +84,7 @@ class ParseState:
         return matched[1]
 
 
-def _is_bad(character: str) -> bool:
+def _is_invalid_utf8(character: str) -> bool:
     return "\udc80" <= character <= "\udcff"
 
 
@@ -255,7 +255,7 @@ class Rule:
 
     def __init__(self, name: str, shown: str = "", *, nested: bool = False) -> None:
         self._name = name
-        self._shown = quote(shown) if shown else name
+        self._display_name = quote(shown) if shown else name
         self._nested = nested
         self.body: Matcher = any_character
 
@@ -267,7 +267,7 @@ class Rule:
             run.depth_left -= 1
             if run.depth_left < 0:
                 raise TooDeep("the expression is nested too deeply")
-        run.rules.append(self._shown)
+        run.rules.append(self._display_name)
         found = run.memo[key] = self.body(run, at)
         run.rules.pop()
         if self._nested:

@@ -6,8 +6,8 @@ import re
 
 from pyconsul_agent import patterns
 
-_SIMPLE = {"a": 7, "b": 8, "f": 12, "n": 10, "r": 13, "t": 9, "v": 11, "\\": 92, '"': 34}
-_PIECE = patterns.pattern(
+_SIMPLE_ESCAPES = {"a": 7, "b": 8, "f": 12, "n": 10, "r": 13, "t": 9, "v": 11, "\\": 92, '"': 34}
+_TOKEN_PATTERN = patterns.pattern(
     r"""\\(?P<simple>[abfnrtv\\"])|\\x(?P<byte>[0-9a-fA-F]{2})|\\(?P<octal>[0-7]{3})"""
     r"""|\\u(?P<short>[0-9a-fA-F]{4})|\\U(?P<long>[0-9a-fA-F]{8})|(?P<plain>[^\\\n]+)"""
 )
@@ -22,7 +22,7 @@ def unquote(quoted: str) -> str:
     out = bytearray()
     at = 0
     while at < len(body):
-        piece = _PIECE.match(body, at)
+        piece = _TOKEN_PATTERN.match(body, at)
         if piece is None:
             raise ValueError("invalid syntax")
         out += _unescape(piece)
@@ -35,7 +35,7 @@ def _unescape(piece: re.Match[str]) -> bytes:
     if kind == "plain":
         return text.encode("utf-8", "surrogateescape")
     if kind == "simple":
-        return bytes([_SIMPLE[text]])
+        return bytes([_SIMPLE_ESCAPES[text]])
     code = int(text, 8 if kind == "octal" else 16)
     if kind in ("byte", "octal"):
         if code > 0xFF:
