@@ -64,7 +64,7 @@ def tick(s: State, now: float) -> None:
         if s.hard_dirty or s.hard_storing:
             # Our vote is not durable yet, so no request has been sent. A new term would only add another write, and
             # with a disk that is slower than this timer no election would ever finish.
-            s.timer_at = _quick_deadline(s, now)
+            s.timer_at = _quick_retry_deadline(s, now)
             return
         s.event("raft_election_again")
         _campaign(s, now)
@@ -74,7 +74,9 @@ def tick(s: State, now: float) -> None:
         s.timer_at = max(contact + timeout * (1.0 + SILENCE_SPREAD * s.rng.random()), now)
         return
     if contact is not None and (s.hard_dirty or s.hard_storing) and now - contact < STALL_TIMEOUT_S:
-        s.timer_at = _quick_deadline(s, now)  # we cannot campaign yet, and our agent can still forward to the leader
+        s.timer_at = _quick_retry_deadline(
+            s, now
+        )  # we cannot campaign yet, and our agent can still forward to the leader
         return
     last_leader = s.leader_address
     clear_leader(s)
@@ -98,7 +100,7 @@ def _is_campaigning(s: State) -> bool:
     return s.role is Role.CANDIDATE or s.pre_vote is not None
 
 
-def _quick_deadline(s: State, now: float) -> float:
+def _quick_retry_deadline(s: State, now: float) -> float:
     return now + s.random_timeout(min(QUICK_DELAY_S, s.config.election_timeout_s))
 
 
@@ -153,7 +155,7 @@ def _campaign(s: State, now: float, *, last_leader: str = "", from_transfer: boo
     elif s.quick_tries > 0:
         # There is no leader, and some servers may still be starting or the vote was split. Retry quickly for a while.
         s.quick_tries -= 1
-        s.timer_at = _quick_deadline(s, now)
+        s.timer_at = _quick_retry_deadline(s, now)
     else:
         s.timer_at = now + s.random_timeout(s.config.election_timeout_s)
     s.event("raft_election_start", last_leader=last_leader)
@@ -218,7 +220,7 @@ def handle_pre_vote_reply(
         return
     pre_vote.granted.add(voter)
     if _is_quorum(s, pre_vote.granted, pre_vote.weak) and can_campaign(s):
-        s.timer_at = max(s.timer_at, _quick_deadline(s, now))
+        s.timer_at = max(s.timer_at, _quick_retry_deadline(s, now))
         _become_candidate(s)
 
 
@@ -227,7 +229,7 @@ def _adopt_term(s: State, term: int, now: float) -> None:
     again = s.config.pre_vote and _is_campaigning(s)
     become_follower(s, now, term)
     if again:
-        s.timer_at = _quick_deadline(s, now)
+        s.timer_at = _quick_retry_deadline(s, now)
 
 
 def _become_candidate(s: State) -> None:
@@ -315,7 +317,7 @@ def _decide_vote(
 ) -> tuple[bool, bool]:
     """Decide on a vote. Return whether it is granted, and whether the response can be sent without a disk write."""
     address = candidate.decode("utf-8", "replace")
-    known = _find(s, candidate_id) if candidate_id else None
+    known = _find_candidate(s, candidate_id) if candidate_id else None
     if not candidate or (candidate_id and servers_of(s.latest) and known is None):
         # A vote for an empty address is stored like no vote at all, so we could vote twice in this term.
         return _deny_vote(s, address, "the candidate is not in the configuration")
@@ -342,7 +344,7 @@ def _decide_vote(
     return True, False
 
 
-def _find(s: State, candidate_id: str) -> Server | None:
+def _find_candidate(s: State, candidate_id: str) -> Server | None:
     """Find a candidate in the newest configuration that lists it, searching back to the last committed one.
 
     A former leader may have replicated the candidate's removal only to us. If another voter is down, this candidate may
@@ -379,7 +381,7 @@ def handle_pre_vote_request(s: State, token: int, request: RequestPreVoteRequest
     """Respond whether we would vote for the candidate, without changing our term or vote."""
     address = (request.addr or b"").decode("utf-8", "replace")
     candidate_id = (request.id or b"").decode("utf-8", "replace")
-    known = _find(s, candidate_id)
+    known = _find_candidate(s, candidate_id)
     _record_missing_configuration(s, request)
     configured = bool(servers_of(s.latest))
     granted = (
@@ -402,7 +404,7 @@ def _avoid_split_vote(s: State, request: RequestPreVoteRequest, rival: str, now:
     """Avoid a split vote between two candidates: the newer log campaigns first, and the lower ID breaks a tie."""
     theirs, ours = (request.last_log_term, request.last_log_index), (s.log.last_term, s.log.last)
     if granted:
-        s.timer_at = max(s.timer_at, _quick_deadline(s, now))
+        s.timer_at = max(s.timer_at, _quick_retry_deadline(s, now))
         if s.pre_vote is not None and (theirs > ours or rival < s.me.id):
             s.pre_vote.requests.clear()
     elif theirs < ours and s.role is Role.FOLLOWER:
@@ -453,7 +455,7 @@ def on_peer_reachable(s: State, server_id: str, now: float) -> None:
     """Retry the election soon, because a server that may hold the missing vote is reachable again."""
     if _is_campaigning(s) and not s.quick_tries and find(s.latest, server_id) is not None:
         s.quick_tries = TRIES_AT_RETURN
-        s.timer_at = min(s.timer_at, _quick_deadline(s, now))
+        s.timer_at = min(s.timer_at, _quick_retry_deadline(s, now))
 
 
 def on_start(s: State, now: float) -> None:

@@ -32,39 +32,39 @@ def append_entries(s: State, token: int, request: AppendEntriesRequest, now: flo
     """Handle an AppendEntries request, following the steps of section 4.5."""
     last = s.log.last  # the value when the request arrived
     if not _accept_leader(s, request.term, request.addr or request.leader or b"", request.id or b"", now):
-        s.reply(token, _response(s, last, success=False))
+        s.reply(token, _append_response(s, last, success=False))
         return
     _note_leader_commit(s, request.committed or request.leader_commit_index, now)
     if _is_heartbeat(request):
         record_leader_contact(s, now)
-        s.reply(token, _response(s, last, success=True))
+        s.reply(token, _append_response(s, last, success=True))
         return
     if s.installing is not None or s.reverting:
-        s.reply(token, _response(s, last, success=False))  # our log is being replaced, so the leader must retry
+        s.reply(token, _append_response(s, last, success=False))  # our log is being replaced, so the leader must retry
         return
     entries = request.entries or ()
-    problem, configurations = _check(s, request, entries)
+    problem, configurations = _validate_entries(s, request, entries)
     if problem:
-        s.reply(token, _response(s, last, success=False), problem)
+        s.reply(token, _append_response(s, last, success=False), problem)
         return
     if lost_writes.should_reject_leader(s, request):
         record_leader_contact(s, now)
-        s.reply(token, _response(s, last, success=False), lost_writes.CONFLICT)
+        s.reply(token, _append_response(s, last, success=False), lost_writes.CONFLICT)
         return
-    shared = _shares_restored(s, request, entries) if s.unproven else True
+    shared = _leader_has_restore(s, request, entries) if s.unproven else True
     if shared is False:
         _revert_restore(s, now)
-        s.reply(token, _response(s, last, success=False, no_retry_backoff=True))
+        s.reply(token, _append_response(s, last, success=False, no_retry_backoff=True))
         return
     if not _has(s, request.prev_log_entry, request.prev_log_term):
-        s.reply(token, _response(s, last, success=False, no_retry_backoff=True))
+        s.reply(token, _append_response(s, last, success=False, no_retry_backoff=True))
         return
     if shared is None:
         # Our log before the snapshot may differ from the leader's. Accepting would acknowledge entries that we lack.
-        s.reply(token, _response(s, last, success=False), UNCOMMITTED_RESTORE_ERROR)
+        s.reply(token, _append_response(s, last, success=False), UNCOMMITTED_RESTORE_ERROR)
         return
     if not _append_entries(s, entries, configurations):
-        s.reply(token, _response(s, last, success=False), lost_writes.CONFLICT)
+        s.reply(token, _append_response(s, last, success=False), lost_writes.CONFLICT)
         return
     vouched = request.prev_log_entry + len(entries)
     commit = min(request.leader_commit_index, vouched, s.log.last)
@@ -80,7 +80,7 @@ def append_entries(s: State, token: int, request: AppendEntriesRequest, now: flo
         s.commit_index = commit
         membership.on_commit(s)
     record_leader_contact(s, now)
-    s.reply(token, _response(s, last, success=True), wait=min(vouched, s.log.last) > s.log.stable)
+    s.reply(token, _append_response(s, last, success=True), wait=min(vouched, s.log.last) > s.log.stable)
 
 
 def _accept_leader(s: State, term: int, address: bytes, server_id: bytes, now: float) -> bool:
@@ -116,7 +116,7 @@ def _is_heartbeat(request: AppendEntriesRequest) -> bool:
     return not (request.prev_log_entry or request.prev_log_term or request.entries or request.leader_commit_index)
 
 
-def _check(
+def _validate_entries(
     s: State, request: AppendEntriesRequest, entries: tuple[LogEntry, ...]
 ) -> tuple[str, dict[int, Configuration]]:
     """Validate the entries. Return an error text (empty if they are valid) and the configurations among them."""
@@ -145,7 +145,7 @@ def _has(s: State, index: int, term: int) -> bool:
     return s.log.term(index) == term
 
 
-def _shares_restored(s: State, request: AppendEntriesRequest, entries: tuple[LogEntry, ...]) -> bool | None:
+def _leader_has_restore(s: State, request: AppendEntriesRequest, entries: tuple[LogEntry, ...]) -> bool | None:
     """Return whether the leader's log contains the end of our restored snapshot, or None if the request cannot tell.
 
     Terms never decrease along a log. A higher term at or before the snapshot's index proves that the leader lacks it.
@@ -189,7 +189,9 @@ def _append_entries(s: State, entries: tuple[LogEntry, ...], configurations: dic
     return True
 
 
-def _response(s: State, last_log: int, *, success: bool, no_retry_backoff: bool = False) -> AppendEntriesResponse:
+def _append_response(
+    s: State, last_log: int, *, success: bool, no_retry_backoff: bool = False
+) -> AppendEntriesResponse:
     return AppendEntriesResponse(
         **messages.header(s),
         term=s.term,

@@ -43,7 +43,7 @@ A leader contacts each of its peers far more often than this.
 def first_proposal(s: State) -> bytes | None:
     """Return the data for a new leader's first entry: a proposed log ID, if no other server can already have one."""
     is_alone = len(servers_of(s.latest)) == 1
-    return _proposal(s) if s.log.last <= 1 or is_alone else None
+    return _log_id_proposal(s) if s.log.last <= 1 or is_alone else None
 
 
 def propose_missing_id(s: State) -> bytes | None:
@@ -54,10 +54,10 @@ def propose_missing_id(s: State) -> bytes | None:
     """
     if s.applying_index < s.term_start or s.transfer is not None or s.restoring:
         return None
-    return _proposal(s) if all(peer.lacks_log_id for peer in s.peers.values()) else None
+    return _log_id_proposal(s) if all(peer.lacks_log_id for peer in s.peers.values()) else None
 
 
-def _proposal(s: State) -> bytes | None:
+def _log_id_proposal(s: State) -> bytes | None:
     if s.log_id or not s.new_log_id or s.proposed_in_term == s.term:
         return None
     s.proposed_in_term = s.term
@@ -99,14 +99,14 @@ def stored_digest(s: State, index: int) -> EntryDigest | None:
 def rejection_reason(s: State, request: RaftRequest, now: float) -> str | None:
     """Return the reason to reject a request without processing it, or None."""
     if s.log_id and request.log_id and request.log_id != s.log_id:
-        return _refuse(s, request, now)
+        return _refuse_foreign_log(s, request, now)
     if not isinstance(request, AppendEntriesRequest | InstallSnapshotRequest):
         return None
     if s.diverged_from == (request.id, request.term):
-        return _refuse(s, request, now)
+        return _refuse_foreign_log(s, request, now)
     if isinstance(request, AppendEntriesRequest) and request.prev_log_digest and _has_diverged(s, request):
         s.diverged_from = request.id, request.term
-        return _refuse(s, request, now)
+        return _refuse_foreign_log(s, request, now)
     if (request.addr or request.leader or b"").decode("utf-8", "replace") == s.leader_address:
         return None
     return ANOTHER_LEADER if _has_live_leader(s, now) and not _is_known_voter(s, request) else None
@@ -151,7 +151,7 @@ def _sender(request: RaftRequest) -> str:
     return (request.id or b"").decode("utf-8", "replace")
 
 
-def _refuse(s: State, request: RaftRequest, now: float) -> str:
+def _refuse_foreign_log(s: State, request: RaftRequest, now: float) -> str:
     record_foreign_server(s, _sender(request), (request.addr or b"").decode("utf-8", "replace"), now)
     if isinstance(request, AppendEntriesRequest) and request.claim is not None:
         _resolve_cluster_conflict(s, request, request.claim, now)

@@ -39,7 +39,7 @@ class Log:
         """The index from which the next Ready must delete stored entries."""
         self._entries: list[LogEntry] = []
         """The in-memory entries `offset`..`last`, which include every entry that is not durable yet."""
-        self._sizes: list[int] = []
+        self._entry_sizes: list[int] = []
         """The size of each entry in `_entries`. `_bytes` is their sum."""
         self._bytes = 0
         if initial.last_index and initial.last_index >= self.snapshot_index:
@@ -56,8 +56,8 @@ class Log:
         It increases in `mark_stable` and `reset`, and decreases only on truncation.
         """
         self.offset = self.last + 1
-        self._storing = self.stable
-        """The value of `stable` once the current Ready is stored: `stable <= _storing <= last`."""
+        self._storing_index = self.stable
+        """The value of `stable` once the current Ready is stored: `stable <= _storing_index <= last`."""
 
     # -- reading ------------------------------------------------------------------------------------------------
     def term(self, index: int) -> int | None:
@@ -77,7 +77,7 @@ class Log:
         assert self.first <= low <= high <= self.last, (self.first, low, high, self.last)
         if low < self.offset:
             return self.reader.entries(low, min(high, self.offset - 1), bytes_max)
-        sizes = self._sizes[low - self.offset : high + 1 - self.offset]
+        sizes = self._entry_sizes[low - self.offset : high + 1 - self.offset]
         chunk = self._entries[low - self.offset : high + 1 - self.offset]
         if sum(sizes) <= bytes_max:
             return chunk
@@ -92,7 +92,7 @@ class Log:
         """Return the total `entry_size` for a run of entries that `entries` returned."""
         if not entries or entries[0].index < self.offset:
             return sum(map(entry_size, entries))
-        return sum(self._sizes[entries[0].index - self.offset : entries[-1].index + 1 - self.offset])
+        return sum(self._entry_sizes[entries[0].index - self.offset : entries[-1].index + 1 - self.offset])
 
     def unstable(self) -> tuple[LogEntry, ...]:
         """Return the entries that are not durable yet."""
@@ -105,7 +105,7 @@ class Log:
         assert entry.term >= self.last_term, (entry.term, self.last_term)
         size = entry_size(entry)
         self._entries.append(entry)
-        self._sizes.append(size)
+        self._entry_sizes.append(size)
         self._bytes += size
         self.last, self.last_term = entry.index, entry.term
 
@@ -115,28 +115,28 @@ class Log:
         assert index > self.snapshot_index, (index, self.snapshot_index)
         previous = self.term(index - 1)
         assert previous is not None
-        if index <= max(self.stable, self._storing):
+        if index <= max(self.stable, self._storing_index):
             self.truncate_from = index if self.truncate_from is None else min(index, self.truncate_from)
         if index >= self.offset:
-            self._bytes -= sum(self._sizes[index - self.offset :])
+            self._bytes -= sum(self._entry_sizes[index - self.offset :])
             del self._entries[index - self.offset :]
-            del self._sizes[index - self.offset :]
+            del self._entry_sizes[index - self.offset :]
         else:
             self._entries.clear()
-            self._sizes.clear()
+            self._entry_sizes.clear()
             self._bytes = 0
             self.offset = index
         self.last, self.last_term = index - 1, previous
         self.stable = min(self.stable, self.last)
-        self._storing = min(self._storing, self.last)
+        self._storing_index = min(self._storing_index, self.last)
 
     def mark_storing(self) -> None:
         """Record that all current entries were passed to the driver for storing."""
-        self._storing = self.last
+        self._storing_index = self.last
 
     def mark_stable(self, index: int) -> None:
         """Mark entries up to `index` as durable, except those truncated since the write began."""
-        self.stable = max(self.stable, min(index, self._storing))
+        self.stable = max(self.stable, min(index, self._storing_index))
 
     def compact(self, index: int) -> None:
         """Forget stable entries up to `index`, which a snapshot covers."""
@@ -144,18 +144,18 @@ class Log:
         if index < self.first:
             return
         if index >= self.offset:
-            self._forget(index + 1)
+            self._evict_before(index + 1)
         self.first = index + 1
         self.compact_to = index
 
     def reset(self, index: int, term: int) -> None:
         """Empty the log, so that it continues after a snapshot that ends at (index, term)."""
         self._entries.clear()
-        self._sizes.clear()
+        self._entry_sizes.clear()
         self._bytes = 0
         self.snapshot_index, self.snapshot_term = index, term
         self.first = self.offset = index + 1
-        self.last = self.stable = self._storing = index
+        self.last = self.stable = self._storing_index = index
         self.last_term = term
         self.truncate_from = self.compact_to = None
 
@@ -166,11 +166,11 @@ class Log:
             return
         # Trim to three quarters of the limits, so that the list is not shifted for each entry.
         by_count = len(self._entries) - keep.memory_entries_max * 3 // 4
-        by_bytes = bisect_left([0, *accumulate(self._sizes)], self._bytes - keep.memory_bytes_max * 3 // 4)
-        self._forget(max(self.offset, min(self.offset + max(by_count, by_bytes), self.stable + 1, index + 1)))
+        by_bytes = bisect_left([0, *accumulate(self._entry_sizes)], self._bytes - keep.memory_bytes_max * 3 // 4)
+        self._evict_before(max(self.offset, min(self.offset + max(by_count, by_bytes), self.stable + 1, index + 1)))
 
-    def _forget(self, low: int) -> None:
-        self._bytes -= sum(self._sizes[: low - self.offset])
+    def _evict_before(self, low: int) -> None:
+        self._bytes -= sum(self._entry_sizes[: low - self.offset])
         del self._entries[: low - self.offset]
-        del self._sizes[: low - self.offset]
+        del self._entry_sizes[: low - self.offset]
         self.offset = low

@@ -20,14 +20,16 @@ def should_reject_leader(s: State, request: AppendEntriesRequest | InstallSnapsh
         return True
     s.lost_writes = None
     committed = max(s.commit_index, s.committed_before_start)
-    if s.unproven or not any(_contradicts(s, committed, *position) for position in _positions(request, committed)):
+    if s.unproven or not any(
+        _contradicts_committed(s, committed, *position) for position in _leader_positions(request, committed)
+    ):
         return False
     is_own_cluster = bool(s.log_id) and request.log_id == s.log_id
     s.lost_writes = LostWrites(term=request.term, committed=committed, is_own_cluster=is_own_cluster)
     return True
 
 
-def _positions(request: AppendEntriesRequest | InstallSnapshotRequest, committed: int) -> list[tuple[int, int]]:
+def _leader_positions(request: AppendEntriesRequest | InstallSnapshotRequest, committed: int) -> list[tuple[int, int]]:
     """Return the leader's (index, term) pairs that the request reveals. Entries after `committed` are omitted."""
     if isinstance(request, InstallSnapshotRequest):
         return [(request.last_log_index, request.last_log_term)]
@@ -36,7 +38,7 @@ def _positions(request: AppendEntriesRequest | InstallSnapshotRequest, committed
     return [(previous, request.prev_log_term), *((entry.index, entry.term) for entry in entries)]
 
 
-def _contradicts(s: State, committed: int, index: int, term: int) -> bool:
+def _contradicts_committed(s: State, committed: int, index: int, term: int) -> bool:
     if not 0 < index <= committed:
         return False
     own_term = s.log.term(index)

@@ -102,7 +102,7 @@ def queue_change(s: State, wanted: Change, now: float) -> int:
 
 def step(s: State, now: float) -> None:
     """Start the next membership change once the previous one is committed."""
-    while s.changes and _may_start(s):
+    while s.changes and _may_start_change(s):
         ticket, wanted, until = s.changes[0]
         try:
             configuration = next_configuration(s.latest, s.latest_index, wanted)
@@ -123,7 +123,7 @@ def step(s: State, now: float) -> None:
         s.tickets_bytes += len(data)
 
 
-def _may_start(s: State) -> bool:
+def _may_start_change(s: State) -> bool:
     settled = s.latest_index <= s.commit_index
     return settled and lease.own_entry_committed(s) and s.transfer is None and not s.restoring
 

@@ -245,15 +245,15 @@ def handle_reply(s: State, sequence: int, reply: RaftResponse | str | None, now:
     """Handle the response to a request sent in the current term. Return False if `sequence` is unknown."""
     for peer in s.peers.values():
         if sequence in peer.heartbeats:
-            _on_heartbeat_response(s, peer, sequence, _unless_refused(s, peer, reply, now), now)
+            _on_heartbeat_response(s, peer, sequence, _drop_if_refused(s, peer, reply, now), now)
             return True
         if sequence in peer.appends:
-            _append_replied(s, peer, sequence, _unless_refused(s, peer, reply, now), now)
+            _on_append_reply(s, peer, sequence, _drop_if_refused(s, peer, reply, now), now)
             return True
     return False
 
 
-def _unless_refused(s: State, peer: Peer, reply: RaftResponse | str | None, now: float) -> RaftResponse | str | None:
+def _drop_if_refused(s: State, peer: Peer, reply: RaftResponse | str | None, now: float) -> RaftResponse | str | None:
     """Treat the response of a server that rejects us as lost, so that it does not count as contact with the quorum."""
     if not isinstance(reply, str):
         return reply
@@ -282,7 +282,7 @@ def _on_heartbeat_response(s: State, peer: Peer, sequence: int, reply: RaftRespo
             peer.commit_known = peer.commit_sent = 0  # resend the commit index to find out which entries it lacks
 
 
-def _append_replied(s: State, peer: Peer, sequence: int, reply: RaftResponse | str | None, now: float) -> None:
+def _on_append_reply(s: State, peer: Peer, sequence: int, reply: RaftResponse | str | None, now: float) -> None:
     sent = peer.appends.pop(sequence)
     peer.appends_bytes -= sent.size
     was_snapshot = sequence == peer.snapshot_sequence
@@ -297,7 +297,7 @@ def _append_replied(s: State, peer: Peer, sequence: int, reply: RaftResponse | s
         _on_higher_term(s, reply.term, now)
         return
     peer.contact = now
-    _heartbeats_resume(peer, now)
+    _on_heartbeats_resumed(peer, now)
     if isinstance(reply, InstallSnapshotResponse) and was_snapshot and reply.success:
         _on_append_accepted(s, peer, sequence, sent, now)
     elif isinstance(reply, AppendEntriesResponse) and not was_snapshot and reply.success:
@@ -305,7 +305,7 @@ def _append_replied(s: State, peer: Peer, sequence: int, reply: RaftResponse | s
         peer.commit_known = max(peer.commit_known, min(sent.commit, sent.last))
         if not peer.pipelining:
             peer.pipelining = True
-            _logs_match(s, peer, reply)
+            _on_logs_match(s, peer, reply)
             s.event("raft_pipelining", peer_id=peer.server.id, address=peer.server.address)
     elif isinstance(reply, AppendEntriesResponse) and not was_snapshot:
         _on_append_rejected(s, peer, sent, reply, now)
@@ -313,7 +313,7 @@ def _append_replied(s: State, peer: Peer, sequence: int, reply: RaftResponse | s
         _on_append_failed(s, peer, sent, now)
 
 
-def _logs_match(s: State, peer: Peer, reply: AppendEntriesResponse) -> None:
+def _on_logs_match(s: State, peer: Peer, reply: AppendEntriesResponse) -> None:
     peer.is_foreign, peer.lacks_log_id = False, not reply.log_id
     s.foreign.pop(peer.server.id, None)
     if is_voter(s.latest, peer.server.id):
@@ -393,7 +393,7 @@ def on_peer_reachable(peer: Peer, now: float) -> None:
     """End the peer's backoff. This does not count as a response, so it does not contribute to a quorum."""
     peer.failures = 0
     peer.retry_at = min(peer.retry_at, now)
-    _heartbeats_resume(peer, now)
+    _on_heartbeats_resumed(peer, now)
 
 
 def on_peer_request(s: State, request: RaftRequest, now: float) -> None:
@@ -405,7 +405,7 @@ def on_peer_request(s: State, request: RaftRequest, now: float) -> None:
             on_peer_reachable(peer, now)
 
 
-def _heartbeats_resume(peer: Peer, now: float) -> None:
+def _on_heartbeats_resumed(peer: Peer, now: float) -> None:
     if peer.heartbeat_failures:
         peer.heartbeat_failures = 0
         peer.commit_known = peer.commit_sent = 0  # it may have restarted, and heartbeats carry no commit index

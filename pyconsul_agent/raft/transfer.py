@@ -22,7 +22,7 @@ def start(s: State, target: str, now: float) -> int:
     if s.transfer is not None:
         s.answer(ticket, 0, LeadershipTransferInProgress())
         return ticket
-    target, *others = [target] if target else _furthest_first(s) or [""]
+    target, *others = [target] if target else _rank_targets(s) or [""]
     if target == s.me.id:
         s.answer(ticket, 0, RaftError("cannot transfer leadership to itself"))
     elif target not in s.peers or not is_voter(s.latest, target):
@@ -32,7 +32,7 @@ def start(s: State, target: str, now: float) -> int:
     return ticket
 
 
-def _furthest_first(s: State) -> list[str]:
+def _rank_targets(s: State) -> list[str]:
     others = [s.peers[server.id] for server in voters(s.latest) if server.id != s.me.id]
     return [peer.server.id for peer in sorted(others, key=lambda peer: (peer.heartbeat_failures > 0, -peer.match))]
 

@@ -157,7 +157,7 @@ MUTANTS = (
     Mutant("group_waits_for_a_commit_that_needs_it", "raft/replication.py", "s.released >= max(s.term_start, s.latest_index)", "s.released >= s.term_start"),
     Mutant("first_entry_of_a_leader_waits", "raft/replication.py", "s.released >= max(s.term_start, s.latest_index)", "s.released >= s.latest_index"),
     Mutant("follower_acknowledges_before_fsync", "raft/follower.py", "wait=min(vouched, s.log.last) > s.log.stable)", "wait=False)"),
-    Mutant("previous_entry_not_compared", "raft/follower.py", "    return s.log.term(index) == term\n\n\ndef _shares_restored", "    return index <= s.log.last\n\n\ndef _shares_restored"),
+    Mutant("previous_entry_not_compared", "raft/follower.py", "    return s.log.term(index) == term\n\n\ndef _leader_has_restore", "    return index <= s.log.last\n\n\ndef _leader_has_restore"),
     Mutant("old_append_truncates_what_matches", "raft/follower.py", "if entry.index < s.log.first or s.log.term(entry.index) == entry.term:", "if entry.index < s.log.first:"),
     Mutant("conflict_not_truncated", "raft/follower.py", "            s.log.truncate(entry.index)\n            membership.on_log_truncated(s, entry.index)\n", "            continue\n"),
     Mutant("commit_index_beyond_what_was_vouched_for", "raft/follower.py", "commit = min(request.leader_commit_index, vouched, s.log.last)", "commit = min(request.leader_commit_index, s.log.last)"),
