@@ -34,7 +34,7 @@ class LeaderRecord:
     def __init__(self, env: Env, data_dir: str, log: Log) -> None:
         self._env = env
         self._log = log
-        self._throttled = ThrottledLog(env.clock.monotonic)
+        self._throttled_log = ThrottledLog(env.clock.monotonic)
         self._path = f"{data_dir}/{RECORD_FILE}"
         self.spans = self._stored = self._load()
         self.has_leader = False
@@ -55,20 +55,20 @@ class LeaderRecord:
         """Record whether this machine currently has a leader."""
         self.has_leader = has_leader
         if has_leader:
-            self._extend(self._env.clock.wall_ns() // 10**6)
+            self._extend_span(self._env.clock.wall_ns() // 10**6)
         if self._is_store_due():
             spans = self.spans
             data = gojson.encode(StoredSpans(spans=spans))
             try:
                 await self._env.blocking(lambda: self._env.files.write_atomic(self._path, data))
             except OSError as error:
-                self._throttled.emit(
+                self._throttled_log.emit(
                     self._log.warn, f"cannot write {RECORD_FILE}, trying again", error=format_os_error(error)
                 )
             else:
                 self._stored = spans
 
-    def _extend(self, now_ms: int) -> None:
+    def _extend_span(self, now_ms: int) -> None:
         # Drop spans that start in the future. They were recorded while the clock was ahead.
         spans = [span for span in self.spans if span.first_ms <= now_ms]
         continues = self._has_own_span and len(spans) == len(self.spans)

@@ -31,7 +31,7 @@ class Plan(Record, kw_only=True):
 def make_plan(reports: Sequence[ServerReport], missing: Mapping[str, str]) -> Plan:
     """Return the plan for a cluster whose reachable servers sent these reports."""
     if led := [report for report in reports if report.has_leader]:
-        return _with_leader(led, reports, missing)
+        return _plan_with_leader(led, reports, missing)
     # Servers that missed an earlier recovery have a log that the operator has already given up.
     newest = max((report.restored for report in reports), default=0)
     current = [report for report in reports if report.restored == newest]
@@ -56,7 +56,7 @@ def make_plan(reports: Sequence[ServerReport], missing: Mapping[str, str]) -> Pl
     )
 
 
-def _with_leader(led: Sequence[ServerReport], reports: Sequence[ServerReport], missing: Mapping[str, str]) -> Plan:
+def _plan_with_leader(led: Sequence[ServerReport], reports: Sequence[ServerReport], missing: Mapping[str, str]) -> Plan:
     """Return the plan for a cluster with a leader. If two clusters have one, the earlier cluster counts."""
     server = min(led, key=lambda report: (report.restored, not report.machines))
     has_stragglers = any(report.restored < server.restored and not report.is_stopped for report in reports)

@@ -79,7 +79,7 @@ async def restore_from_archive(
         )
     if name in saved.machines and saved.machines[name].role != SERVER:
         raise ConfigError(f"-restore: {name} is a client in the archive: choose another name with -node")
-    survivors, found_down = ([], False) if asked.is_trial else await _survivors(saved, census)
+    survivors, found_down = ([], False) if asked.is_trial else await _probe_survivors(saved, census)
     now_ms, public = env.clock.wall_ns() // 10**6, key.public_key()
     now = now_ms // 1000
     if now < certificates.start_of(saved.trust.authorities[0].certificate):
@@ -152,7 +152,7 @@ def _translate_file_errors(flag: str, path: str) -> Iterator[None]:
         raise ConfigError(f"{flag}: cannot use {path}: {error.reason}") from None
 
 
-async def _survivors(saved: SavedCluster, census: ServerProber) -> tuple[list[str], bool]:
+async def _probe_survivors(saved: SavedCluster, census: ServerProber) -> tuple[list[str], bool]:
     """Return the cluster's servers that respond, and whether those that might be running are too few for a quorum.
 
     Raises ConfigError if the cluster still has a quorum, or if its servers would be unable to join the restored

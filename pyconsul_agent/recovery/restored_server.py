@@ -81,13 +81,13 @@ class RestoreRejoin:
         self._env = env
         self._log = log
         self._identity_store = identity_store
-        self._census = census
+        self._prober = census
         self._lan = lan
-        self._record = record
+        self._leader_record = record
         self._fatal = fatal
-        self._throttled = ThrottledLog(env.clock.monotonic)
+        self._throttled_log = ThrottledLog(env.clock.monotonic)
         self._path = f"{options.data_dir}/{RESTORE_FILE}"
-        self._awaited = self._stored = self._load()
+        self._awaited_machines = self._stored = self._load_awaited()
         self._store_lock = asyncio.Lock()
         self._poll_lock = asyncio.Lock()
         self._rival, self._reused_until = "", 0.0
@@ -95,7 +95,7 @@ class RestoreRejoin:
         self._rival_addresses: list[str] = []
         self._removed_rival, self._removed_rival_until = "", -math.inf
 
-    def _load(self) -> Awaited:
+    def _load_awaited(self) -> Awaited:
         """Read RESTORE_FILE.
 
         A server without it has joined an established cluster, or has finished contacting the previous cluster's
@@ -114,19 +114,19 @@ class RestoreRejoin:
     @property
     def has_followers(self) -> bool:
         """Whether any machine depends on this server."""
-        return self._awaited.has_followers
+        return self._awaited_machines.has_followers
 
     def awaited_names(self) -> tuple[str, ...]:
         """Return the machines that this server is still trying to bring back."""
-        return tuple(self._awaited.names) if self._identity_store.now < self._awaited.until else ()
+        return tuple(self._awaited_machines.names) if self._identity_store.now < self._awaited_machines.until else ()
 
     def status(self, is_client: Callable[[str], bool]) -> TakeoverStatus:
         """Return the takeover status for findings. `is_client` returns whether a name belongs to an enrolled client."""
         is_recent = self._env.clock.monotonic() < self._removed_rival_until
-        return replace(self._progress(is_client), removed_rival=self._removed_rival if is_recent else "")
+        return replace(self._takeover_status(is_client), removed_rival=self._removed_rival if is_recent else "")
 
-    def _progress(self, is_client: Callable[[str], bool]) -> TakeoverStatus:
-        awaited = self._awaited
+    def _takeover_status(self, is_client: Callable[[str], bool]) -> TakeoverStatus:
+        awaited = self._awaited_machines
         rival = self._contested_by if self._env.clock.monotonic() < self._contested_until else ""
         if self._identity_store.now >= awaited.until or not (awaited.names or awaited.is_unlisted):
             return TakeoverStatus(rival=rival)
@@ -138,7 +138,7 @@ class RestoreRejoin:
 
     def leader_spans(self) -> tuple[Span, ...]:
         """Return the time spans during which this server had a leader."""
-        return self._record.spans
+        return self._leader_record.spans
 
     async def refuse_if_alive(self) -> None:
         """Raise RPCError if a server in the previous cluster has a leader."""
@@ -157,7 +157,7 @@ class RestoreRejoin:
         if self._identity_store.identity.is_recovering:
             raise RPCError("this server is recovering and has no leader yet; surviving 0.3.0 machines must be upgraded")
         await self.refuse_if_alive()
-        self._awaited = replace(self._awaited, has_followers=True)
+        self._awaited_machines = replace(self._awaited_machines, has_followers=True)
         await self._store()
 
     def note_objection(self, name: str) -> None:
@@ -182,7 +182,7 @@ class RestoreRejoin:
                 continue
             hosts = {*self._lan.wrong_keys(0.0), *(parse_address(server)[0] for server in self._rival_addresses)}
             servers = [endpoint(host, self._options.ports.server) for host in hosts]
-            count = await self._census.probe_servers([], servers, pinned=trust.removed)
+            count = await self._prober.probe_servers([], servers, pinned=trust.removed)
             self._rival_addresses = [server for server, greeted in count.greeted.items() if greeted.greeting.has_leader]
             await run_all(
                 [self._prompt_machine(parse_address(server)[0], merges=False) for server in self._rival_addresses]
@@ -195,8 +195,8 @@ class RestoreRejoin:
         """
         clock = self._env.clock.monotonic
         named_at, rounds = clock() + NAMED_AFTER_S, 0
-        while self._identity_store.now < self._awaited.until and not self._is_complete():
-            self._update(hosts)
+        while self._identity_store.now < self._awaited_machines.until and not self._is_complete():
+            self._update_awaited(hosts)
             if rival := await self._earlier_leader():
                 self._on_rival_cluster(f"at {rival}")
             else:
@@ -211,7 +211,7 @@ class RestoreRejoin:
             await self._env.blocking(lambda: self._env.files.remove(self._path))
 
     def _is_complete(self) -> bool:
-        awaited = self._awaited
+        awaited = self._awaited_machines
         return awaited.has_followers and not awaited.names and not awaited.is_unlisted
 
     async def _pause(self, seconds: float) -> None:
@@ -230,8 +230,8 @@ class RestoreRejoin:
             if generation >= trust.restored and not is_after_restore(generation, trust.restored)
         ]
 
-    def _update(self, hosts: Callable[[], Mapping[str, str]]) -> None:
-        awaited = self._awaited
+    def _update_awaited(self, hosts: Callable[[], Mapping[str, str]]) -> None:
+        awaited = self._awaited_machines
         left = dict(zip(awaited.names, awaited.hosts, strict=False))
         if awaited.is_unlisted and (listed := hosts()):
             left, awaited = dict(listed), replace(awaited, is_unlisted=False)
@@ -239,23 +239,25 @@ class RestoreRejoin:
         for name in (self._options.node_name, *(member.name for member in returned)):
             left.pop(name.lower(), None)
         has_followers = awaited.has_followers or bool(returned)
-        self._awaited = replace(awaited, names=tuple(left), hosts=tuple(left.values()), has_followers=has_followers)
+        self._awaited_machines = replace(
+            awaited, names=tuple(left), hosts=tuple(left.values()), has_followers=has_followers
+        )
 
     async def _store(self) -> None:
         async with self._store_lock:
-            if (awaited := self._awaited) == self._stored:
+            if (awaited := self._awaited_machines) == self._stored:
                 return
             try:
                 await self._env.blocking(lambda: self._env.files.write_atomic(self._path, gojson.encode(awaited)))
             except OSError as error:
-                self._throttled.emit(
+                self._throttled_log.emit(
                     self._log.warn, f"cannot write {RESTORE_FILE}, trying again", error=format_os_error(error)
                 )
             else:
                 self._stored = awaited
 
     def _log_absent_machines(self) -> None:
-        if not self._awaited.names:
+        if not self._awaited_machines.names:
             return
         if not rules.is_authorized(self._identity_store.trust.takeover):
             self._log.warn(rules.UNCONFIRMED)
@@ -263,7 +265,7 @@ class RestoreRejoin:
         self._log.warn(
             "machines have not returned since the restore: check their logs. If they are lost, or the CA was replaced "
             "after the backup, run `cluster remove` for them",
-            nodes=" ".join(self._awaited.names),
+            nodes=" ".join(self._awaited_machines.names),
         )
 
     def _on_rival_cluster(self, source: str) -> None:
@@ -275,7 +277,7 @@ class RestoreRejoin:
         if self.has_followers or self._returned_members():
             self._contested_by, self._contested_until = source, self._env.clock.monotonic() + CONTESTED_S
             fix = "to keep this cluster, stop the earlier servers, run `cluster takeover`, and start them one at a time"
-            self._throttled.emit(self._log.error, f"{cause}, and some machines have left it: {fix}")
+            self._throttled_log.emit(self._log.error, f"{cause}, and some machines have left it: {fix}")
         else:
             fix = "empty the data directory, then enroll this machine in the original cluster or rehearse with -trial"
             self._fatal(Removed(f"{cause}, so this server will remain stopped: {fix}"))
@@ -283,7 +285,7 @@ class RestoreRejoin:
     async def _prompt_all(self, *, merges: bool) -> None:
         taken = {member.address for member in self._returned_members() if member.status is MemberStatus.ALIVE}
         taken.add(self._options.resolved.advertise)
-        hosts = [host for host in self._awaited.hosts if host and host not in taken]
+        hosts = [host for host in self._awaited_machines.hosts if host and host not in taken]
         merges = merges and rules.is_authorized(self._identity_store.trust.takeover)
         for at in range(0, len(hosts), CALLS_AT_ONCE):
             await run_all([self._prompt_machine(host, merges) for host in hosts[at : at + CALLS_AT_ONCE]])
@@ -318,7 +320,7 @@ class RestoreRejoin:
         async with self._poll_lock:
             if now() >= self._reused_until:
                 authorities = ca_fingerprints(own.trust.succession)
-                count = await self._census.probe_servers(authorities, own.identity.servers, with_seeds=True)
+                count = await self._prober.probe_servers(authorities, own.identity.servers, with_seeds=True)
                 rivals = (server for server, greeted in count.greeted.items() if self._is_rival(greeted))
                 self._rival, self._reused_until = next(rivals, ""), now() + PROBE_CACHE_S
             return self._rival

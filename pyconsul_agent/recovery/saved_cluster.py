@@ -99,13 +99,13 @@ class SavedCluster(Archive):
             "Service instances": len(tables.services),
             "ACL tokens": len(tables.acl_tokens),
         }
-        self._with_ca: Callable[[], Iterator[bytes]] | None = None
+        self._read_state_with_ca: Callable[[], Iterator[bytes]] | None = None
         is_sealed = any(row.id == SEALED_ID for row in tables.ca_provider.scan())
         if is_sealed and files.exists(key_path := posixpath.join(posixpath.dirname(path), sealed_ca.SHARED_KEY_NAME)):
-            self._with_ca = self._open_ca(key_path)
-        self.lacks_connect_ca = is_sealed and self._with_ca is None
+            self._read_state_with_ca = self._decrypt_ca(key_path)
+        self.lacks_connect_ca = is_sealed and self._read_state_with_ca is None
 
-    def _open_ca(self, key_path: str) -> Callable[[], Iterator[bytes]] | None:
+    def _decrypt_ca(self, key_path: str) -> Callable[[], Iterator[bytes]] | None:
         """Return a function that reads the state with its Connect CA decrypted, or None if it has a newer CA."""
         archived = sealed_ca.ArchivedCA(io.BytesIO(b"".join(self._decrypted_archive())))
         if not archived.is_sealed:
@@ -143,6 +143,6 @@ class SavedCluster(Archive):
         try:
             await storage.load()
             await storage.commit(hard_state=HardState(term=meta.term))
-            await storage.create_snapshot(meta, self._with_ca or self.state)
+            await storage.create_snapshot(meta, self._read_state_with_ca or self.state)
         finally:
             await storage.close()

@@ -54,12 +54,14 @@ class ArchivedCA:
     def __init__(self, file: IO[bytes]) -> None:
         self._file = file
         self._meta: SnapshotMeta
-        self._records: list[tuple[int, Any, range]] = list(record_spans(self._state(), CA_RECORD_TYPES))
-        self._configs = [build(CAConfiguration, config) for config in self._values(CommandType.CONNECT_CA_CONFIG)]
-        rows = [build(CAConsulProviderState, state) for state in self._values(CommandType.CONNECT_CA_PROVIDER)]
-        self._sealed = next((row.private_key for row in rows if row.id == SEALED_ID), "")
+        self._records: list[tuple[int, Any, range]] = list(record_spans(self._read_state(), CA_RECORD_TYPES))
+        self._configs = [
+            build(CAConfiguration, config) for config in self._record_values(CommandType.CONNECT_CA_CONFIG)
+        ]
+        rows = [build(CAConsulProviderState, state) for state in self._record_values(CommandType.CONNECT_CA_PROVIDER)]
+        self._sealed_key = next((row.private_key for row in rows if row.id == SEALED_ID), "")
         self.has_clear_key = any(row.private_key and row.id != SEALED_ID for row in rows)
-        self.is_sealed = bool(self._sealed) and not self._values(CommandType.CONNECT_CA)
+        self.is_sealed = bool(self._sealed_key) and not self._record_values(CommandType.CONNECT_CA)
 
     def sealed(self, key: bytes) -> Iterator[bytes]:
         """Return the archive with the CA's records encrypted.
@@ -68,48 +70,48 @@ class ArchivedCA:
         """
         from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-        nonce, clear = os.urandom(NONCE_BYTES), b"".join(part for is_ca, part in self._parts() if is_ca)
+        nonce, clear = os.urandom(NONCE_BYTES), b"".join(part for is_ca, part in self._flagged_chunks() if is_ca)
         text = base64.b64encode(nonce + AESGCM(key).encrypt(nonce, clear, SEALED_ID.encode())).decode()
         row = CAConsulProviderState(id=SEALED_ID, private_key=text)
         records = [bytes([CommandType.CONNECT_CA_PROVIDER]) + encode(row)]
         records += [bytes([CommandType.CONNECT_CA_CONFIG]) + encode(_without_key(config)) for config in self._configs]
-        return self._archive_with(b"".join(records))
+        return self._archive_with_records(b"".join(records))
 
     def opened(self, key: bytes) -> Iterator[bytes]:
         """Return the decrypted archive, as the server sent it."""
-        return self._archive_with(self._decrypted(key))
+        return self._archive_with_records(self._decrypted(key))
 
     def opened_state(self, key: bytes) -> Iterator[bytes]:
         """Return the state inside the decrypted archive."""
-        return self._state_with(self._decrypted(key))
+        return self._state_with_records(self._decrypted(key))
 
     def _decrypted(self, key: bytes) -> bytes:
         from cryptography.exceptions import InvalidTag
         from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-        data = base64.b64decode(self._sealed)
+        data = base64.b64decode(self._sealed_key)
         try:
             return AESGCM(key).decrypt(data[:NONCE_BYTES], data[NONCE_BYTES:], SEALED_ID.encode())
         except InvalidTag:
             raise ValueError("the archive was saved with another key") from None
 
-    def _values(self, kind: int) -> list[Any]:
+    def _record_values(self, kind: int) -> list[Any]:
         return [value for found, value, _ in self._records if found == kind]
 
-    def _archive_with(self, records: bytes) -> Iterator[bytes]:
+    def _archive_with_records(self, records: bytes) -> Iterator[bytes]:
         """Return the archive with `records` in place of the CA's first record, and its other records removed."""
         size = self._meta.size + len(records) - sum(len(span) for _, _, span in self._records)
-        state = self._state_with(records)
+        state = self._state_with_records(records)
         return write_archive(replace(self._meta, size=size), state, int(os.fstat(self._file.fileno()).st_mtime))
 
-    def _state_with(self, records: bytes) -> Iterator[bytes]:
+    def _state_with_records(self, records: bytes) -> Iterator[bytes]:
         once = iter([records])
-        return (next(once, b"") if is_ca else part for is_ca, part in self._parts())
+        return (next(once, b"") if is_ca else part for is_ca, part in self._flagged_chunks())
 
-    def _parts(self) -> Iterator[tuple[bool, bytes]]:
+    def _flagged_chunks(self) -> Iterator[tuple[bool, bytes]]:
         """Yield the state in chunks, each with a flag that says whether it is part of the CA's records."""
         offset = 0
-        for piece in self._state():
+        for piece in self._read_state():
             done = 0
             for _, _, span in self._records:
                 begin, end = max(span.start - offset, 0), min(span.stop - offset, len(piece))
@@ -120,7 +122,7 @@ class ArchivedCA:
             yield False, piece[done:]
             offset += len(piece)
 
-    def _state(self) -> Iterator[bytes]:
+    def _read_state(self) -> Iterator[bytes]:
         pieces: list[bytes] = []
         reader = ArchiveReader(pieces.append)
         self._file.seek(0)

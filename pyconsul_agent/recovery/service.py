@@ -52,14 +52,14 @@ class RecoveryService:
             await self._confirmation.take_over(OperatorRequest())
         async with self._examine_lock:
             try:
-                report = await self._report()
+                report = await self._build_report()
                 if request.step == BEGIN:
                     await self._start_recovery(report, request.source)
             except OSError as error:
                 raise RPCError(format_os_error(error)) from None
         return report
 
-    async def _report(self) -> ServerReport:
+    async def _build_report(self) -> ServerReport:
         raft, trust, me = self._raft, self._identity_store.trust, self._config.raft_server
         report = ServerReport(
             name=self._config.node_name,

@@ -69,18 +69,18 @@ class SurvivingNode:
         self._log = log
         self._identity_store = identity_store
         self._exchange = exchange
-        self._census = census
+        self._prober = census
         self._lan = lan
-        self._record = record
+        self._leader_record = record
         self._lacks_log = lacks_log
         self._fatal = fatal
-        self._throttled = ThrottledLog(env.clock.monotonic)
+        self._throttled_log = ThrottledLog(env.clock.monotonic)
         self._waits_for, self._waits_until = "", 0.0
 
     @property
     def waits_for(self) -> str:
         """The restored server that this machine would join if its own servers were known to be lost, or ""."""
-        is_waiting = self._env.clock.monotonic() < self._waits_until and not self._record.has_leader
+        is_waiting = self._env.clock.monotonic() < self._waits_until and not self._leader_record.has_leader
         return self._waits_for if is_waiting else ""
 
     async def run(self) -> None:
@@ -91,8 +91,8 @@ class SurvivingNode:
             earlier_callers, callers = callers, self._restore_candidates()
             is_recovering = self._identity_store.identity.is_recovering
             if clock() >= due or is_recovering or callers - earlier_callers:
-                with_seeds = not self._record.has_leader and searches % SEARCHES_PER_LOOKUP == 1
-                await self._search(callers | self._missing_servers(), with_seeds)
+                with_seeds = not self._leader_record.has_leader and searches % SEARCHES_PER_LOOKUP == 1
+                await self._find_restored_cluster(callers | self._missing_servers(), with_seeds)
                 due, searches = clock() + SEARCH_S, searches + 1
 
     def _restore_candidates(self) -> set[str]:
@@ -128,9 +128,9 @@ class SurvivingNode:
         if self._identity_store.identity.is_recovering:
             return known
         is_short = self._options.server and len(living) + 1 < len(self._identity_store.trust.servers)
-        return known - living.keys() if is_short or not self._record.has_leader else set()
+        return known - living.keys() if is_short or not self._leader_record.has_leader else set()
 
-    def _authorities(self) -> list[str]:
+    def _trusted_cas(self) -> list[str]:
         """Return the CAs used to verify servers.
 
         During a recovery this includes the previous CAs, because the other survivors have also replaced them with their
@@ -141,13 +141,13 @@ class SurvivingNode:
             return certificates.ca_fingerprints(trust.succession)
         return [certificates.ca_fingerprint(authority) for authority in trust.authorities]
 
-    async def _search(self, servers: Collection[str], with_seeds: bool) -> None:
+    async def _find_restored_cluster(self, servers: Collection[str], with_seeds: bool) -> None:
         if not servers and not with_seeds:
             return
         trust, is_recovering = self._identity_store.trust, self._identity_store.identity.is_recovering
         # A recovered server that missed a rotation has no CA that this machine accepts, but its key is known.
-        count = await self._census.probe_servers(
-            self._authorities(), servers, pinned=trust.servers, with_seeds=with_seeds
+        count = await self._prober.probe_servers(
+            self._trusted_cas(), servers, pinned=trust.servers, with_seeds=with_seeds
         )
         for server, greeted in count.greeted.items():
             if self._identity_store.trust != trust or not accepts_server(trust, greeted.fingerprint):
@@ -160,7 +160,7 @@ class SurvivingNode:
                 elif self._options.server and greeted.is_vouched and not is_recovering:
                     await self._stop_if_removed(server, greeted)
             except ConsulError as error:
-                self._throttled.emit(self._log.warn, "cannot query a server", server=server, error=str(error))
+                self._throttled_log.emit(self._log.warn, "cannot query a server", server=server, error=str(error))
 
     async def _adopt_newer_trust(self, server: str, greeted: ServerGreeting) -> None:
         """Adopt another survivor's trust record if it ranks higher.
@@ -185,7 +185,7 @@ class SurvivingNode:
                 self._fatal(Removed(reply.refusal))
 
     async def _evaluate_offer(self, server: str, offer: ServerGreeting) -> None:
-        trust, evidence = self._identity_store.trust, await self._evidence()
+        trust, evidence = self._identity_store.trust, await self._collect_evidence()
         if self._identity_store.trust != trust:
             return
         verdict = rules.decide_takeover(offer, evidence)
@@ -197,10 +197,10 @@ class SurvivingNode:
                 "not joining a restored cluster while the current cluster may have a quorum; if it does not, run "
                 "`cluster recover` on the restored server"
             )
-            self._throttled.emit(self._log.warn, message, server=server)
+            self._throttled_log.emit(self._log.warn, message, server=server)
         elif verdict is Verdict.OBJECT:
             message = "not joining a restored cluster: the current cluster has had a leader since that restore"
-            self._throttled.emit(self._log.warn, message, server=server)
+            self._throttled_log.emit(self._log.warn, message, server=server)
             reply = await self._send_request(server, offer, replace(self._identity_store.request(), objects=True))
             if reply.is_removed and rules.is_removal_binding(offer, evidence):
                 self._fatal(Removed(reply.refusal))
@@ -210,13 +210,13 @@ class SurvivingNode:
                 self._fatal(Removed(reply.refusal))
             elif reply.grant is None:
                 raise ConsulError(reply.refusal)
-            elif not self._record.has_leader:
-                await self._join(server, reply.grant)
+            elif not self._leader_record.has_leader:
+                await self._join_restored_cluster(server, reply.grant)
 
-    async def _evidence(self) -> Evidence:
+    async def _collect_evidence(self) -> Evidence:
         trust = self._identity_store.trust
         servers = {*self._identity_store.identity.servers, *self._live_generations()} - {self._own_address()}
-        count = await self._census.probe_servers(self._authorities(), servers, pinned=trust.servers)
+        count = await self._prober.probe_servers(self._trusted_cas(), servers, pinned=trust.servers)
         running = [
             greeted
             for greeted in count.greeted.values()
@@ -224,8 +224,8 @@ class SurvivingNode:
         ]
         return Evidence(
             now_ms=self._env.clock.wall_ns() // 10**6,
-            spans=self._record.spans,
-            has_leader=self._record.has_leader,
+            spans=self._leader_record.spans,
+            has_leader=self._leader_record.has_leader,
             is_server=self._options.server,
             servers=len(trust.servers),
             running=running,
@@ -242,10 +242,10 @@ class SurvivingNode:
             authorities=[],
             pinned=[greeted.fingerprint],
             restored=greeted.greeting.restored,
-            wrong_clock=partial(self._throttled.emit, self._log.error),
+            wrong_clock=partial(self._throttled_log.emit, self._log.error),
         )
 
-    async def _join(self, server: str, grant: Grant) -> None:
+    async def _join_restored_cluster(self, server: str, grant: Grant) -> None:
         """Switch to the restored cluster.
 
         A server restarts first: the new CA must never be used with its old Raft log.
