@@ -68,8 +68,8 @@ class TokenSource:
         self._authorizers = authorizers
         self._clock = clock
         self._datacenter = datacenter
-        self._asks = asks
-        self._copies = copies
+        self._source_datacenter = asks
+        self._replicated = copies
         self._policies: RowCache[ACLPolicy] = RowCache(settings.policy_ttl_s)
         self._roles: RowCache[ACLRole] = RowCache(settings.role_ttl_s)
 
@@ -79,27 +79,29 @@ class TokenSource:
         Raises ConsulError if that cannot be determined.
         """
         request = ACLTokenGetRequest(
-            datacenter=self._asks, token_id=secret, token_id_type=BY_SECRET, token=secret, allow_stale=True
+            datacenter=self._source_datacenter, token_id=secret, token_id_type=BY_SECRET, token=secret, allow_stale=True
         )
         reply = await self._call(methods.TOKEN_READ, request)
         if (token := reply.token) is None:
             return None
-        if token.local and (reply.source_datacenter or self._asks) != self._datacenter:
+        if token.local and (reply.source_datacenter or self._source_datacenter) != self._datacenter:
             # compat: Consul treats this as an outage, so a down policy of `allow` gives such a token full access.
             return None
         try:
-            links = await self._links(token, secret)
+            links = await self._fetch_links(token, secret)
         except Forbidden:  # a cached role has lost a policy
             self._roles.clear()
             raise
-        return ResolvedToken(await run_paced(self._authorizers.build_in_steps(self._texts(token, links))), token, links)
+        return ResolvedToken(
+            await run_paced(self._authorizers.build_in_steps(self._policy_texts(token, links))), token, links
+        )
 
     def with_rights(self, token: ACLToken, links: TokenLinks) -> ResolvedToken:
         """Return a token with its current rights. Replicated roles and policies take precedence over fetched ones."""
-        return ResolvedToken(self._authorizers.authorizer_for(self._texts(token, links)), token, links)
+        return ResolvedToken(self._authorizers.authorizer_for(self._policy_texts(token, links)), token, links)
 
-    def _texts(self, token: ACLToken, links: TokenLinks) -> list[PolicyText]:
-        copies = self._copies
+    def _policy_texts(self, token: ACLToken, links: TokenLinks) -> list[PolicyText]:
+        copies = self._replicated
         return effective_policies(
             token,
             role=lambda each: (copies.role(each) if copies else None) or links.roles.get(each),
@@ -107,16 +109,20 @@ class TokenSource:
             datacenter=self._datacenter,
         )
 
-    async def _links(self, token: ACLToken, secret: str) -> TokenLinks:
+    async def _fetch_links(self, token: ACLToken, secret: str) -> TokenLinks:
         async def ask_roles(ids: tuple[str, ...]) -> Sequence[ACLRole]:
-            request = ACLRoleBatchGetRequest(role_ids=ids, datacenter=self._asks, token=secret, allow_stale=True)
+            request = ACLRoleBatchGetRequest(
+                role_ids=ids, datacenter=self._source_datacenter, token=secret, allow_stale=True
+            )
             return (await self._call(methods.ROLE_RESOLVE, request)).roles or ()
 
         async def ask_policies(ids: tuple[str, ...]) -> Sequence[ACLPolicy]:
-            request = ACLPolicyBatchGetRequest(policy_ids=ids, datacenter=self._asks, token=secret, allow_stale=True)
+            request = ACLPolicyBatchGetRequest(
+                policy_ids=ids, datacenter=self._source_datacenter, token=secret, allow_stale=True
+            )
             return (await self._call(methods.POLICY_RESOLVE, request)).policies or ()
 
-        copies = self._copies
+        copies = self._replicated
         # A replicated role may still link to deleted policies, for which the primary refuses requests. So use it only
         # if policies are replicated too, and resolve its links from those alone.
         copied_role = copies.role if copies and copies.has_policies() else lambda each: None

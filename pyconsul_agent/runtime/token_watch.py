@@ -25,7 +25,7 @@ class TokenWatch:
 
     def __init__(self, tokens: TokenResolver, log: Log) -> None:
         self._tokens = tokens
-        self._waiting: dict[str, dict[Callable[[], None], PermissionCheck]] = {}
+        self._waiters_by_secret: dict[str, dict[Callable[[], None], PermissionCheck]] = {}
         """The waiting requests by token secret, each as a cancel callback and the permission check it must pass."""
         self._resolving: set[str] = set()
         self._timer: asyncio.TimerHandle | None = None
@@ -47,11 +47,11 @@ class TokenWatch:
                 def end() -> None:
                     limit.reschedule(loop.time())
 
-                self._waiting.setdefault(secret, {})[end] = holds
+                self._waiters_by_secret.setdefault(secret, {})[end] = holds
                 try:
                     result = await work
                 finally:
-                    self._forget(secret, end)
+                    self._remove_waiter(secret, end)
         except TimeoutError:
             if not limit.expired():
                 raise
@@ -61,10 +61,10 @@ class TokenWatch:
             raise PermissionRevoked
         return result
 
-    def _forget(self, secret: str, end: Callable[[], None]) -> None:
-        waits = self._waiting.get(secret, {})
+    def _remove_waiter(self, secret: str, end: Callable[[], None]) -> None:
+        waits = self._waiters_by_secret.get(secret, {})
         if waits.pop(end, None) is not None and not waits:
-            del self._waiting[secret]
+            del self._waiters_by_secret[secret]
 
     async def _resolve(self, secret: str) -> ResolvedToken | None:
         try:
@@ -73,8 +73,10 @@ class TokenWatch:
             return None
 
     def _recheck_all(self) -> None:
-        self._timer = asyncio.get_running_loop().call_later(REVIEW_S, self._recheck_all) if self._waiting else None
-        for secret in [secret for secret in self._waiting if secret not in self._resolving]:
+        self._timer = (
+            asyncio.get_running_loop().call_later(REVIEW_S, self._recheck_all) if self._waiters_by_secret else None
+        )
+        for secret in [secret for secret in self._waiters_by_secret if secret not in self._resolving]:
             try:
                 caller = self._tokens.resolve_nowait(secret)
             except ConsulError:
@@ -93,7 +95,7 @@ class TokenWatch:
             self._resolving.discard(secret)
 
     def _cancel_unauthorized(self, secret: str, caller: ResolvedToken | None) -> None:
-        for end, holds in list(self._waiting.get(secret, {}).items()):
+        for end, holds in list(self._waiters_by_secret.get(secret, {}).items()):
             if caller is None or not holds(caller):
-                self._forget(secret, end)
+                self._remove_waiter(secret, end)
                 end()

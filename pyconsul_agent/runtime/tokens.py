@@ -70,18 +70,18 @@ class RemoteTokens:
             if policy in CACHE_EXTENDING_POLICIES
             else authorizer([], default_allow=policy == "allow")
         )
-        self._down = ResolvedToken(rights, down_policy=policy, alias="primary-dc-down")
+        self._down_policy_token = ResolvedToken(rights, down_policy=policy, alias="primary-dc-down")
         self._clock = clock
         self._log = log
-        self._throttled = ThrottledLog(clock.monotonic)
+        self._throttled_log = ThrottledLog(clock.monotonic)
         self._opens_with_servers = opens_with_servers
         # A token is cached together with its policies and roles, so it gets the shortest of the three TTLs.
         self._linked_ttl_s = min(settings.token_ttl_s, settings.policy_ttl_s, settings.role_ttl_s)
-        self._known: RowCache[ResolvedToken] = RowCache(settings.token_ttl_s)
+        self._token_cache: RowCache[ResolvedToken] = RowCache(settings.token_ttl_s)
         self._pending_lookups: dict[str, tuple[asyncio.Future[Outcome], float]] = {}
         """The pending lookups by secret, each with the time at which it started."""
         self._tasks = TaskOwner(log)
-        self._off_until = 0.0
+        self._acls_off_until = 0.0
 
     async def close(self) -> None:
         """Cancel all pending lookups."""
@@ -90,10 +90,10 @@ class RemoteTokens:
     def resolve_nowait(self, secret: str) -> ResolvedToken | None:
         """Resolve a secret without waiting for a server, or return None if that is not possible."""
         wanted, now = effective_secret(secret), self._clock.monotonic()
-        if now < self._off_until:
+        if now < self._acls_off_until:
             return UNRESTRICTED
-        known = self._known.get_fresh(wanted, now)
-        if known is None and self._down_policy == ASYNC and (known := self._known.get(wanted)) is not None:
+        known = self._token_cache.get_fresh(wanted, now)
+        if known is None and self._down_policy == ASYNC and (known := self._token_cache.get(wanted)) is not None:
             self._start_lookup(wanted)
         return None if known is None else self._unwrap_outcome(known)
 
@@ -111,8 +111,8 @@ class RemoteTokens:
             return found
         wanted = effective_secret(secret)
         answer, since = self._start_lookup(wanted)
-        stand_in = self._known.get(wanted) if self._down_policy in CACHE_EXTENDING_POLICIES else None
-        stand_in = self._down if self._down_policy == "allow" else stand_in
+        stand_in = self._token_cache.get(wanted) if self._down_policy in CACHE_EXTENDING_POLICIES else None
+        stand_in = self._down_policy_token if self._down_policy == "allow" else stand_in
         if stand_in is None:
             return self._unwrap_outcome(await asyncio.shield(answer))
         with suppress(TimeoutError):
@@ -141,7 +141,7 @@ class RemoteTokens:
             if isinstance(outcome, ResolvedToken):
                 self._cache_token(secret, outcome)
             else:
-                self._known.forget(secret)
+                self._token_cache.forget(secret)
             answer.set_result(outcome)
         except ConsulError as error:
             answer.set_result(self._on_lookup_failed(secret, error))
@@ -151,7 +151,7 @@ class RemoteTokens:
 
     def _cache_token(self, secret: str, resolved: ResolvedToken) -> None:
         has_links = resolved.fetched is not None and any(resolved.fetched)
-        self._known.put(secret, resolved, self._clock.monotonic(), self._linked_ttl_s if has_links else None)
+        self._token_cache.put(secret, resolved, self._clock.monotonic(), self._linked_ttl_s if has_links else None)
 
     async def _fetch_token(self, secret: str) -> Outcome:
         """Look up a secret.
@@ -169,12 +169,12 @@ class RemoteTokens:
 
     def _on_lookup_failed(self, secret: str, error: ConsulError) -> ResolvedToken:
         if self._opens_with_servers and isinstance(error, ACLsDisabled):
-            self._off_until = self._clock.monotonic() + ACLS_OFF_S
+            self._acls_off_until = self._clock.monotonic() + ACLS_OFF_S
             return UNRESTRICTED
         text = "cannot resolve a token, applying the down policy"
-        self._throttled.emit(self._log.error, text, policy=self._down_policy, error=str(error))
-        known = self._known.get(secret)
+        self._throttled_log.emit(self._log.error, text, policy=self._down_policy, error=str(error))
+        known = self._token_cache.get(secret)
         if known is None or self._down_policy not in CACHE_EXTENDING_POLICIES:
-            return self._down
+            return self._down_policy_token
         self._cache_token(secret, known)
         return known

@@ -138,7 +138,7 @@ MUTANTS = (
     Mutant("vote_for_an_address_given_twice", "raft/election.py", "if s.voted_for == candidate and s.voted_id == candidate_id:", "if s.voted_for == candidate:"),
     Mutant("vote_refused_for_an_uncommitted_removal", "raft/election.py", "for _, configuration in reversed(s.configurations))", "for configuration in [s.latest])"),
     Mutant("removal_that_waits_for_the_dead", "raft/membership.py", "not _has_active_quorum(s, configuration, now)", "False"),
-    Mutant("vote_of_another_server_counted", "runtime/raft/peers.py", "is_right = who == server.id if who else self._lives_at(server.id, host, port)", "is_right = True", "peers"),
+    Mutant("vote_of_another_server_counted", "runtime/raft/peers.py", "is_right = who == server.id if who else self._was_seen_at(server.id, host, port)", "is_right = True", "peers"),
     Mutant("dead_voter_outlasts_its_replacement", "server/leader/autopilot.py", "self._wake.set()  # with a dead", "pass  # with a dead", "moves"),
     Mutant("dead_voter_removed_without_a_quorum", "server/leader/autopilot.py", "if not await self._quorum_responds():", "if False:", "server"),
     Mutant("silent_server_promoted", "server/leader/autopilot.py", "if server_id not in answered or await self._stats(answered[server_id]) is None:", "if False:", "server"),
@@ -218,7 +218,7 @@ MUTANTS = (
     Mutant("plain_write_frees_a_lock", "state/kv.py", "session=old.session, ", "", "writes"),
     # --- the driver and the disk --------------------------------------------------------------------------------
     Mutant("acknowledged_before_the_commit_returned", "runtime/raft/driver.py", "            done = await self._disk.store(", "            self._send(ready.after_sync)\n            done = await self._disk.store(", "driver"),
-    Mutant("failed_fsync_survived", "runtime/raft/driver.py", "        except Exception as error:\n            self.stop_for(error)\n", "        except Exception as error:\n            if self._unstored:\n                return await self._storage_loop()\n            self.stop_for(error)\n", "driver"),
+    Mutant("failed_fsync_survived", "runtime/raft/driver.py", "        except Exception as error:\n            self.stop_for(error)\n", "        except Exception as error:\n            if self._unstored_count:\n                return await self._storage_loop()\n            self.stop_for(error)\n", "driver"),
     Mutant("writers_stay_two_groups", "raft/core.py", "if not s.applying_index < s.log.stable < s.log.last:", "if True:", "driver"),
     Mutant("log_without_fsync", "runtime/raft/log_file.py", "synchronous = FULL", "synchronous = OFF", "driver"),
     Mutant("cancelled_commit_left_running", "runtime/raft/storage.py", "await self._blocking(lambda: None)", "pass", "storage"),

@@ -55,7 +55,7 @@ def make_authority(begins: int, now: int, key: issuing.Key | None = None) -> Aut
         serial=x509.random_serial_number(),
         subject=issuing.common_name(f"pyconsul agent CA {fingerprint(key.public_key())[:16]}"),
         public_key=key.public_key(),
-        validity=_validity(begins, now + AUTHORITY_LIFE_S),
+        validity=_validity_period(begins, now + AUTHORITY_LIFE_S),
         ca=True,
     )
     return Authority(certificate=issuing.issue(template, key), key=issuing.key_pem(key))
@@ -76,7 +76,7 @@ def sign(trust: Trust, role: str, key: PublicKey, ends: int, extra_names: Sequen
         serial=x509.random_serial_number(),
         subject=issuing.common_name(f"pyconsul {role} {fingerprint(key)[:16]}"),
         public_key=key,
-        validity=_validity(min(trust.begins, start_of(signer.certificate)), ends),
+        validity=_validity_period(min(trust.begins, start_of(signer.certificate)), ends),
         names=[_alternative_name(name) for name in names],
         purposes=[ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH],
     )
@@ -101,10 +101,10 @@ def is_signed_by_known_ca(der: bytes, succession: Sequence[str], known: Collecti
         if (
             constraints
             and constraints.ca
-            and (fingerprint(certificate.public_key()) in known or _is_signed(certificate, vouched))
+            and (fingerprint(certificate.public_key()) in known or _is_signed_by(certificate, vouched))
         ):
             vouched.append(certificate)
-    return _is_signed(x509.load_der_x509_certificate(der), vouched)
+    return _is_signed_by(x509.load_der_x509_certificate(der), vouched)
 
 
 def ca_fingerprints(succession: Sequence[str]) -> list[str]:
@@ -145,7 +145,7 @@ def _alternative_name(name: str) -> x509.GeneralName:
         return x509.DNSName(name)
 
 
-def _is_signed(certificate: x509.Certificate, authorities: Sequence[x509.Certificate]) -> bool:
+def _is_signed_by(certificate: x509.Certificate, authorities: Sequence[x509.Certificate]) -> bool:
     for authority in authorities:
         try:
             certificate.verify_directly_issued_by(authority)
@@ -155,5 +155,5 @@ def _is_signed(certificate: x509.Certificate, authorities: Sequence[x509.Certifi
     return False
 
 
-def _validity(begins: int, ends: int) -> tuple[datetime, datetime]:
+def _validity_period(begins: int, ends: int) -> tuple[datetime, datetime]:
     return datetime.fromtimestamp(begins, UTC), datetime.fromtimestamp(max(begins, ends), UTC)

@@ -86,7 +86,7 @@ def make_grant(
         ends=ends,
         agent_token=token_secret(trust.seeds[-1], certificates.fingerprint(key)),
         dns_token=token_secret(trust.seeds[-1], DNS),
-        trust=trust if role == SERVER else _for_clients(trust),
+        trust=trust if role == SERVER else _trust_for_clients(trust),
     )
 
 
@@ -123,7 +123,7 @@ def _extend_authority(authority: Authority, now: int, until: int) -> Authority:
     )
 
 
-def _for_clients(trust: Trust) -> Trust:
+def _trust_for_clients(trust: Trust) -> Trust:
     """Return the part of the trust record that clients may see.
 
     Fields are copied one by one, so that a new field is never exposed by accident.

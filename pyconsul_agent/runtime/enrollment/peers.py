@@ -40,7 +40,7 @@ class PeerAuthorizer:
 
     def admit(self, writer: asyncio.StreamWriter) -> bool:
         """Return whether a connection may be used. Connections without a certificate are left to the TLS settings."""
-        return self._admit(writer.transport, self._accepts)
+        return self._admit(writer.transport, self._accepts_peer)
 
     def admit_user(self, transport: asyncio.WriteTransport) -> bool:
         """Return whether an HTTPS connection may be used.
@@ -86,7 +86,7 @@ class PeerAuthorizer:
             return False
         return fingerprint not in self._trust.removed
 
-    def _accepts(self, fingerprint: str, names: list[str]) -> bool:
+    def _accepts_peer(self, fingerprint: str, names: list[str]) -> bool:
         if self._user_name in names:
             return False
         may_lack_record = self._ephemeral_name in names or (self._trust.horizon > 0 and self._server_name not in names)

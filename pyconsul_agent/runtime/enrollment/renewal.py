@@ -64,7 +64,7 @@ def _authority_tags(succession: tuple[str, ...]) -> frozenset[str]:
     return frozenset(digest[:AUTHORITY_TAG_CHARACTERS] for digest in certificates.ca_fingerprints(succession))
 
 
-def _summary(failures: Mapping[str, ConsulError]) -> str:
+def _summarize_errors(failures: Mapping[str, ConsulError]) -> str:
     """Describe each distinct error once. Network errors come last, because they say least and findings are cut off."""
     servers: dict[str, list[str]] = {}
     for server in sorted(failures, key=lambda each: (isinstance(failures[each], NetError), each)):
@@ -85,12 +85,12 @@ class Seeds:
         self._joins = joins
         self._port = port
         self._resolver = resolver
-        self._find = find
+        self._resolve_cloud_joins = find
 
     async def addresses(self, failed: Callable[[str, ConsulError], None]) -> AsyncGenerator[Address, None]:
         """Yield the servers' addresses with this machine's server port, since a join address has the gossip port."""
         try:
-            found = await self._find(self._joins)
+            found = await self._resolve_cloud_joins(self._joins)
         except NetError as error:
             failed("retry_join", error)
             return
@@ -125,10 +125,10 @@ class Renewal:
         self._random = env.random
         self._now = env.clock.monotonic
         self._log = log
-        self._throttled = ThrottledLog(env.clock.monotonic)
+        self._throttled_log = ThrottledLog(env.clock.monotonic)
         self._removed = removed
-        self._take = take
-        self._failures: dict[str, ConsulError] = {}
+        self._on_grant = take
+        self._errors_by_server: dict[str, ConsulError] = {}
         """Each server's error in the latest round of requests."""
         self.error = ""
         """Why a client's last attempt failed on every server, or "" after a success."""
@@ -161,14 +161,14 @@ class Renewal:
             )
             if failures:
                 wait_s = min(wait_s, PAUSE_S)  # the error is reported until a response arrives
-            reply = await (self._wait(wait_s) if waits else self.ask())
+            reply = await (self._wait_for_grant(wait_s) if waits else self.ask())
             is_fresh = reply is not None and reply.grant is not None
             failures = failures + 1 if reply is None else 0
-            self.error = _summary(self._failures) if failures else ""
+            self.error = _summarize_errors(self._errors_by_server) if failures else ""
             if failures:
                 await sleep(backoff_s(failures - 1, PAUSE_S, PAUSE_S_MAX) * self._random.uniform(0.5, 1.0))
 
-    async def _wait(self, wait_s: float) -> GrantReply | None:
+    async def _wait_for_grant(self, wait_s: float) -> GrantReply | None:
         """Wait for new credentials from a server, but start over if gossip reports a newer trust record first.
 
         The server that holds the request may have died or been removed. The others would then finish a rotation while
@@ -205,7 +205,7 @@ class Renewal:
 
         reply = await self._request_grant(wait_s, pass_over)
         if reply is None and complaints:
-            return await self._request_grant(wait_s, partial(self._throttled.emit, self._log.error))
+            return await self._request_grant(wait_s, partial(self._throttled_log.emit, self._log.error))
         return reply
 
     async def ask_all(self) -> None:
@@ -213,14 +213,14 @@ class Renewal:
 
         The first to respond may itself be outdated or removed.
         """
-        await self._request_grant(0.0, partial(self._throttled.emit, self._log.error), only_later=True)
+        await self._request_grant(0.0, partial(self._throttled_log.emit, self._log.error), only_later=True)
 
     async def _request_grant(
         self, wait_s: float, wrong_clock: Callable[[str], object], *, only_later: bool = False
     ) -> GrantReply | None:
         identity_store = self._identity_store
-        self._failures = {}
-        async with aclosing(self._addresses()) as addresses:
+        self._errors_by_server = {}
+        async with aclosing(self._server_addresses()) as addresses:
             async for host, port in addresses:
                 trust, failed = identity_store.trust, partial(self._record_failure, endpoint(host, port))
                 request = replace(identity_store.request(), wait_ms=int(wait_s * 1000))
@@ -248,7 +248,7 @@ class Renewal:
                 if reply.grant is not None:
                     if only_later and reply.grant.trust.generation <= trust.generation:
                         continue
-                    self._take(reply.grant)
+                    self._on_grant(reply.grant)
                 return reply
         return None
 
@@ -264,7 +264,7 @@ class Renewal:
             try:
                 await identity_store.store()
             except OSError as error:
-                self._throttled.emit(
+                self._throttled_log.emit(
                     self._log.error, "cannot store the enrollment, trying again", error=format_os_error(error)
                 )
                 await sleep(POLL_INTERVAL_S)
@@ -292,7 +292,7 @@ class Renewal:
         own = self._identity_store.identity.name
         return [(info.address, info.port) for info in found if info is not None and info.name != own]
 
-    async def _addresses(self) -> AsyncGenerator[Address, None]:
+    async def _server_addresses(self) -> AsyncGenerator[Address, None]:
         """Yield live servers, then those seen earlier, and last the configured ones, which may need a cloud lookup."""
         living = self._live_servers()
         self._random.shuffle(living)
@@ -306,7 +306,7 @@ class Renewal:
                     yield address
 
     def _record_failure(self, server: str, error: ConsulError) -> None:
-        self._failures[server] = error
-        self._throttled.emit(
+        self._errors_by_server[server] = error
+        self._throttled_log.emit(
             self._log.warn, "cannot renew the enrollment with a server", server=server, error=str(error)
         )

@@ -65,13 +65,13 @@ class GossipEncryption:
     def _outgoing(self) -> Cipher | None:
         return self._ciphers[0] if self._ciphers and self._verify_outgoing else None
 
-    def _nonce(self, cipher: Cipher | None) -> bytes:
+    def _new_nonce(self, cipher: Cipher | None) -> bytes:
         return self._token_bytes(NONCE_LENGTH) if cipher is not None else b""
 
     def packet(self, data: bytes) -> bytes:
         """Wrap a datagram for sending."""
         cipher = self._outgoing()
-        return data if cipher is None else seal_packet(data, cipher, self._nonce(cipher))
+        return data if cipher is None else seal_packet(data, cipher, self._new_nonce(cipher))
 
     def unpack(self, data: bytes) -> bytes:
         """Return the contents of a received datagram. Raises DecodeError."""
@@ -80,7 +80,7 @@ class GossipEncryption:
     def stream(self, message: bytes, *, opens: bool, compress: bool = True) -> bytes:
         """Wrap a stream message for sending."""
         cipher = self._outgoing()
-        return wrap_stream(message, cipher, self._nonce(cipher), opens=opens, compress=compress)
+        return wrap_stream(message, cipher, self._new_nonce(cipher), opens=opens, compress=compress)
 
     def reader(self, *, opened: bool) -> StreamReader:
         """Return a reader for one stream message."""

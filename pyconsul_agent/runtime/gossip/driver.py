@@ -103,25 +103,25 @@ class GossipDriver:
         self.twins = DuplicateWatch(
             options.tags.get("id", ""),
             own_endpoint=lambda: self.swim.endpoint,
-            members_at=self._members_at,
+            members_at=self._fetch_members,
             answers=self.name_responds_at,
         )
         self._env = env
         self._log = log
         self._options = options
-        self._seal = seal
+        self._encryption = seal
         self._snapshot_file = snapshot_file
-        self._waiting = waiting
+        self._futures = waiting
         self._meter = meter
         self._spawn = spawn
         self._reconnect = reconnect
         self._quit = quit
-        self._report = report
+        self._on_report = report
         self._packets: list[tuple[bytes, Address]] = []
         self._timer: asyncio.TimerHandle | None = None
         self._lag_reported = 0.0  # the lag already reported for the current timer
         self._timer_due = 0.0  # tracked here because uvloop's handle lacks `when()` if the time has passed
-        self._performing = False
+        self._is_performing_effects = False
         self._ended = False  # once set, no more input is read and no timer is started
 
     def silence(self) -> None:
@@ -134,7 +134,7 @@ class GossipDriver:
             self.datagrams.close()
             self.datagrams = None
         self._packets.clear()
-        self._waiting.stop()
+        self._futures.stop()
         for subscription in list(self.subscriptions):
             subscription.close()
 
@@ -156,7 +156,7 @@ class GossipDriver:
         opened = []
         for data, source in packets:
             try:
-                opened.append((self._seal.unpack(data), source))
+                opened.append((self._encryption.unpack(data), source))
             except DecodeError as error:
                 self._log.debug("packet ignored", from_=endpoint(*source), error=error.reason)
         now = self._env.clock.monotonic()
@@ -205,7 +205,7 @@ class GossipDriver:
             self._log.debug("no member with that name responded", node=name, address=endpoint(*to), error=str(error))
             return False
 
-    async def _members_at(self, to: Address) -> Sequence[PushNodeState]:
+    async def _fetch_members(self, to: Address) -> Sequence[PushNodeState]:
         """Fetch an agent's member list with a push/pull that pushes nothing.
 
         Return an empty list if it does not respond.
@@ -246,9 +246,9 @@ class GossipDriver:
 
     def perform(self, now: float) -> None:
         """Perform the pending effects in order, including any that they trigger, and then reset the timer."""
-        if self._performing:
+        if self._is_performing_effects:
             return
-        self._performing = True
+        self._is_performing_effects = True
         try:
             for _ in range(ROUNDS_MAX):
                 effects = self.swim.take()
@@ -262,26 +262,26 @@ class GossipDriver:
             else:
                 raise AssertionError("gossip effects are stuck in an endless loop")
         finally:
-            self._performing = False
+            self._is_performing_effects = False
         self._set_timer()
 
     def _perform_effect(self, effect: Effect, now: float) -> None:
         match effect:
             case SendPacket(to, data):
                 if self.datagrams is not None:
-                    packet = self._seal.packet(data)
+                    packet = self._encryption.packet(data)
                     self._meter.udp_sent.add(len(packet))
                     self.datagrams.send(packet, to)
             case OpenStream():
                 self._spawn(self._open_stream(effect))
             case JoinFinished(number, _, error):
-                self._waiting.complete_join(number, error)
+                self._futures.complete_join(number, error)
             case BroadcastFinished(ticket, timed_out):
-                self._waiting.complete_broadcast(ticket, timed_out)
+                self._futures.complete_broadcast(ticket, timed_out)
             case LogLine():
                 self._write_log(effect)
             case Deliver(data, _) if data.startswith(REPORT_TYPE):
-                self._report(data)
+                self._on_report(data)
             case _:
                 if isinstance(effect, PingComplete):
                     self._meter.record_probe(effect.rtt_s)
@@ -303,11 +303,11 @@ class GossipDriver:
                 self._snapshot_file.write(effect)
             case QueryAnswered(number, node, payload):
                 if payload is not None:
-                    self._waiting.deliver_response(number, (node, payload))
+                    self._futures.deliver_response(number, (node, payload))
             case QueryFinished(number):
-                self._waiting.deliver_response(number, None)
+                self._futures.deliver_response(number, None)
             case KeyringChanged(keyring):
-                self._seal.set_keyring(keyring)
+                self._encryption.set_keyring(keyring)
                 if self._options.on_keyring is not None:
                     self._options.on_keyring(keyring)
             case NameLost(answers, agreed):
@@ -316,7 +316,7 @@ class GossipDriver:
                 self._ended = True
                 self._quit()
             case IntentSent(ticket, timed_out):
-                self._waiting.complete_intent(ticket, timed_out)
+                self._futures.complete_intent(ticket, timed_out)
             case LogLine():
                 self._write_log(effect)
 

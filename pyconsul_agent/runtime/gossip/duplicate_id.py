@@ -45,10 +45,10 @@ class DuplicateWatch:
         """
         self._node_id = node_id
         self._own_endpoint = own_endpoint
-        self._members_at = members_at
+        self._fetch_members = members_at
         self._answers = answers
         self._established = not node_id
-        self._suspects: asyncio.Queue[Duplicate] = asyncio.Queue(1)
+        self._suspected_duplicates: asyncio.Queue[Duplicate] = asyncio.Queue(1)
         self._cleared = asyncio.Event()
         self._cleared.set()
 
@@ -73,31 +73,31 @@ class DuplicateWatch:
         twin = self._find_duplicate(members)
         if twin is None:
             self._established = not all(map(self._has_our_id, members))
-        elif we_asked and not self._suspects.full():
-            self._suspects.put_nowait(twin)
+        elif we_asked and not self._suspected_duplicates.full():
+            self._suspected_duplicates.put_nowait(twin)
             self._cleared.clear()
 
     async def wait(self) -> Duplicate:
         """Wait until another member is confirmed to have this node's ID, and return that member."""
         while True:
-            twin = await self._suspects.get()
+            twin = await self._suspected_duplicates.get()
             for _ in range(CONFIRMATIONS):
-                if not await self._is_there(twin):
+                if not await self._confirm_duplicate(twin):
                     break
                 await sleep(INTERVAL_S)
             else:
                 return twin
-            if self._suspects.empty():
+            if self._suspected_duplicates.empty():
                 self._cleared.set()
 
-    async def _is_there(self, twin: Duplicate) -> bool:
+    async def _confirm_duplicate(self, twin: Duplicate) -> bool:
         """Return whether the duplicate really exists.
 
         A ping is not enough, as our old address may still route to us.
         """
         if not await self._answers(twin.name, twin.endpoint):
             return False
-        return self._find_duplicate(await self._members_at(twin.endpoint)) == twin
+        return self._find_duplicate(await self._fetch_members(twin.endpoint)) == twin
 
     def _has_our_id(self, member: PushNodeState) -> bool:
         return node_tags(member.meta or b"").get("id") == self._node_id

@@ -42,7 +42,7 @@ class KeyringFile:
             return kept
         if configured is not None:
             self._files.make_dirs(self._path.rpartition("/")[0])
-            self._files.write_atomic(self._path, json.dumps(_texts(configured)).encode(), mode=MODE)
+            self._files.write_atomic(self._path, json.dumps(_keys_as_base64(configured)).encode(), mode=MODE)
         return configured
 
     def save(self, keyring: Keyring) -> None:
@@ -54,7 +54,7 @@ class KeyringFile:
         if not self._path:
             return
         try:
-            self._files.write_atomic(self._path, json.dumps(_texts(keyring), indent=2).encode(), mode=MODE)
+            self._files.write_atomic(self._path, json.dumps(_keys_as_base64(keyring), indent=2).encode(), mode=MODE)
         except OSError as error:
             self._log.error("Failed to write keyring file", path=self._path, error=str(error))
 
@@ -73,5 +73,5 @@ class KeyringFile:
             raise ConfigError(f"failed to load keyring file {self._path}: {error}") from None
 
 
-def _texts(keyring: Keyring) -> list[str]:
+def _keys_as_base64(keyring: Keyring) -> list[str]:
     return [base64.b64encode(key).decode("ascii") for key in keyring.keys]

@@ -57,7 +57,7 @@ class GossipPool:
         self._log = log
         self._options = options
         self._stopping = asyncio.Event()
-        self._seal = GossipEncryption(
+        self._encryption = GossipEncryption(
             options.keyring,
             env.token_bytes,
             verify_incoming=options.verify_incoming,
@@ -66,7 +66,7 @@ class GossipPool:
         self._snapshot_file = SnapshotFile(
             env.files, env.blocking, log, options.snapshot_path, wrote=meter.record_snapshot_write
         )
-        self._waiting = PoolFutures()
+        self._futures = PoolFutures()
         self.has_started = False
         """Whether the pool has started, so that its members can be read."""
         self.reports = Reports(options.name, env.clock, log, member=self.member, send=self._send_report)
@@ -74,9 +74,9 @@ class GossipPool:
             env,
             log,
             options,
-            seal=self._seal,
+            seal=self._encryption,
             snapshot_file=self._snapshot_file,
-            waiting=self._waiting,
+            waiting=self._futures,
             meter=meter,
             spawn=self._spawn,
             reconnect=lambda order: self._spawn(self._reconnect(order)),
@@ -84,8 +84,8 @@ class GossipPool:
             report=self.reports.receive,
         )
         self._tasks: set[asyncio.Task[None]] = set()
-        self._group: asyncio.TaskGroup | None = None
-        self._owner: asyncio.Task[None] | None = None
+        self._task_group: asyncio.TaskGroup | None = None
+        self._owner_task: asyncio.Task[None] | None = None
         self._listener: Listener | None = None
         self._has_left = False
         self._has_joined = False
@@ -110,7 +110,7 @@ class GossipPool:
         )
         self._driver.serf.set_keyring(options.keyring)
         await self._bind()
-        overhead = OVERHEAD[1] if self._seal.is_on else 0
+        overhead = OVERHEAD[1] if self._encryption.is_on else 0
         self._driver.swim = Swim(
             replace(options.swim, packet_overhead=overhead),
             name=options.name,
@@ -119,7 +119,7 @@ class GossipPool:
             rng=self._env.random,
         )
         ready = asyncio.get_running_loop().create_future()
-        self._owner = asyncio.get_running_loop().create_task(
+        self._owner_task = asyncio.get_running_loop().create_task(
             self._run_task_group(ready), name=f"gossip {options.serf.pool} {options.name}"
         )
         await ready
@@ -144,7 +144,7 @@ class GossipPool:
     async def _run_task_group(self, ready: asyncio.Future[None]) -> None:
         try:
             async with asyncio.TaskGroup() as group:
-                self._group = group
+                self._task_group = group
                 group.create_task(self._snapshot_file.run())
                 if not ready.cancelled():  # it is cancelled if `start` was, in which case `stop` follows
                     ready.set_result(None)
@@ -153,12 +153,12 @@ class GossipPool:
                     task.cancel()
                 self._snapshot_file.finish()
         finally:
-            self._group = None
+            self._task_group = None
             self._driver.silence()
 
     async def stop(self) -> None:
         """Stop without leaving (call `leave` first for that). Safe to call twice."""
-        if self._owner is None:
+        if self._owner_task is None:
             return
         if not self._has_left:
             self._log.warn("Shutdown without a Leave")
@@ -168,15 +168,15 @@ class GossipPool:
         self._driver.silence()
         if self._listener is not None:
             await self._listener.close()
-        owner, self._owner = self._owner, None
+        owner, self._owner_task = self._owner_task, None
         await owner
         self._driver.streams.close()
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
-        if self._group is None or self._stopping.is_set():
+        if self._task_group is None or self._stopping.is_set():
             work.close()
             return
-        task = self._group.create_task(work)
+        task = self._task_group.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
@@ -193,7 +193,9 @@ class GossipPool:
         """
         errors: list[str] = []
         count = 0
-        looking = {asyncio.get_running_loop().create_task(self._look_up(address)): address for address in addresses}
+        looking = {
+            asyncio.get_running_loop().create_task(self._resolve_address(address)): address for address in addresses
+        }
         self._driver.serf.begin_join()
         try:
             for patience_s in LOOKUP_TIMEOUTS_S:
@@ -229,10 +231,10 @@ class GossipPool:
         """Whether a join has succeeded since the start, and no leave has begun."""
         return self._has_joined and not self._has_left
 
-    async def _look_up(self, address: str) -> list[tuple[str, Address]]:
-        return await self._resolve(parse_join_address(address, self.local_address[1]))
+    async def _resolve_address(self, address: str) -> list[tuple[str, Address]]:
+        return await self._resolve_target(parse_join_address(address, self.local_address[1]))
 
-    async def _resolve(self, target: JoinTarget) -> list[tuple[str, Address]]:
+    async def _resolve_target(self, target: JoinTarget) -> list[tuple[str, Address]]:
         return [(target.name, (ip, target.port)) for ip in await self._env.resolver.resolve(target.host)]
 
     async def _join(self, targets: Sequence[tuple[str, Address]], errors: list[str]) -> int:
@@ -252,7 +254,7 @@ class GossipPool:
         now = self._now()
         futures = []
         for number in self._driver.swim.join(targets, now):
-            future = self._waiting.joins[number] = asyncio.get_running_loop().create_future()
+            future = self._futures.joins[number] = asyncio.get_running_loop().create_future()
             futures.append(future)
         self._driver.perform(now)
         timeout_s = self._options.swim.stream_timeout_s + JOIN_GRACE_S
@@ -285,7 +287,7 @@ class GossipPool:
         known = {(me.address, me.port)}
         if is_news:
             known |= {(member.address, member.port) for member in self.members() if member.status is MemberStatus.ALIVE}
-        targets = await self._resolve(parse_join_address(address, self.local_address[1]))
+        targets = await self._resolve_target(parse_join_address(address, self.local_address[1]))
         others = [(name, to) for _, to in targets if to not in known]
         return bool(others) and None in await self._push_pull(others)
 
@@ -307,10 +309,10 @@ class GossipPool:
             return False
         self._has_left = True
         serf = self._options.serf
-        if await self._intent_sent(self._driver.serf.begin_leave(self._now())):
+        if await self._wait_intent_sent(self._driver.serf.begin_leave(self._now())):
             self._log.warn("timeout while waiting for graceful leave")
         ticket = self._driver.swim.leave(self._now(), serf.broadcast_timeout_s)
-        if await self._wait_for_broadcast(self._waiting.broadcasts, ticket):
+        if await self._wait_for_broadcast(self._futures.broadcasts, ticket):
             self._log.warn("timeout waiting for leave broadcast")
         return True
 
@@ -322,14 +324,14 @@ class GossipPool:
 
     async def force_leave(self, name: str, *, prune: bool = False) -> None:
         """Mark a failed member as left, or with `prune` erase it. Raises NetTimeout if the broadcast times out."""
-        if await self._intent_sent(self._driver.serf.force_leave(name, self._now(), prune=prune)):
+        if await self._wait_intent_sent(self._driver.serf.force_leave(name, self._now(), prune=prune)):
             raise NetTimeout("timed out broadcasting node removal")
 
     async def set_tags(self, tags: Mapping[str, str]) -> None:
         """Announce new tags. Raises ValueError when they are too long, NetTimeout when they could not be spread."""
         self._driver.serf.set_tags(tags)
         ticket = self._driver.swim.update_meta(self._now(), self._options.serf.broadcast_timeout_s)
-        if await self._wait_for_broadcast(self._waiting.broadcasts, ticket):
+        if await self._wait_for_broadcast(self._futures.broadcasts, ticket):
             raise NetTimeout("timeout waiting for update broadcast")
 
     def user_event(self, name: str, payload: bytes, *, coalesce: bool = False) -> None:
@@ -350,9 +352,9 @@ class GossipPool:
 
     def set_keyring(self, keyring: Keyring) -> None:
         """Replace the keys. Encryption cannot be enabled on a running pool that has none."""
-        if not self._seal.is_on:
+        if not self._encryption.is_on:
             raise ConsulError("encryption is not enabled")
-        self._seal.set_keyring(keyring)
+        self._encryption.set_keyring(keyring)
         self._driver.serf.set_keyring(keyring)
 
     async def key_operation(self, operation: str, key: bytes = b"", *, relay_factor: int = 0) -> KeyOutcome:
@@ -379,17 +381,17 @@ class GossipPool:
         now = self._now()
         timeout_s = self._driver.serf.query_timeout_s(self._driver.swim.alive_count())
         number = self._driver.serf.ask(name, payload, now, timeout_s=timeout_s, relay_factor=relay_factor)
-        answers = self._waiting.answers[number] = asyncio.Queue()
+        answers = self._futures.answers[number] = asyncio.Queue()
         self._driver.perform(now)
         try:
             while (answer := await answers.get()) is not None:
                 yield answer
         finally:
-            del self._waiting.answers[number]
+            del self._futures.answers[number]
             self._driver.serf.end_query(number)
 
-    async def _intent_sent(self, ticket: int) -> bool:
-        return await self._wait_for_broadcast(self._waiting.intents, ticket)
+    async def _wait_intent_sent(self, ticket: int) -> bool:
+        return await self._wait_for_broadcast(self._futures.intents, ticket)
 
     async def _wait_for_broadcast(self, book: dict[int, asyncio.Future[bool]], ticket: int) -> bool:
         """Perform the pending effects and wait for the ticket's broadcast. Return True if it timed out."""
@@ -411,12 +413,12 @@ class GossipPool:
     @property
     def is_encrypted(self) -> bool:
         """Whether the pool has keys, from the configuration or from its file."""
-        return self._seal.is_on
+        return self._encryption.is_on
 
     @property
     def keyring(self) -> Keyring | None:
         """The keys in use."""
-        return self._seal.keyring
+        return self._encryption.keyring
 
     def wrong_keys(self, lasting_s: float) -> dict[str, str]:
         """Return the hosts that have been using a wrong gossip key for at least `lasting_s`, with their errors."""
@@ -476,7 +478,7 @@ class GossipPool:
 
     def read_gauges(self) -> Iterator[tuple[str, float, Mapping[str, str]]]:
         """Return the gauges, or none if the pool is not running. Called once per metrics interval."""
-        return self._meter.sample_stats(self.stats()) if self._owner is not None else iter(())
+        return self._meter.sample_stats(self.stats()) if self._owner_task is not None else iter(())
 
     def subscribe(self) -> Subscription:
         """Subscribe to all future member events, user events and queries."""

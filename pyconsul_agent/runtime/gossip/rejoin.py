@@ -57,7 +57,7 @@ async def _attempt(known: list[tuple[str, str]], contact: Contact, rng: random.R
         while (waiting or contacts) and answered < REJOIN_CONTACTS:
             if waiting:
                 whom = waiting.pop(0)
-                task = asyncio.get_running_loop().create_task(_contact(*whom, contact, log, pool))
+                task = asyncio.get_running_loop().create_task(_contact_member(*whom, contact, log, pool))
                 contacts.add(task)
                 where[task] = whom
             timeout_s = REJOIN_STAGGER_S if waiting else None
@@ -75,7 +75,7 @@ async def _attempt(known: list[tuple[str, str]], contact: Contact, rng: random.R
     return answered > 0
 
 
-async def _contact(name: str, address: str, contact: Contact, log: Log, pool: str) -> bool:
+async def _contact_member(name: str, address: str, contact: Contact, log: Log, pool: str) -> bool:
     """Return whether a member from the snapshot responded at its former address."""
     log.event("rejoin_attempt", pool=pool, name=name, address=address)
     try:

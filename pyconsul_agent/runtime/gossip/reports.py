@@ -60,11 +60,11 @@ class Reports:
         self._member = member
         self._send = send
         self._own_report: Report | None = None
-        self._own_expires = -math.inf
+        self._own_report_expires_at = -math.inf
         self._request_outcomes: dict[str, BoundedCache[float, bool]] = {}
         """Whether each recent request got a response, by member and stamp."""
-        self._awaited: set[str] = set()
-        self._complete = asyncio.Event()
+        self._awaited_members: set[str] = set()
+        self._all_reported = asyncio.Event()
         self._probes: dict[asyncio.Event, tuple[str, float]] = {}
         """The member name and request timestamp that each pending `responds` call is waiting for."""
         self.heard: dict[str, ReceivedReport] = {}
@@ -93,7 +93,7 @@ class Reports:
         The report expires so that an agent whose self-checks have stalled stops responding, instead of continuing to
         claim that it is healthy.
         """
-        self._own_expires = self._clock.monotonic() + valid_s
+        self._own_report_expires_at = self._clock.monotonic() + valid_s
         own = Report(
             sender=self._name,
             is_answer=True,
@@ -117,17 +117,17 @@ class Reports:
         }
         for answered in self._request_outcomes.values():
             answered.put(stamp, False)
-        self._awaited = set(self._request_outcomes)
+        self._awaited_members = set(self._request_outcomes)
         self.heard = {name: heard for name, heard in self.heard.items() if name in self._request_outcomes}
         if not members:
             return
-        self._complete.clear()
+        self._all_reported.clear()
         question = REPORT_TYPE + msgpack.encode(Report(sender=self._name, stamp=stamp))
         for member in members:
             self._send((member.address, member.port), question)
         with suppress(TimeoutError):  # unresponsive members have a missing or outdated entry in `heard`
             async with timeout(ANSWER_S):
-                await self._complete.wait()
+                await self._all_reported.wait()
 
     async def responds(self, member: Member) -> bool:
         """Return whether one member responds within `ANSWER_S`. It may run at the same time as `ask`."""
@@ -167,7 +167,7 @@ class Reports:
                 self.on_orders()
         elif report.is_answer:
             self._store_report(report)
-        elif self._own_report is None or self._clock.monotonic() >= self._own_expires:
+        elif self._own_report is None or self._clock.monotonic() >= self._own_report_expires_at:
             return
         elif (asker := self._member(report.sender)) is not None:
             # Respond to the member's known address, so that a forged source cannot direct responses at a third party.
@@ -186,6 +186,6 @@ class Reports:
         )
         if report.stamp in (answered := self._request_outcomes[report.sender]):
             answered[report.stamp] = True
-        self._awaited.discard(report.sender)
-        if not self._awaited:
-            self._complete.set()
+        self._awaited_members.discard(report.sender)
+        if not self._awaited_members:
+            self._all_reported.set()

@@ -63,8 +63,8 @@ class ServerSearch:
         self._options = options
         self._is_settled = is_settled
         self._path = f"{options.data_dir}/serf/servers.json" if options.data_dir else None
-        self._stored = b""
-        self._search = self._search_with(KnownServers())
+        self._saved_content = b""
+        self._search = self._new_search(KnownServers())
         self._is_searching = False
         self._started = False
         self._tasks = TaskOwner(log)
@@ -75,7 +75,7 @@ class ServerSearch:
         self._answers = (0, 0)
         """The current second, and the number of requests handled in it."""
 
-    def _search_with(self, memory: KnownServers) -> Search:
+    def _new_search(self, memory: KnownServers) -> Search:
         options = self._options
         now = self._env.clock.monotonic()
         return Search(options.own_id, options.datacenter, memory, now, is_server=options.is_server)
@@ -84,9 +84,9 @@ class ServerSearch:
 
     async def load(self) -> None:
         """Load the known servers. Call this before the first member event."""
-        memory = await self._load()
+        memory = await self._load_known_servers()
         self._is_searching = not memory.left and any(server.id != self._options.own_id for server in memory.servers)
-        self._search = self._search_with(memory)
+        self._search = self._new_search(memory)
 
     async def start(self) -> None:
         """Start searching. The pool must already be running."""
@@ -102,7 +102,7 @@ class ServerSearch:
             if socket is not None:
                 socket.close()
         if self._started:  # otherwise, saving could overwrite a more complete file
-            await self._save()
+            await self._save_known_servers()
 
     def leave(self) -> None:
         """Record that this agent is leaving deliberately."""
@@ -124,27 +124,27 @@ class ServerSearch:
 
     # --- the file -------------------------------------------------------------------------------------------------
 
-    async def _load(self) -> KnownServers:
+    async def _load_known_servers(self) -> KnownServers:
         """Read the known servers. An unreadable file is ignored, since it is only an aid to finding them."""
         path = self._path
         if path is None or not self._env.files.exists(path):
             return KnownServers()
         limit = known_servers.FILE_BYTES_MAX
         try:
-            self._stored = await self._env.blocking(lambda: self._env.files.read(path, bytes_max=limit))
-            return known_servers.decode(self._stored)
+            self._saved_content = await self._env.blocking(lambda: self._env.files.read(path, bytes_max=limit))
+            return known_servers.decode(self._saved_content)
         except (OSError, DecodeError) as error:
             self._log.warn("Cannot read the list of known servers", path=path, error=str(error))
             return KnownServers()
 
-    async def _save(self) -> None:
+    async def _save_known_servers(self) -> None:
         path, memory = self._path, self._search.saved_state
         data = known_servers.encode(memory.servers, left=memory.left)
-        if path is None or data == self._stored:
+        if path is None or data == self._saved_content:
             return
         try:
             await self._env.blocking(lambda: self._env.files.write_atomic(path, data))
-            self._stored = data
+            self._saved_content = data
         except OSError as error:
             self._log.error("Cannot write the list of known servers", path=path, error=str(error))
 
@@ -156,7 +156,7 @@ class ServerSearch:
             found = self._search.plan_round(
                 self._pool.members(), self._env.clock.monotonic(), is_settled=self._is_settled()
             )
-            await self._save()
+            await self._save_known_servers()
             # Before the first successful join, `retry_join` handles a stranded agent.
             if found.missing or (found.is_stranded and self._pool.is_joined):
                 await self._run_round(found.missing, found.places)
@@ -218,7 +218,7 @@ class ServerSearch:
         except NetError as error:
             self._log.warn("Cannot ask the local network for known servers", error=str(error))
 
-    def _secrets(self, server_ids: Iterable[str]) -> list[bytes]:
+    def _membership_secrets(self, server_ids: Iterable[str]) -> list[bytes]:
         """Return the secrets that prove cluster membership: the gossip keys, or the server IDs without encryption."""
         keyring = self._pool.keyring
         return list(keyring.keys) if keyring is not None else [server_id.encode() for server_id in server_ids]
@@ -226,7 +226,7 @@ class ServerSearch:
     def _send_query(self, missing: Sequence[KnownServer]) -> None:
         if self._query_socket is not None:
             self._nonce = self._env.token_bytes(server_search.NONCE_BYTES)
-            secrets = self._secrets(server.id for server in missing)
+            secrets = self._membership_secrets(server.id for server in missing)
             self._query_socket.send(server_search.encode_query(secrets, self._nonce), MULTICAST_GROUP)
 
     def _on_query(self, data: bytes, from_: Address) -> None:
@@ -237,7 +237,9 @@ class ServerSearch:
             return
         self._answers = second, count + 1
         try:
-            answer = server_search.build_response(data, self._secrets([self._options.own_id]), *self._options.address)
+            answer = server_search.build_response(
+                data, self._membership_secrets([self._options.own_id]), *self._options.address
+            )
         except DecodeError as error:
             self._log.debug("ignored a server discovery query", from_=from_[0], error=error.reason)
             return
@@ -246,7 +248,7 @@ class ServerSearch:
 
     def _on_response(self, data: bytes, from_: Address) -> None:
         try:
-            host, port = server_search.verify_response(data, self._secrets(self.names()), self._nonce)
+            host, port = server_search.verify_response(data, self._membership_secrets(self.names()), self._nonce)
         except DecodeError as error:
             self._log.debug("ignored a server discovery response", from_=from_[0], error=error.reason)
             return

@@ -35,12 +35,12 @@ class SnapshotFile:
 
         `wrote` is called after each write with `appendLine` or `compact` and the duration in seconds.
         """
-        self._wrote = wrote
+        self._measure_write = wrote
         self._files = files
         self._blocking = blocking
         self._log = log
         self._path = path
-        self._writes: deque[AppendSnapshot | ReplaceSnapshot] = deque()
+        self._pending_writes: deque[AppendSnapshot | ReplaceSnapshot] = deque()
         self._wake = asyncio.Event()
         self._finishing = False
         self.bytes_at_start = 0
@@ -74,10 +74,10 @@ class SnapshotFile:
         """Queue a write."""
         if self._path is None:
             return
-        if len(self._writes) >= WRITES_MAX:
-            self._writes.popleft()
+        if len(self._pending_writes) >= WRITES_MAX:
+            self._pending_writes.popleft()
             self._log.error("serf snapshot: the disk is too slow, a write was dropped", path=self._path)
-        self._writes.append(effect)
+        self._pending_writes.append(effect)
         self._wake.set()
 
     def finish(self) -> None:
@@ -90,8 +90,8 @@ class SnapshotFile:
         while True:
             await self._wake.wait()
             self._wake.clear()
-            while self._writes:
-                await self._write_one(self._writes.popleft())
+            while self._pending_writes:
+                await self._write_one(self._pending_writes.popleft())
             if self._finishing:
                 return
 
@@ -110,6 +110,8 @@ class SnapshotFile:
         started_at = loop.time()
         try:
             await self._blocking(write)
-            self._wrote("appendLine" if isinstance(effect, AppendSnapshot) else "compact", loop.time() - started_at)
+            self._measure_write(
+                "appendLine" if isinstance(effect, AppendSnapshot) else "compact", loop.time() - started_at
+            )
         except OSError as error:
             self._log.error("Failed to update snapshot", path=path, error=str(error))

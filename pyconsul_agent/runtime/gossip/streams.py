@@ -57,34 +57,34 @@ class GossipStreams:
         self._meter = meter
         self._net = net
         self._log = log
-        self._seal = seal
+        self._encryption = seal
         self._timeout_s = timeout_s
         self._compress = compress
         self._spawn = spawn
-        self._answer = answer
-        self._accepted = PeerQuotas(PUSH_PULL_STREAMS_MAX)
-        self._serving: set[asyncio.StreamWriter] = set()
+        self._responder = answer
+        self._incoming_quotas = PeerQuotas(PUSH_PULL_STREAMS_MAX)
+        self._incoming_writers: set[asyncio.StreamWriter] = set()
         self._is_closed = False
-        self._opened = 0
-        self._wrong_keys = BoundedCache[str, tuple[str, float, float]](WRONG_KEYS_MAX)
+        self._outgoing_count = 0
+        self._wrong_key_hosts = BoundedCache[str, tuple[str, float, float]](WRONG_KEYS_MAX)
         """For each host with a wrong key: the error, and the times of its first and latest consecutive rejections."""
 
     def wrong_keys(self, lasting_s: float) -> dict[str, str]:
         """Return the hosts that have been using a wrong gossip key for at least `lasting_s`, with their errors."""
         oldest = asyncio.get_running_loop().time() - WRONG_KEY_KEPT_S
-        noted = sorted(self._wrong_keys.items())
+        noted = sorted(self._wrong_key_hosts.items())
         return {host: reason for host, (reason, first, last) in noted if last > oldest and last - first >= lasting_s}
 
     def forget_wrong_key(self, host: str) -> None:
         """Drop a host from `wrong_keys`, until it tries again."""
-        self._wrong_keys.pop(host, None)
+        self._wrong_key_hosts.pop(host, None)
 
-    def _note_key(self, host: str, refusal: str) -> None:
-        before = self._wrong_keys.pop(host, None)
+    def _track_wrong_key(self, host: str, refusal: str) -> None:
+        before = self._wrong_key_hosts.pop(host, None)
         if refusal:
             now = asyncio.get_running_loop().time()
             first = before[1] if before and now - before[2] < WRONG_KEY_KEPT_S else now
-            self._wrong_keys.put(host, (refusal, first, now))
+            self._wrong_key_hosts.put(host, (refusal, first, now))
 
     # --- streams that peers open --------------------------------------------------------------------------------
 
@@ -97,19 +97,21 @@ class GossipStreams:
         if self._is_closed:
             writer.transport.abort()
             return
-        if not self._accepted.try_acquire(peer[0]):
+        if not self._incoming_quotas.try_acquire(peer[0]):
             self._log.error("Too many pending push/pull requests", from_=endpoint(*peer))
             writer.transport.abort()
             return
         self._meter.tcp_accepted.add()
-        self._serving.add(writer)
+        self._incoming_writers.add(writer)
         self._spawn(self._serve(reader, writer, peer))
 
     def close(self) -> None:
         """Abort the remaining incoming streams, since a task that is cancelled before it starts closes nothing."""
         self._is_closed = True
-        while self._serving:
-            writer = self._serving.pop()  # keep a reference: asyncio warns if an open writer is garbage collected
+        while self._incoming_writers:
+            writer = (
+                self._incoming_writers.pop()
+            )  # keep a reference: asyncio warns if an open writer is garbage collected
             writer.transport.abort()
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, peer: Address) -> None:
@@ -123,20 +125,20 @@ class GossipStreams:
         except Exception as error:  # no input from a peer may stop the pool
             self._log.error("unexpected error in a gossip stream", from_=endpoint(*peer), error=repr(error))
         finally:
-            self._accepted.release(peer[0])
-            self._serving.discard(writer)
+            self._incoming_quotas.release(peer[0])
+            self._incoming_writers.discard(writer)
             await _close(writer)
 
     async def _serve_one(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, peer: Address) -> None:
         try:
             message = await self._read(reader, opened=False)
         except StreamRefused as refused:
-            self._note_key(peer[0], refused.reason)
+            self._track_wrong_key(peer[0], refused.reason)
             self._write(writer, error_reply(refused), opens=False)
             await writer.drain()
             raise
-        self._note_key(peer[0], "")
-        answer = self._answer(message, peer)
+        self._track_wrong_key(peer[0], "")
+        answer = self._responder(message, peer)
         if answer is not None:
             self._write(writer, answer, opens=False)
             await writer.drain()
@@ -146,9 +148,9 @@ class GossipStreams:
     async def exchange(self, order: OpenStream) -> StreamMessage:
         """Connect, send the request and read the response. Raises NetError (with Go's texts) or DecodeError."""
         where = endpoint(*order.to)
-        if self._opened >= OPENED_MAX:
+        if self._outgoing_count >= OPENED_MAX:
             raise NetError("too many streams are open")
-        self._opened += 1
+        self._outgoing_count += 1
         try:
             async with timeout_at(order.deadline):
                 return await self._exchange(order, where)
@@ -157,7 +159,7 @@ class GossipStreams:
         except OSError as error:
             raise ConnectionLost(f"read tcp {where}: {error.strerror or error}") from error
         finally:
-            self._opened -= 1
+            self._outgoing_count -= 1
 
     async def _exchange(self, order: OpenStream, where: str) -> StreamMessage:
         host, port = order.to
@@ -177,12 +179,12 @@ class GossipStreams:
             await _close(writer)
 
     def _write(self, writer: asyncio.StreamWriter, message: bytes, *, opens: bool) -> None:
-        data = self._seal.stream(message, opens=opens, compress=self._compress)
+        data = self._encryption.stream(message, opens=opens, compress=self._compress)
         self._meter.tcp_sent.add(len(data))
         writer.write(data)
 
     async def _read(self, reader: asyncio.StreamReader, *, opened: bool) -> StreamMessage:
-        parser = self._seal.reader(opened=opened)
+        parser = self._encryption.reader(opened=opened)
         while True:
             data = await reader.read(READ_BYTES)
             if not data:

@@ -75,21 +75,21 @@ class AppliedBytes:
         self.next_mark = MARK_BYTES
         self.grown = asyncio.Event()
         """Set at each mark."""
-        self._marks: deque[tuple[int, int]] = deque(maxlen=MARKS_MAX)
+        self._size_checkpoints: deque[tuple[int, int]] = deque(maxlen=MARKS_MAX)
 
     def mark(self, index: int) -> None:
         """Record the total at `index`, which has reached `next_mark`."""
-        self._marks.append((index, self.total))
+        self._size_checkpoints.append((index, self.total))
         self.next_mark = self.total + MARK_BYTES
         self.grown.set()
 
     def forget_marks(self) -> None:
         """Forget the indexes, because a snapshot has replaced the log."""
-        self._marks.clear()
+        self._size_checkpoints.clear()
 
     def index_before(self, size_bytes: int) -> int:
         """Return the latest known index that at least `size_bytes` of commands follow, or 0."""
-        return max((index for index, total in self._marks if self.total - total >= size_bytes), default=0)
+        return max((index for index, total in self._size_checkpoints if self.total - total >= size_bytes), default=0)
 
 
 class Applier:
@@ -97,13 +97,13 @@ class Applier:
 
     def __init__(self, machine: StateMachine, clock: Clock, on_room: Callable[[], None]) -> None:
         """Create the queue. `on_room` is called when the backlog has shrunk after `has_room` returned False."""
-        self._machine = machine
+        self._fsm = machine
         self._clock = clock
         self._loop = asyncio.get_running_loop()  # cached, because the lookup makes a system call in Python 3.11
         self._on_room = on_room
         self.on_jump: Callable[[int], None] = lambda index: None
         self.on_empty: Callable[[LogEntry], None] = lambda entry: None
-        self._full = False
+        self._is_backlog_full = False
         self.index = 0
         """The last applied index; 0 until a stored snapshot has been restored."""
         self.term = 0
@@ -115,7 +115,7 @@ class Applier:
         self._queue: deque[_Batch] = deque()
         self._wake = asyncio.Event()
         self._progress = asyncio.Event()
-        self._tickets: dict[int, Callable[[TicketResult, object], None]] = {}
+        self._ticket_callbacks: dict[int, Callable[[TicketResult, object], None]] = {}
         self._proposals: set[int] = set()
         self._results: dict[int, object] = {}
         self._failure: Exception | None = None
@@ -128,7 +128,7 @@ class Applier:
 
     def on_end(self, ticket: int, ended: Callable[[TicketResult, object], None], *, proposal: bool = True) -> None:
         """Register a callback that receives the outcome described in `expect`."""
-        self._tickets[ticket] = ended
+        self._ticket_callbacks[ticket] = ended
         if proposal:
             self._proposals.add(ticket)
 
@@ -142,19 +142,19 @@ class Applier:
     async def wait_drained(self, count: int) -> None:
         """Wait until the first `count` batches have been applied."""
         while self.done_count < count:
-            await self._next_progress()
+            await self._wait_for_progress()
 
     def has_room(self) -> bool:
         """Return whether the backlog is short enough to accept more entries."""
-        self._full = self.backlog > BACKLOG_MAX
-        return not self._full
+        self._is_backlog_full = self.backlog > BACKLOG_MAX
+        return not self._is_backlog_full
 
     async def wait_applied(self, index: int) -> None:
         """Wait until `index` has been applied."""
         while self.index < index:
-            await self._next_progress()
+            await self._wait_for_progress()
 
-    async def _next_progress(self) -> None:
+    async def _wait_for_progress(self) -> None:
         if self._failure is not None:
             raise self._failure
         self._progress.clear()
@@ -176,7 +176,7 @@ class Applier:
             self._notify_if_room()
 
     def _notify_if_room(self) -> None:
-        if self._full and self.has_room():
+        if self._is_backlog_full and self.has_room():
             self._on_room()
 
     async def _apply(self, entries: tuple[LogEntry, ...]) -> None:
@@ -187,7 +187,7 @@ class Applier:
                 self.backlog -= 1
                 continue
             if entry.type == EntryType.COMMAND:
-                result = self._machine.apply(entry)
+                result = self._fsm.apply(entry)
                 applied.total += len(entry.data or b"")
                 if applied.total >= applied.next_mark:
                     applied.mark(entry.index)
@@ -211,7 +211,7 @@ class Applier:
             result = self._results.pop(answer.index, None)
             if not self._proposals:
                 self._results.clear()
-        ended = self._tickets.pop(answer.ticket, None)
+        ended = self._ticket_callbacks.pop(answer.ticket, None)
         if ended is not None:
             ended(answer, result)
 
@@ -227,7 +227,7 @@ class Applier:
         """Fail all tickets, and all callers that wait for progress, with `error`."""
         self._failure = error
         self._progress.set()
-        tickets, self._tickets = self._tickets, {}
+        tickets, self._ticket_callbacks = self._ticket_callbacks, {}
         for ticket, ended in tickets.items():
             ended(TicketResult(ticket, error=error), None)
         self._proposals.clear()

@@ -30,7 +30,7 @@ class Persister:
         self._now = clock.monotonic
         self._meter = meter
         self.storage = storage
-        self._machine = machine
+        self._fsm = machine
         self._blocking = blocking
         self._log = log
         self.lock = asyncio.Lock()
@@ -79,7 +79,7 @@ class Persister:
         source = await self.storage.open_snapshot(snapshot.id)
         started_at = self._now()
         try:
-            switch = await self._blocking(lambda: self._machine.restore(source.chunks()))
+            switch = await self._blocking(lambda: self._fsm.restore(source.chunks()))
             if switch is not None:
                 switch()
             self._meter.record_duration("raft.fsm.restore", self._now() - started_at)
@@ -92,8 +92,8 @@ class Persister:
         """Perform the writes of `ready`. `position` is the number of batches queued before it. Raises StorageError."""
         async with self.lock:
             if ready.install is not None:
-                return await self._install(ready, ready.install, applier, position)
-            return await (self._revert(ready, applier, position) if ready.revert else self._commit(ready))
+                return await self._install_snapshot(ready, ready.install, applier, position)
+            return await (self._revert_restore(ready, applier, position) if ready.revert else self._commit(ready))
 
     async def _commit(self, ready: Ready) -> CompletedWork:
         started_at = self._now()
@@ -112,14 +112,16 @@ class Persister:
             self.stable_index = ready.entries[-1].index
         return CompletedWork(stable_index=self.stable_index)
 
-    async def _install(self, ready: Ready, install: InstallSnapshot, applier: Applier, position: int) -> CompletedWork:
+    async def _install_snapshot(
+        self, ready: Ready, install: InstallSnapshot, applier: Applier, position: int
+    ) -> CompletedWork:
         await self.restored.wait()
         await applier.wait_drained(position)
         sink = self.sinks.pop(install.token)
         name, meta = sink.meta.id, install.meta
         started_at = self._now()
         try:
-            switch = await self._blocking(lambda: self._machine.restore(sink.chunks()))
+            switch = await self._blocking(lambda: self._fsm.restore(sink.chunks()))
         except StorageError:
             raise
         except ConsulError as error:
@@ -143,7 +145,7 @@ class Persister:
         self._log.info("raft snapshot installed", id=name, index=meta.index, bytes=sink.meta.size)
         return CompletedWork(stable_index=meta.index, installed=True, snapshot_id=name)
 
-    async def _revert(self, ready: Ready, applier: Applier, position: int) -> CompletedWork:
+    async def _revert_restore(self, ready: Ready, applier: Applier, position: int) -> CompletedWork:
         """Revert a restore that was never committed; see raft.snapshotting."""
         await self.restored.wait()
         await applier.wait_drained(position)
@@ -153,7 +155,7 @@ class Persister:
         index, term = (before.snapshot.index, before.snapshot.term) if before.snapshot else (0, 0)
         if before.snapshot is not None:
             await self._restore_stored(before.snapshot)
-        elif (switch := self._machine.blank()) is not None:
+        elif (switch := self._fsm.blank()) is not None:
             switch()
         applier.skip_to_snapshot(index, term)
         self.stable_index = max(before.last_index, index)

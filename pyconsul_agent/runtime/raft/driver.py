@@ -91,15 +91,15 @@ class RaftNode(RaftStatus):
         self._config = config
         self._me = me
         self._storage = storage
-        self._machine = machine
+        self._fsm = machine
         self._clock = clock
         self._blocking = blocking
         self._random = rng
         self._log = log
         self._fatal = fatal
-        self._policy = policy
+        self._snapshot_policy = policy
         self._meter = meter = meter or Instruments().raft
-        self._contact_due = 0.0
+        self._contact_sample_due = 0.0
         self._started_at = clock.monotonic()
         self._tasks = TaskOwner(log)
         self._peers = Peers(
@@ -113,23 +113,23 @@ class RaftNode(RaftStatus):
             answered=meter.record_reply,
         )
         self._incoming = IncomingConnections(
-            submit=self._submit,
-            identify=self._identify,
+            submit=self._submit_request,
+            identify=self._identify_server,
             receive_snapshot=storage.receive_snapshot,
             peers=self._peers,
             log=log,
         )
         self.running = False
         self._wakeup = asyncio.Event()
-        self._to_store: asyncio.Queue[tuple[Ready, int, bool]] = asyncio.Queue()
-        self._unstored = 0
+        self._storage_queue: asyncio.Queue[tuple[Ready, int, bool]] = asyncio.Queue()
+        self._unstored_count = 0
         self._stored = asyncio.Event()
         self._disk = Persister(storage, machine, blocking, log, clock, meter)
-        self._requests = OpenRequests()
-        self._unproven: list[PendingResult[TicketResult]] = []
-        self._admission = ProposalLimiter()
-        self._watch = LeadershipWatch()
-        self._observed = Configuration()
+        self._open_requests = OpenRequests()
+        self._pending_verifies: list[PendingResult[TicketResult]] = []
+        self._proposal_limiter = ProposalLimiter()
+        self._leadership_watch = LeadershipWatch()
+        self._last_configuration = Configuration()
         self._alarm = Alarm(clock, self.kick)
 
     # -- lifecycle ------------------------------------------------------------------------------------------------
@@ -143,7 +143,7 @@ class RaftNode(RaftStatus):
         self._has_peers = has_peers
         self._loop = asyncio.get_running_loop()
         initial = await self._disk.load(has_peers, self._me.id)
-        self._applier = Applier(self._machine, self._clock, self.kick)
+        self._applier = Applier(self._fsm, self._clock, self.kick)
         now, log_id = self._clock.boottime(), self._new_log_id()
         self._raft = Raft(self._config, self._me, initial, self._storage.reader, self._random, now, log_id)
         self._snapshotter = self._make_snapshotter()
@@ -151,7 +151,7 @@ class RaftNode(RaftStatus):
         for name, work in (
             ("raft pump", self._ready_loop),
             ("raft storage", self._storage_loop),
-            ("raft apply", lambda: self._apply_all(initial.snapshot)),
+            ("raft apply", lambda: self._apply_loop(initial.snapshot)),
             ("raft snapshots", self._snapshotter.run_periodically),
             ("raft snapshots by size", self._snapshotter.run_by_size),
         ):
@@ -161,10 +161,10 @@ class RaftNode(RaftStatus):
         """Generate a unique log ID that sorts by age: the time in nanoseconds, followed by a hash of the server ID."""
         return max(self._clock.wall_ns(), 0).to_bytes(9, "big") + hashlib.sha256(self._me.id.encode()).digest()[:7]
 
-    async def _apply_all(self, snapshot: SnapshotMeta | None) -> None:
+    async def _apply_loop(self, snapshot: SnapshotMeta | None) -> None:
         if snapshot is not None:
             await self._disk.restore_newest(snapshot, self._applier)
-            self._observe()
+            self._observe_changes()
         await self._applier.run()
 
     async def stop(self) -> None:
@@ -173,7 +173,7 @@ class RaftNode(RaftStatus):
             self.running = False
             self._raft.stop(self._clock.boottime())
             self._applier.fail(RaftError(SHUT_DOWN))
-            self._watch.end()
+            self._leadership_watch.end()
         self._alarm.cancel()
         await self._tasks.close()
         await self._peers.close()
@@ -181,7 +181,7 @@ class RaftNode(RaftStatus):
 
     def set_snapshots(self, policy: SnapshotPolicy, trailing_logs: int) -> None:
         """Change the snapshot policy and the number of entries kept after a snapshot. Called on reload."""
-        self._policy, self._config = policy, replace(self._config, trailing_logs=trailing_logs)
+        self._snapshot_policy, self._config = policy, replace(self._config, trailing_logs=trailing_logs)
         if self.running:
             self._snapshotter.set_policy(policy)
             self._raft.set_trailing_logs(trailing_logs)
@@ -204,7 +204,7 @@ class RaftNode(RaftStatus):
         return Snapshotter(
             self._raft,
             self._disk,
-            self._machine,
+            self._fsm,
             self._applier,
             self,
             self._wait_until_stored,
@@ -212,7 +212,7 @@ class RaftNode(RaftStatus):
             blocking=self._blocking,
             rng=self._random,
             log=self._log,
-            policy=self._policy,
+            policy=self._snapshot_policy,
             meter=self._meter,
         )
 
@@ -232,7 +232,7 @@ class RaftNode(RaftStatus):
         if self.running:
             self.running = False
             self._applier.fail(RaftError(SHUT_DOWN))
-            self._watch.end()
+            self._leadership_watch.end()
             self._log.error("raft stopped", error=f"{type(error).__name__}: {error}")
             self._fatal(StartAgain(str(error)) if self._restart_helps(error) else error)
 
@@ -268,8 +268,8 @@ class RaftNode(RaftStatus):
         clock, count, size = self._clock, len(pieces), len(data)
         started_at = clock.monotonic()
         self._meter.applied.add(count)
-        if not self._admission.reserve(count, size):
-            await self._admission.wait_and_take(count, size)
+        if not self._proposal_limiter.reserve(count, size):
+            await self._proposal_limiter.wait_and_take(count, size)
         try:
             self.check_running()
             now, at = clock.boottime(), appended_at(clock)
@@ -285,7 +285,7 @@ class RaftNode(RaftStatus):
                 if answer.error is not None:
                     raise answer.error
         finally:
-            self._admission.release(count, size)
+            self._proposal_limiter.release(count, size)
         self._meter.commit_time.add((clock.monotonic() - started_at) * 1000)
         return result
 
@@ -295,7 +295,7 @@ class RaftNode(RaftStatus):
         `ended` is called later with what `apply` would return or raise, and the elapsed seconds. It must not raise.
         """
         clock, size = self._clock, len(data)
-        if not self.running or not self._admission.reserve(1, size):
+        if not self.running or not self._proposal_limiter.reserve(1, size):
             return False
         self._meter.applied.add(1)
         ticket = self._raft.propose(EntryType.COMMAND, data, clock.boottime(), extensions, appended_at(clock))
@@ -306,7 +306,7 @@ class RaftNode(RaftStatus):
     def _proposal_ended(
         self, ended: Callable[[object, float], None], size: int, began: float, answer: TicketResult, result: object
     ) -> None:
-        self._admission.release(1, size)
+        self._proposal_limiter.release(1, size)
         seconds = self._clock.monotonic() - began
         if answer.error is None:
             self._meter.commit_time.add(seconds * 1000)
@@ -325,15 +325,15 @@ class RaftNode(RaftStatus):
         """
         self.check_running()
         self._meter.verified.add()
-        if not self._unproven:
-            self._loop.call_soon(self._begin_round)
+        if not self._pending_verifies:
+            self._loop.call_soon(self._begin_verify_round)
         pending: PendingResult[TicketResult] = PendingResult(self._loop)
-        self._unproven.append(pending)
+        self._pending_verifies.append(pending)
         await self._applier.wait_applied(index_or_raise((await pending, None)))
 
-    def _begin_round(self) -> None:
+    def _begin_verify_round(self) -> None:
         """Start one heartbeat round for all `verify` calls of this event loop iteration, after the last of them."""
-        waiting, self._unproven = self._unproven, []
+        waiting, self._pending_verifies = self._pending_verifies, []
 
         def ended(answer: TicketResult, _: object) -> None:
             for pending in waiting:
@@ -448,7 +448,7 @@ class RaftNode(RaftStatus):
             ready = self._raft.ready(self._clock.boottime(), room=self._applier.has_room())
             if ready is not None:
                 self._process_ready(ready)
-                self._observe()
+                self._observe_changes()
                 continue
             if (loss := self._raft.lost_writes) is not None and loss.is_own_cluster:
                 await self._keep_lost_writes(loss)
@@ -459,10 +459,10 @@ class RaftNode(RaftStatus):
             now = self._clock.boottime()
             if deadline is not None and now >= deadline:
                 self._raft.tick(now)
-                if now >= self._contact_due:
+                if now >= self._contact_sample_due:
                     self._measure_contact(now)
             if self.running and self._applier.has_room() and (ready := self._raft.ready_to_apply(now)) is not None:
-                await self._apply_first(ready)
+                await self._apply_before_storing(ready)
 
     async def _keep_lost_writes(self, loss: LostWrites) -> None:
         """Set this log aside, because the cluster has continued without some of its entries. Raises StartAgain.
@@ -477,20 +477,20 @@ class RaftNode(RaftStatus):
         )
         raise StartAgain("the cluster has lost committed writes, and this server has set its copy aside")
 
-    async def _apply_first(self, ready: Ready) -> None:
+    async def _apply_before_storing(self, ready: Ready) -> None:
         """Respond to writers before storing other entries, so that their next writes can join the same transaction.
 
         Otherwise the writers would stay in two groups, each with its own sync. This waits for no timer, and the entries
         are still sent to peers immediately.
         """
         self._process_ready(ready)
-        self._observe()
+        self._observe_changes()
         await sleep(0)  # let the applier resolve the tickets
         await sleep(0)  # let the event loop read newly arrived requests
 
     def _measure_contact(self, now: float) -> None:
         """Record the follower contact metric, and schedule the next sample in half a leader lease timeout."""
-        self._contact_due = now + self._config.leader_lease_timeout_s / 2
+        self._contact_sample_due = now + self._config.leader_lease_timeout_s / 2
         contact = self._raft.follower_contact(now)
         if contact is not None:
             self._meter.last_contact.add(contact * 1000)
@@ -504,8 +504,8 @@ class RaftNode(RaftStatus):
         applies_after = bool(ready.entries) and not ready.answers and self._raft.role is not LEADING
         if ready.must_sync:
             self._storage.note_committed(self._raft.durably_committed)
-            self._to_store.put_nowait((ready, self._applier.put_count, applies_after))
-            self._unstored += 1
+            self._storage_queue.put_nowait((ready, self._applier.put_count, applies_after))
+            self._unstored_count += 1
         else:
             self._send(ready.after_sync)
         if (ready.committed or ready.answers) and not applies_after:
@@ -513,7 +513,7 @@ class RaftNode(RaftStatus):
 
     async def _storage_loop(self) -> None:
         while True:
-            ready, position, applies = await self._to_store.get()
+            ready, position, applies = await self._storage_queue.get()
             started_at = self._clock.monotonic()
             done = await self._disk.store(ready, self._applier, position)
             if ready.entries:
@@ -521,13 +521,13 @@ class RaftNode(RaftStatus):
             self._send(ready.after_sync)
             if applies and ready.committed:
                 self._applier.put(ready.committed, ())
-            self._unstored -= 1
+            self._unstored_count -= 1
             self._stored.set()
             self._raft.advance(done, self._clock.boottime())
             self.kick()
 
     async def _wait_until_stored(self) -> None:
-        while self._unstored:
+        while self._unstored_count:
             self._stored.clear()
             await self._stored.wait()
 
@@ -539,21 +539,21 @@ class RaftNode(RaftStatus):
             sink = self._disk.sinks.pop(message.token, None)
             if sink is not None:
                 self._tasks.start(sink.abort(), "raft snapshot abort")
-            self._requests.answer(message)
+            self._open_requests.answer(message)
 
     def _log_event(self, event: Event) -> None:
         self._log.event(event.name, **dict(event.fields))
 
-    def _observe(self) -> None:
-        self._watch.notify_changes(self._raft, able=self._disk.restored.is_set())
-        if (configuration := self._raft.configuration) is not self._observed:
-            self._observed = configuration
+    def _observe_changes(self) -> None:
+        self._leadership_watch.notify_changes(self._raft, able=self._disk.restored.is_set())
+        if (configuration := self._raft.configuration) is not self._last_configuration:
+            self._last_configuration = configuration
             self._peers.set_members(frozenset(server.id for server in configuration.servers or ()))
 
     # -- input from peers -----------------------------------------------------------------------------------------
 
-    def _submit(self, request: RaftRequest, sink: SnapshotSink | None) -> asyncio.Future[Reply]:
-        token, future = self._requests.open()
+    def _submit_request(self, request: RaftRequest, sink: SnapshotSink | None) -> asyncio.Future[Reply]:
+        token, future = self._open_requests.open()
         if sink is not None:
             self._disk.sinks[token] = sink
         kind, started_at = request_kind(request), self._clock.monotonic()
@@ -568,7 +568,7 @@ class RaftNode(RaftStatus):
         self.kick()
         return future
 
-    def _identify(self, id_: bytes, address: bytes) -> Server | None:
+    def _identify_server(self, id_: bytes, address: bytes) -> Server | None:
         for server in self._raft.configuration.servers or ():
             if server.id.encode() == id_ or (not id_ and server.address.encode() == address):
                 return server

@@ -57,12 +57,12 @@ class OpenRequests:
 
     def __init__(self) -> None:
         self._futures: dict[int, asyncio.Future[Reply]] = {}
-        self._last = 0
+        self._last_token = 0
 
     def open(self) -> tuple[int, asyncio.Future[Reply]]:
         """Return a token for a new request, and a future for its Reply."""
-        self._last += 1
-        token = self._last
+        self._last_token += 1
+        token = self._last_token
         future: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
         self._futures[token] = future
         # Remove the entry even if the future is cancelled, so that a closed connection leaks nothing.
@@ -146,7 +146,7 @@ class IncomingConnections:
             if self._snapshots > SNAPSHOTS_MAX:
                 error = "too many concurrent snapshot transfers"
             else:
-                sink = self._receive_snapshot(_meta(request))
+                sink = self._receive_snapshot(_snapshot_meta(request))
             left = request.size
             while left:
                 chunk = decoder.take(left)
@@ -213,7 +213,7 @@ async def _next_request(reader: asyncio.StreamReader, decoder: RequestDecoder) -
     return request
 
 
-def _meta(request: InstallSnapshotRequest) -> SnapshotMeta:
+def _snapshot_meta(request: InstallSnapshotRequest) -> SnapshotMeta:
     """Return the metadata of the snapshot to be received. Version 0 has only a peer list. Raises DecodeError."""
     if request.snapshot_version == 0 or not request.configuration:
         if request.snapshot_version > 0 and not request.peers:

@@ -16,7 +16,7 @@ class LeadershipWatch:
         """The callbacks for gaining or losing leadership, called with `(is_leader, term)`."""
         self.leader: list[Callable[[str, str], None]] = []
         """The callbacks for leader changes, called with `(address, id)`. Both are empty when no leader is known."""
-        self._leading_in: int | None = None
+        self._leading_term: int | None = None
         self._leader = ("", "")
 
     def notify_changes(self, raft: Raft, *, able: bool) -> None:
@@ -26,8 +26,8 @@ class LeadershipWatch:
         """
         leads = raft.role is Role.LEADER
         leading_in = raft.term if leads and able else None
-        if leading_in != self._leading_in:
-            before, self._leading_in = self._leading_in, leading_in
+        if leading_in != self._leading_term:
+            before, self._leading_term = self._leading_term, leading_in
             for callback in self.leadership if before is not None else ():
                 callback(False, before or 0)
             for callback in self.leadership if leading_in is not None else ():
@@ -40,6 +40,6 @@ class LeadershipWatch:
 
     def end(self) -> None:
         """Report the loss of leadership on shutdown, if this server was the leader."""
-        before, self._leading_in = self._leading_in, None
+        before, self._leading_term = self._leading_term, None
         for callback in self.leadership if before is not None else ():
             callback(False, before or 0)

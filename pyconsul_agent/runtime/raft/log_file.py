@@ -102,12 +102,12 @@ def insert(connection: sqlite3.Connection, entries: Sequence[LogEntry]) -> None:
         connection.execute(_INSERTS[len(entries)], values)
 
 
-_KEYS = struct.Struct(">QQB")
+_KEY_COLUMNS_LAYOUT = struct.Struct(">QQB")
 
 
 def _crc(index: int, term: int, kind: int, data: bytes | None, extensions: bytes | None, appended: bytes) -> int:
     """Return a row's CRC-32: the keys, then each other column preceded by a byte that marks its presence."""
-    keys = _KEYS.pack(index, term, kind)
+    keys = _KEY_COLUMNS_LAYOUT.pack(index, term, kind)
     parts = (keys, data is not None, data or b"", extensions is not None, extensions or b"", appended)
     return zlib.crc32(b"%b%c%b%c%b\x01%b" % parts)
 

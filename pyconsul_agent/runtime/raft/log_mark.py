@@ -25,7 +25,7 @@ from pyconsul_agent.record import Record, replace
 _LAYOUT = struct.Struct(">QQQI")
 _CRC = struct.Struct(">I")
 SIZE = _LAYOUT.size + _CRC.size
-_COMMITTED = struct.Struct(">Q")
+_COMMIT_INDEX_LAYOUT = struct.Struct(">Q")
 
 
 class HighWater(Record):
@@ -58,7 +58,7 @@ class HighWaterFile:
     def __init__(self, path: str) -> None:
         self._file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         self._high_water = HighWater()
-        data = os.pread(self._file, SIZE + _COMMITTED.size + _CRC.size, 0)
+        data = os.pread(self._file, SIZE + _COMMIT_INDEX_LAYOUT.size + _CRC.size, 0)
         self.damaged = bool(data) and (
             len(data) < SIZE or zlib.crc32(data[: _LAYOUT.size]) != _CRC.unpack_from(data, _LAYOUT.size)[0]
         )
@@ -67,9 +67,9 @@ class HighWaterFile:
         """An index that is committed and durable. A new value is written when the mark next changes."""
         if data and not self.damaged:
             self._high_water = HighWater(*_LAYOUT.unpack_from(data))
-            committed = data[SIZE : SIZE + _COMMITTED.size]
-            if data[SIZE + _COMMITTED.size :] == _CRC.pack(zlib.crc32(data[: _LAYOUT.size] + committed)):
-                (self.committed,) = _COMMITTED.unpack(committed)
+            committed = data[SIZE : SIZE + _COMMIT_INDEX_LAYOUT.size]
+            if data[SIZE + _COMMIT_INDEX_LAYOUT.size :] == _CRC.pack(zlib.crc32(data[: _LAYOUT.size] + committed)):
+                (self.committed,) = _COMMIT_INDEX_LAYOUT.unpack(committed)
 
     @property
     def reached(self) -> HighWater:
@@ -99,7 +99,7 @@ class HighWaterFile:
 
     def _write(self, reached: HighWater) -> None:
         fields = _LAYOUT.pack(reached.index, reached.term, reached.vote_term, reached.vote)
-        committed = _COMMITTED.pack(self.committed)
+        committed = _COMMIT_INDEX_LAYOUT.pack(self.committed)
         data = fields + _CRC.pack(zlib.crc32(fields)) + committed + _CRC.pack(zlib.crc32(fields + committed))
         if os.pwrite(self._file, data, 0) != len(data):
             raise OSError("short write")

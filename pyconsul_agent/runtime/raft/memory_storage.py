@@ -89,13 +89,13 @@ class SimRaftStorage:
 
     async def current_copy(self) -> LogCopy:
         """Return the good prefix of the log, which may be damaged."""
-        return await self._blocking(lambda: _good_prefix("raft", self._disk))
+        return await self._blocking(lambda: _intact_log_prefix("raft", self._disk))
 
     async def damaged_copies(self) -> list[LogCopy]:
         """Return the good prefix of each damaged log that was set aside."""
         disks = self._disk.set_aside.items()
         return await self._blocking(
-            lambda: [_good_prefix(name, disk) for name, disk in disks if name.startswith(DAMAGED_PREFIX)]
+            lambda: [_intact_log_prefix(name, disk) for name, disk in disks if name.startswith(DAMAGED_PREFIX)]
         )
 
     def note_committed(self, index: int) -> None:
@@ -208,7 +208,7 @@ class SimRaftStorage:
         if disk.is_damaged:
             raise StorageDamaged("raft storage: simulated damage")
         snapshot = max((meta for meta, _ in disk.snapshots.values()), key=lambda m: (m.term, m.index), default=None)
-        unproven = self._is_unproven(snapshot)
+        unproven = self._is_revertible(snapshot)
         log = {i: entry for i, entry in disk.log.items() if not unproven or (snapshot and i > snapshot.index)}
         last = max(log, default=0)
         if snapshot is not None and disk.log and not unproven:
@@ -228,7 +228,7 @@ class SimRaftStorage:
             last_index=last,
             last_term=disk.log[last].term,
             configurations=tuple(
-                (index, _configuration(disk.log[index]))
+                (index, _decode_configuration(disk.log[index]))
                 for index in sorted(log)
                 if disk.log[index].type
                 in (EntryType.CONFIGURATION, EntryType.ADD_PEER_DEPRECATED, EntryType.REMOVE_PEER_DEPRECATED)
@@ -237,7 +237,7 @@ class SimRaftStorage:
             committed=disk.committed,
         )
 
-    def _is_unproven(self, snapshot: SnapshotMeta | None) -> bool:
+    def _is_revertible(self, snapshot: SnapshotMeta | None) -> bool:
         disk = self._disk
         if disk.restored is None:
             return False
@@ -252,7 +252,7 @@ class SimRaftStorage:
         return False
 
 
-def _good_prefix(name: str, disk: RaftDisk) -> LogCopy:
+def _intact_log_prefix(name: str, disk: RaftDisk) -> LogCopy:
     end = disk.damaged_from if disk.is_damaged else math.inf
     readable = disk.snapshots.values() if end else ()
     snapshot, state = max(readable, key=lambda stored: (stored[0].term, stored[0].index), default=(None, b""))
@@ -369,6 +369,6 @@ def _chunks(data: bytes) -> Iterable[bytes]:
     return (data[at : at + CHUNK_BYTES] for at in range(0, len(data), CHUNK_BYTES))
 
 
-def _configuration(entry: LogEntry) -> Configuration:
+def _decode_configuration(entry: LogEntry) -> Configuration:
     decode = decode_configuration if entry.type == EntryType.CONFIGURATION else decode_peers
     return decode(entry.data or b"")

@@ -83,7 +83,7 @@ class PeerEvents(Protocol):
     def refused(self, server_id: str) -> None: ...
 
 
-class _Item(MutableRecord):
+class _PendingRequest(MutableRecord):
     request: Request
     repeated: bool = False
     sent_at: float = 0.0
@@ -108,11 +108,11 @@ class Peers:
 
         `answered` is called for each response with the peer, request kind, entry count and seconds.
         """
-        self._lives_at = lives_at
+        self._was_seen_at = lives_at
         self._knows_pre_vote = knows_pre_vote
         self._peers_without_id: set[str] = set()
         """IDs of peers whose responses have no ID. Their Raft predates pre-votes, whatever gossip suggests."""
-        self._dialed: dict[str, tuple[str, int]] = {}
+        self._dialed_addresses: dict[str, tuple[str, int]] = {}
         self._mismatched_peers: set[str] = set()
         """IDs of peers at whose address a different server responds."""
         self.answered = answered
@@ -184,7 +184,7 @@ class Peers:
 
     def has_moved(self, server_id: str) -> bool:
         """Return whether the server's address has changed since it was last dialed."""
-        return self._dialed.get(server_id) != self._resolve(self._servers[server_id])
+        return self._dialed_addresses.get(server_id) != self._resolve(self._servers[server_id])
 
     async def close(self) -> None:
         """Close all connections and cancel their tasks."""
@@ -218,13 +218,13 @@ class Peers:
         try:
             for attempt in range(PROBES_MAX):
                 dial_s = backoff_s(attempt, PROBE_DIAL_S, DIAL_TIMEOUT_S)
-                if self._open.get(server.id) or await self._is_there(server, dial_s):
+                if self._open.get(server.id) or await self._is_reachable(server, dial_s):
                     return
                 await sleep(backoff_s(attempt, PROBE_PAUSE_S))
         finally:
             self._probing.discard(server.id)
 
-    async def _is_there(self, server: Server, dial_s: float) -> bool:
+    async def _is_reachable(self, server: Server, dial_s: float) -> bool:
         try:
             reader, writer = await self.connect(server, dial_s)
         except DialRefused as error:
@@ -250,7 +250,7 @@ class Peers:
         """Dial a server. A refusal while no other connection is open is reported as evidence that it is down."""
         try:
             host, port = self._resolve(server)
-            self._dialed[server.id] = host, port
+            self._dialed_addresses[server.id] = host, port
             dialed = await self._dialer.open(FirstByte.RAFT, host, port, timeout_s=timeout_s)
         except CONNECTION_ERRORS as error:
             self.dial_errors[server.id] = describe(error)
@@ -270,9 +270,9 @@ class Peers:
         """
         if answer is None:
             return False
-        host, port = self._dialed[server.id]
+        host, port = self._dialed_addresses[server.id]
         who = (answer.id or b"").decode("utf-8", "replace")
-        is_right = who == server.id if who else self._lives_at(server.id, host, port)
+        is_right = who == server.id if who else self._was_seen_at(server.id, host, port)
         if is_right or server.id == server.address:  # protocol 2 uses addresses as IDs
             (self._peers_without_id.discard if who else self._peers_without_id.add)(server.id)
             if server.id in self._mismatched_peers:
@@ -331,8 +331,8 @@ class Lane(MutableRecord, eq=False):
     peers: Peers
     server_id: str
     task: asyncio.Task[None] | None = None
-    _queue: deque[_Item] = field(default_factory=deque)
-    _in_flight: deque[_Item] = field(default_factory=deque)
+    _queue: deque[_PendingRequest] = field(default_factory=deque)
+    _in_flight: deque[_PendingRequest] = field(default_factory=deque)
     _wake: asyncio.Event = field(default_factory=asyncio.Event)
     _hurry: asyncio.Event = field(default_factory=asyncio.Event)
     _failures: int = 0
@@ -345,7 +345,7 @@ class Lane(MutableRecord, eq=False):
         if len(self._queue) >= QUEUE_MAX:
             asyncio.get_running_loop().call_soon(self.peers.events.replied, request.sequence, None)
             return
-        self._queue.append(_Item(request))
+        self._queue.append(_PendingRequest(request))
         self._wake.set()
 
     def reset_backoff(self) -> None:
@@ -407,7 +407,7 @@ class Lane(MutableRecord, eq=False):
         finally:
             self._deadline = None
             await close_writer(writer)
-            self._after_loss()
+            self._on_connection_lost()
             self.peers.on_disconnected(server)
 
     def _closed_by_peer(self) -> None:
@@ -416,12 +416,12 @@ class Lane(MutableRecord, eq=False):
         if first is not None and isinstance(first.message, RequestPreVoteRequest):
             self._in_flight.popleft()
             self._answered = True
-            self._queue.appendleft(_Item(presence_check(first), repeated=True))
+            self._queue.appendleft(_PendingRequest(presence_check(first), repeated=True))
 
-    def _after_loss(self) -> None:
+    def _on_connection_lost(self) -> None:
         """Retry the in-flight requests once if the connection had worked, and otherwise report them as lost."""
-        again: list[_Item] = []
-        lost: deque[_Item] = deque()
+        again: list[_PendingRequest] = []
+        lost: deque[_PendingRequest] = deque()
         while self._in_flight:
             item = self._in_flight.popleft()
             if self._answered and not item.repeated:
@@ -439,7 +439,7 @@ class Lane(MutableRecord, eq=False):
         self._fail_requests(self._in_flight)
         self._fail_requests(self._queue)
 
-    def _fail_requests(self, items: deque[_Item]) -> None:
+    def _fail_requests(self, items: deque[_PendingRequest]) -> None:
         while items:
             self.peers.events.replied(items.popleft().request.sequence, None)
 
@@ -452,7 +452,7 @@ class Lane(MutableRecord, eq=False):
             item.sent_at = asyncio.get_running_loop().time()
             self._in_flight.append(item)
             if len(self._in_flight) == 1:
-                self._expect_reply()
+                self._set_reply_timeout()
             writer.write(self.peers.encoder.encode(item.request.message))
             await writer.drain()
 
@@ -471,18 +471,18 @@ class Lane(MutableRecord, eq=False):
                 self._answered = True
                 self._failures = 0
                 self._wake.set()
-                self._measure(item)
+                self._record_latency(item)
                 self.peers.events.replied(item.request.sequence, answer[0] or answer[1])
-            self._expect_reply()
+            self._set_reply_timeout()
 
-    def _measure(self, item: _Item) -> None:
+    def _record_latency(self, item: _PendingRequest) -> None:
         message = item.request.message
         if isinstance(message, AppendEntriesRequest):
             kind = "heartbeat" if item.request.heartbeat else "appendEntries.rpc"
             seconds = asyncio.get_running_loop().time() - item.sent_at
             self.peers.answered(self.server_id, kind, len(message.entries or ()), seconds)
 
-    def _expect_reply(self) -> None:
+    def _set_reply_timeout(self) -> None:
         """Set the timeout for the oldest request in flight. An idle connection has no timeout."""
         deadline = self._deadline
         if deadline is None or deadline.expired():

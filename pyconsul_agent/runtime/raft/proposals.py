@@ -25,22 +25,22 @@ _JOURNALED_TYPES = frozenset(
     kind for kind in CommandType if kind.name.startswith(("ACL", "REGISTER", "DEREGISTER", "KVS", "SESSION", "TXN"))
 ) | {CommandType.INTENTION, CommandType.CONFIG_ENTRY}
 """The command types that can produce journal rows."""
-_CAUSE: ContextVar[tuple[str, bytes]] = ContextVar("cause of proposals", default=("", b""))
+_ATTRIBUTION: ContextVar[tuple[str, bytes]] = ContextVar("cause of proposals", default=("", b""))
 
 
 @contextmanager
 def acting_as(actor: str, *, forgets: bytes = b"") -> Iterator[None]:
     """Attribute commands proposed in this block, or by tasks started in it, to `actor` (`wire.raft.encode_note`)."""
-    before = _CAUSE.set((actor, forgets))
+    before = _ATTRIBUTION.set((actor, forgets))
     try:
         yield
     finally:
-        _CAUSE.reset(before)
+        _ATTRIBUTION.reset(before)
 
 
 def current_actor() -> str:
     """Return the actor of the innermost `acting_as` block, or "" outside of one."""
-    return _CAUSE.get()[0]
+    return _ATTRIBUTION.get()[0]
 
 
 class ProposalLimiter:
@@ -93,7 +93,7 @@ def needs_chunking(kind: int, data: bytes) -> bool:
 
 def split_command(kind: int, data: bytes, op_num: int) -> list[tuple[bytes, bytes | None]]:
     """Return (data, extensions) for each entry of a command. The first byte of `data` is the command's kind."""
-    actor, forgets = _CAUSE.get() if kind in _JOURNALED_TYPES else ("", b"")
+    actor, forgets = _ATTRIBUTION.get() if kind in _JOURNALED_TYPES else ("", b"")
     if not forgets and not needs_chunking(kind, data):
         return [(data, single_chunk_extensions(actor) if actor else None)]
     count = -(-len(data) // CHUNK_BYTES)

@@ -98,7 +98,7 @@ async def recover(
     """
     state = await _load_or_set_aside(storage)
     snapshot, hard = state.snapshot, state.hard_state
-    if hard.log_state == LogState.LOST and (copy := await _better_copy(storage, state)) is not None:
+    if hard.log_state == LogState.LOST and (copy := await _best_damaged_log(storage, state)) is not None:
         await _continue_from(copy, storage, state, machine, configuration, blocking)
         log.warn("raft recovered from the good part of a damaged log", directory=copy.directory, last_index=copy.index)
         return
@@ -130,7 +130,7 @@ async def _load_or_set_aside(storage: RaftStorage) -> InitialState:
         return await storage.load()
 
 
-async def _better_copy(storage: RaftStorage, state: InitialState) -> LogCopy | None:
+async def _best_damaged_log(storage: RaftStorage, state: InitialState) -> LogCopy | None:
     """Return the best damaged log, unless a leader has since sent this server more."""
     best = max(await storage.damaged_copies(), key=lambda copy: copy.position, default=None)
     current = (state.last_term, state.last_index)

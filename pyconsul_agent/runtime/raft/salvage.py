@@ -34,19 +34,23 @@ def good_prefix(directory: str, log_path: str, mark_path: str, snapshots: Snapsh
         with storage_errors(f"read {mark_path}"), closing(HighWaterFile(mark_path)) as mark:
             reached = max(reached, mark.reached.index)
     if os.path.exists(log_path):
-        with suppress(StorageDamaged), storage_errors(f"read {log_path}"), closing(_read_only(log_path)) as connection:
+        with (
+            suppress(StorageDamaged),
+            storage_errors(f"read {log_path}"),
+            closing(_open_read_only(log_path)) as connection,
+        ):
             log_id = read_hard_state(connection).log_id
-    state = partial(_chunks, os.path.join(snapshot_directory, snapshot.id if snapshot else "", "state.bin"))
+    state = partial(_read_chunks, os.path.join(snapshot_directory, snapshot.id if snapshot else "", "state.bin"))
     entries = partial(_intact_entries, log_path, snapshot or SnapshotMeta())
     return describe(directory, snapshot, state, entries, reached=reached, log_id=log_id)
 
 
-def _read_only(path: str) -> sqlite3.Connection:
+def _open_read_only(path: str) -> sqlite3.Connection:
     """Open a database so that SQLite does not checkpoint or delete its write-ahead log."""
     return sqlite3.connect(f"file:{quote(os.path.abspath(path))}?mode=ro", uri=True)
 
 
-def _chunks(path: str) -> Iterator[bytes]:
+def _read_chunks(path: str) -> Iterator[bytes]:
     with storage_errors(f"read {path}"), open(path, "rb") as file:
         while chunk := file.read(CHUNK_BYTES):
             yield chunk
@@ -58,7 +62,11 @@ def _intact_entries(path: str, snapshot: SnapshotMeta) -> Iterator[LogEntry]:
         return
     index, term = snapshot.index, snapshot.term
     query = f"SELECT {COLUMNS} FROM log WHERE idx = ?"  # noqa: S608 -- a constant
-    with suppress(StorageDamaged, DecodeError), storage_errors(f"read {path}"), closing(_read_only(path)) as connection:
+    with (
+        suppress(StorageDamaged, DecodeError),
+        storage_errors(f"read {path}"),
+        closing(_open_read_only(path)) as connection,
+    ):
         with suppress(StorageDamaged), storage_errors(f"read {path}"):  # the snapshot replaces a damaged entry
             if (row := connection.execute(query, (index,)).fetchone()) and row_to_entry(row).term != term:
                 return  # these entries are from before the snapshot was installed

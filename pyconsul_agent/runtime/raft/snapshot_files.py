@@ -28,7 +28,7 @@ CHUNK_BYTES = 256 * 1024
 FREE_SPACE_SHARE = 2
 """A received snapshot may use at most the free disk space divided by this number."""
 
-_NOT_DAMAGE = (errno.EACCES, errno.EPERM, errno.EMFILE, errno.ENFILE, errno.ENOMEM)
+_NON_DAMAGE_ERRORS = (errno.EACCES, errno.EPERM, errno.EMFILE, errno.ENFILE, errno.ENOMEM)
 """Errors that do not indicate a damaged snapshot."""
 
 NANOSECONDS_PER_MILLISECOND = 1_000_000
@@ -91,7 +91,7 @@ class SnapshotFiles:
         self._wall_ns = wall_ns
         self._log = log
         self._retain = retain
-        self._last_ms = 0
+        self._last_timestamp_ms = 0
         self.damaged: dict[str, int] = {}
         """The unreadable snapshots that `newest` skipped, as a mapping from name to index."""
 
@@ -107,11 +107,11 @@ class SnapshotFiles:
         """Return the newest intact snapshot, or None. Blocks."""
         with _storage_errors(f"scan {self._directory}"):
             self.damaged.clear()
-            for name in self._names():
+            for name in self._list_snapshots():
                 try:
-                    return self._check(name)
+                    return self._verify_snapshot(name)
                 except StorageError as error:
-                    if isinstance(error.__cause__, OSError) and error.__cause__.errno in _NOT_DAMAGE:
+                    if isinstance(error.__cause__, OSError) and error.__cause__.errno in _NON_DAMAGE_ERRORS:
                         raise
                     self._log.error("skipping an unreadable raft snapshot", id=name, error=str(error))
                     self.damaged[name] = int(name.split("-")[1])
@@ -137,8 +137,8 @@ class SnapshotFiles:
     def receive(self, meta: SnapshotMeta) -> FileSink:
         """Return a sink for a new snapshot, named after its term, its index and the current time."""
         # Two snapshots of one index in one millisecond still need two names.
-        self._last_ms = max(self._wall_ns() // NANOSECONDS_PER_MILLISECOND, self._last_ms + 1)
-        name = f"{meta.term}-{meta.index}-{self._last_ms}"
+        self._last_timestamp_ms = max(self._wall_ns() // NANOSECONDS_PER_MILLISECOND, self._last_timestamp_ms + 1)
+        name = f"{meta.term}-{meta.index}-{self._last_timestamp_ms}"
         return FileSink(self._directory, replace(meta, id=name), blocking=self._blocking, published=self._prune)
 
     async def open(self, snapshot_id: str) -> FileSource:
@@ -146,11 +146,11 @@ class SnapshotFiles:
 
         def work() -> FileSource:
             with _storage_errors(f"open {snapshot_id or 'newest'}"):
-                names = self._names()
+                names = self._list_snapshots()
                 if snapshot_id and snapshot_id not in names:
                     raise StorageError(f"raft snapshots: {snapshot_id} does not exist")
                 for name in [snapshot_id] if snapshot_id else names[:1]:
-                    meta = self._check(name)
+                    meta = self._verify_snapshot(name)
                     return FileSource(os.path.join(self._directory, name, "state.bin"), meta, self._blocking)
                 raise StorageError("raft snapshots: no snapshot exists")
 
@@ -181,7 +181,7 @@ class SnapshotFiles:
                 sync_directory(self._directory)
                 shutil.rmtree(f"{path}.tmp")
 
-    def _names(self) -> list[str]:
+    def _list_snapshots(self) -> list[str]:
         """Return the snapshot names, newest first by term, index and name."""
         found = []
         for name in os.listdir(self._directory):
@@ -190,7 +190,7 @@ class SnapshotFiles:
                 found.append((int(parts[0]), int(parts[1]), name))
         return [name for _, _, name in sorted(found, reverse=True)]
 
-    def _check(self, name: str) -> SnapshotMeta:
+    def _verify_snapshot(self, name: str) -> SnapshotMeta:
         """Verify a snapshot's size and checksum, and return its metadata. Raises StorageError."""
         path = os.path.join(self._directory, name)
         with _storage_errors(f"read {name}"):
@@ -213,7 +213,7 @@ class SnapshotFiles:
         return replace(meta, id=name)
 
     def _prune(self) -> None:
-        for name in self._names()[self._retain :]:
+        for name in self._list_snapshots()[self._retain :]:
             shutil.rmtree(os.path.join(self._directory, name))
 
 
@@ -224,14 +224,14 @@ class FileSink:
         self._directory = directory
         self._meta = meta
         self._path = os.path.join(directory, meta.id)
-        self._temporary = self._path + ".tmp"
+        self._temporary_path = self._path + ".tmp"
         self._blocking = blocking
-        self._published = published
+        self._on_published = published
         self._file: BinaryIO | None = None
         self._digest = hashlib.sha256()
         self._size = 0
-        self._room = 0
-        self._named = False
+        self._bytes_allowed = 0
+        self._is_renamed = False
 
     @property
     def meta(self) -> SnapshotMeta:
@@ -256,13 +256,13 @@ class FileSink:
 
     def chunks(self) -> Iterable[bytes]:
         """Read the written data back in chunks. This blocks, so call it on the worker thread."""
-        return _file_chunks(os.path.join(self._path if self._named else self._temporary, "state.bin"))
+        return _file_chunks(os.path.join(self._path if self._is_renamed else self._temporary_path, "state.bin"))
 
     def write_now(self, data: bytes) -> None:
         """Append data, updating the size and the checksum."""
         with _storage_errors(f"write {self._meta.id}"):
             file = self._open()
-            if self._size + len(data) > self._room:
+            if self._size + len(data) > self._bytes_allowed:
                 raise StorageError(f"raft snapshots: {self._meta.id} is larger than half of the free disk space")
             file.write(data)
         self._digest.update(data)
@@ -277,31 +277,31 @@ class FileSink:
             file.close()
             self._meta = replace(self._meta, size=self._size)
             sums = Checksums(sha256=self._digest.digest())
-            _write_durably(os.path.join(self._temporary, "meta.json"), encode_meta(self._meta, sums))
-            sync_directory(self._temporary)
+            _write_durably(os.path.join(self._temporary_path, "meta.json"), encode_meta(self._meta, sums))
+            sync_directory(self._temporary_path)
         return self._meta
 
     def publish_now(self) -> None:
         """Rename the temporary directory to its final name, and prune old snapshots."""
         with _storage_errors(f"publish {self._meta.id}"):
-            os.rename(self._temporary, self._path)
-            self._named = True
+            os.rename(self._temporary_path, self._path)
+            self._is_renamed = True
             sync_directory(self._directory)
-            self._published()
+            self._on_published()
 
     def abort_now(self) -> None:
         """Close the file, and remove the snapshot unless it was published."""
         if self._file is not None:
             self._file.close()
-        if not self._named:
-            shutil.rmtree(self._temporary, ignore_errors=True)
+        if not self._is_renamed:
+            shutil.rmtree(self._temporary_path, ignore_errors=True)
 
     def _open(self) -> BinaryIO:
         if self._file is None:
-            os.makedirs(self._temporary, mode=0o700)
+            os.makedirs(self._temporary_path, mode=0o700)
             free = os.statvfs(self._directory)
-            self._room = free.f_bavail * free.f_frsize // FREE_SPACE_SHARE
-            self._file = open(os.path.join(self._temporary, "state.bin"), "wb", opener=_open_private)  # noqa: SIM115
+            self._bytes_allowed = free.f_bavail * free.f_frsize // FREE_SPACE_SHARE
+            self._file = open(os.path.join(self._temporary_path, "state.bin"), "wb", opener=_open_private)  # noqa: SIM115
         return self._file
 
 

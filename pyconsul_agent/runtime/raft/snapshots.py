@@ -88,7 +88,7 @@ class Snapshotter:
         self._meter = meter
         self._raft = raft
         self._disk = disk
-        self._machine = machine
+        self._fsm = machine
         self._applier = applier
         self._driver = driver
         self._clock = clock
@@ -96,16 +96,16 @@ class Snapshotter:
         self._random = rng
         self._log = log
         self._policy = policy
-        self._all_stored = all_stored
+        self._wait_all_stored = all_stored
         self._one_at_a_time = asyncio.Lock()
         self.disk_free_bytes: int | None = None
-        self._snapshot_total = 0
+        self._bytes_at_last_snapshot = 0
         """The total size of the applied commands when the last snapshot was started."""
 
     @property
     def log_bytes(self) -> int:
         """The size of the commands that were applied since the last snapshot."""
-        return self._applier.bytes.total - self._snapshot_total
+        return self._applier.bytes.total - self._bytes_at_last_snapshot
 
     def _log_bytes_max(self) -> int:
         newest = self._raft.snapshot
@@ -159,7 +159,7 @@ class Snapshotter:
             if self._raft.unproven:
                 raise RaftError("cannot take snapshot now, a restored one is not committed yet")
             if newest is not None and newest.index >= index:
-                self._snapshot_total = self._applier.bytes.total
+                self._bytes_at_last_snapshot = self._applier.bytes.total
                 return newest
             configuration_index, configuration = self._raft.committed_configuration
             if configuration_index > index:
@@ -172,10 +172,10 @@ class Snapshotter:
             )
             now, meter = self._clock.monotonic, self._meter
             started_at = now()
-            image, total = self._machine.snapshot(), self._applier.bytes.total
+            image, total = self._fsm.snapshot(), self._applier.bytes.total
             frozen = now()
             stored = await self._disk.storage.create_snapshot(meta, image)
-            self._snapshot_total = total
+            self._bytes_at_last_snapshot = total
             meter.record_duration("raft.fsm.snapshot", frozen - started_at)
             meter.record_duration("raft.snapshot.persist", now() - frozen)
             meter.record_duration("raft.snapshot.takeSnapshot", now() - started_at)
@@ -192,7 +192,7 @@ class Snapshotter:
         self._meter.record_restore()
         started_at = self._clock.monotonic()
         async with self._one_at_a_time:
-            await self._all_stored()
+            await self._wait_all_stored()
             self._driver.check_running()
             self._check_restored("restore")
             async with self._disk.lock:
@@ -220,7 +220,7 @@ class Snapshotter:
             while (piece := await self._blocking(lambda: next(pieces, None))) is not None:
                 await sink.write(piece)
             stored = await sink.finish()
-            switch = await self._blocking(lambda: self._machine.restore(sink.chunks()))
+            switch = await self._blocking(lambda: self._fsm.restore(sink.chunks()))
             await self._publish(sink)
             swapped = self._driver.running and self._raft.restored(stored, self._clock.boottime())
             if not swapped:

@@ -10,7 +10,7 @@ from pyconsul_agent.structs.base import duration
 from pyconsul_agent.structs.raft import Configuration, Server, Suffrage
 from pyconsul_agent.wire.go.gotypes import format_duration
 
-_SUFFRAGES: dict[int, str] = {Suffrage.VOTER: "Voter", Suffrage.NONVOTER: "Nonvoter", Suffrage.STAGING: "Staging"}
+_SUFFRAGE_NAMES: dict[int, str] = {Suffrage.VOTER: "Voter", Suffrage.NONVOTER: "Nonvoter", Suffrage.STAGING: "Staging"}
 
 
 def raft_stats(raft: Raft, me: Server, applier: Applier, config: RaftConfig, now: float) -> dict[str, str]:
@@ -25,10 +25,10 @@ def raft_stats(raft: Raft, me: Server, applier: Applier, config: RaftConfig, now
         "last_log_term": str(raft.last_term),
         "last_snapshot_index": str(snapshot.index if snapshot else 0),
         "last_snapshot_term": str(snapshot.term if snapshot else 0),
-        "latest_configuration": _configuration(raft.configuration),
+        "latest_configuration": _format_configuration(raft.configuration),
         # compat: 1.10.11 always shows 0 here (test_stats_have_the_keys_of_consul_info).
         "latest_configuration_index": "0",
-        "num_peers": str(_other_voters(raft.configuration, me.id)),
+        "num_peers": str(_count_other_voters(raft.configuration, me.id)),
         "protocol_version": str(config.protocol_version),
         "protocol_version_max": "3",
         "protocol_version_min": "0",
@@ -46,14 +46,14 @@ def contact_text(contact_s: float | None, is_leader: bool) -> str:
     return "never" if contact_s is None else format_duration(duration(contact_s))
 
 
-def _configuration(configuration: Configuration) -> str:
+def _format_configuration(configuration: Configuration) -> str:
     servers = (
-        f"{{Suffrage:{_SUFFRAGES.get(server.suffrage, 'Voter')} ID:{server.id} Address:{server.address}}}"
+        f"{{Suffrage:{_SUFFRAGE_NAMES.get(server.suffrage, 'Voter')} ID:{server.id} Address:{server.address}}}"
         for server in configuration.servers or ()
     )
     return f"[{' '.join(servers)}]"
 
 
-def _other_voters(configuration: Configuration, my_id: str) -> int:
+def _count_other_voters(configuration: Configuration, my_id: str) -> int:
     voters = [server.id for server in configuration.servers or () if server.suffrage == Suffrage.VOTER]
     return len(voters) - 1 if my_id in voters else 0

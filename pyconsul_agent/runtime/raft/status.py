@@ -36,7 +36,7 @@ class RaftStatus:
     _applier: Applier
     _disk: Persister
     _peers: Peers
-    _watch: LeadershipWatch
+    _leadership_watch: LeadershipWatch
 
     @property
     def is_leader(self) -> bool:
@@ -203,7 +203,7 @@ class RaftStatus:
 
     def on_leadership(self, callback: Callable[[bool, int], None]) -> None:
         """Call `callback(is_leader, term)` whenever this server gains or loses leadership."""
-        self._watch.leadership.append(callback)
+        self._leadership_watch.leadership.append(callback)
 
     def on_jump(self, callback: Callable[[int, bool], None]) -> None:
         """Call `callback(index, at_start)` when a snapshot replaces the state.
@@ -218,4 +218,4 @@ class RaftStatus:
 
     def on_leader_change(self, callback: Callable[[str, str], None]) -> None:
         """Call `callback(address, id)` whenever the known leader changes or is lost."""
-        self._watch.leader.append(callback)
+        self._leadership_watch.leader.append(callback)

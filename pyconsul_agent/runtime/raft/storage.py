@@ -127,7 +127,7 @@ CREATE TABLE hard_state (
     one INTEGER PRIMARY KEY CHECK (one = 1), term INTEGER NOT NULL, vote_term INTEGER NOT NULL, voted_for BLOB NOT NULL
 );
 """
-_RESTORED = """
+_RESTORED_TABLE = """
 CREATE TABLE IF NOT EXISTS restored (
     one INTEGER PRIMARY KEY CHECK (one = 1), idx INTEGER NOT NULL, snapshot TEXT NOT NULL
 )
@@ -160,7 +160,7 @@ class SqliteRaftStorage:
         )
         self._writer: sqlite3.Connection | None = None
         self._reader: SqliteLogReader | None = None
-        self._mark: HighWaterFile | None = None
+        self._high_water_file: HighWaterFile | None = None
         self._write_lock = asyncio.Lock()
         self._failure = ""
         """The error of the first failed commit or revert. All later ones are refused."""
@@ -193,7 +193,7 @@ class SqliteRaftStorage:
         def work() -> str:
             with storage_errors(f"set aside {self._path}"):
                 # A term above 0 also prevents the server from bootstrapping a cluster.
-                term = max(self._mark.reached.term if self._mark else 0, 1)
+                term = max(self._high_water_file.reached.term if self._high_water_file else 0, 1)
                 return os.path.join(self._directory, set_aside.begin_move(self._directory, term, prefix).directory)
 
         async with self._write_lock:
@@ -202,7 +202,7 @@ class SqliteRaftStorage:
     async def current_copy(self) -> LogCopy:
         """Return the good prefix of the log, which may be damaged."""
         async with self._write_lock:
-            return await self._blocking(lambda: self._good_prefix(self._directory))
+            return await self._blocking(lambda: self._intact_log_prefix(self._directory))
 
     async def damaged_copies(self) -> list[LogCopy]:
         """Return the good prefix of each damaged log that was set aside."""
@@ -210,11 +210,11 @@ class SqliteRaftStorage:
         def work() -> list[LogCopy]:
             with storage_errors(f"list {self._directory}"):
                 names = sorted(name for name in os.listdir(self._directory) if name.startswith(DAMAGED_PREFIX))
-            return [self._good_prefix(os.path.join(self._directory, name)) for name in names]
+            return [self._intact_log_prefix(os.path.join(self._directory, name)) for name in names]
 
         return await self._blocking(work)
 
-    def _good_prefix(self, directory: str) -> LogCopy:
+    def _intact_log_prefix(self, directory: str) -> LogCopy:
         from pyconsul_agent.runtime.raft.salvage import good_prefix  # a healthy server never needs this module
 
         log_path, mark_path, snapshots = (os.path.join(directory, name) for name in (LOG_FILE, MARK_FILE, "snapshots"))
@@ -223,8 +223,8 @@ class SqliteRaftStorage:
 
     def note_committed(self, index: int) -> None:
         """Remember with the next commit that `index` is committed."""
-        if self._mark is not None:
-            self._mark.committed = max(self._mark.committed, index)
+        if self._high_water_file is not None:
+            self._high_water_file.committed = max(self._high_water_file.committed, index)
 
     async def commit(
         self,
@@ -238,7 +238,7 @@ class SqliteRaftStorage:
         settled: bool = False,
     ) -> None:
         """Store the hard state and log changes in one durable transaction (see `RaftStorage.commit`)."""
-        writer, mark = self._connection(), self._mark
+        writer, mark = self._connection(), self._high_water_file
         assert mark is not None
         other_work = (hard_state, truncate_from, compact_to, restored) != (None,) * 4 or clear_log or settled
 
@@ -288,12 +288,12 @@ class SqliteRaftStorage:
             with storage_errors("revert"):
                 row = writer.execute("SELECT snapshot FROM restored").fetchone()
                 if row is not None:
-                    if self._mark is not None:
-                        self._mark.lower_to(0)
+                    if self._high_water_file is not None:
+                        self._high_water_file.lower_to(0)
                     # Remove the snapshot first. After a crash, a marker without its snapshot makes startup finish the
                     # revert.
                     self._snapshots.remove(row[0])
-                return self._state(writer, self._snapshots.newest())
+                return self._read_initial_state(writer, self._snapshots.newest())
 
         return await self._run_exclusively(work)
 
@@ -339,8 +339,8 @@ class SqliteRaftStorage:
                 self._reader.close()
             if writer is not None:
                 await self._blocking(writer.close)
-            if self._mark is not None:
-                self._mark.close()
+            if self._high_water_file is not None:
+                self._high_water_file.close()
 
     def _connection(self) -> sqlite3.Connection:
         if self._writer is None:
@@ -390,14 +390,14 @@ class SqliteRaftStorage:
             if fresh:
                 self._refuse_log_of_consul()
                 os.close(os.open(self._path, os.O_CREAT | os.O_EXCL | os.O_RDWR, 0o600))
-            mark = self._mark = HighWaterFile(os.path.join(self._directory, MARK_FILE))
+            mark = self._high_water_file = HighWaterFile(os.path.join(self._directory, MARK_FILE))
             try:
                 writer = connect(self._path)
             except BaseException:
                 mark.close()
                 raise
             try:
-                self._prepare(writer)
+                self._prepare_schema(writer)
                 if move is not None:
                     with transaction(writer):
                         write_hard_state(writer, HardState(term=move.term, log_state=LogState.LOST))
@@ -406,7 +406,7 @@ class SqliteRaftStorage:
                 self._snapshots.prepare()
                 snapshot = self._snapshots.newest()
                 self._check_entries(writer, snapshot)
-                state = replace(self._state(writer, snapshot), committed=mark.committed)
+                state = replace(self._read_initial_state(writer, snapshot), committed=mark.committed)
                 mark.raise_to(
                     _high_water_of(max(state.last_index, snapshot.index if snapshot else 0), state.hard_state)
                 )
@@ -427,7 +427,7 @@ class SqliteRaftStorage:
         if rebuild_if_mostly_free(writer, self._path):
             self._log.info("rebuilt the raft log to return its free space", bytes=os.path.getsize(self._path))
 
-    def _prepare(self, writer: sqlite3.Connection) -> None:
+    def _prepare_schema(self, writer: sqlite3.Connection) -> None:
         (version,) = writer.execute("PRAGMA user_version").fetchone()
         if version not in (0, SCHEMA_VERSION):
             raise StorageError(
@@ -441,7 +441,7 @@ class SqliteRaftStorage:
                 for statement in _SCHEMA.split(";"):
                     writer.execute(statement)
                 writer.execute(f"PRAGMA user_version = {SCHEMA_VERSION}")
-        writer.execute(_RESTORED)
+        writer.execute(_RESTORED_TABLE)
         writer.execute(STANDING_TABLE)
 
     def _check_entries(self, writer: sqlite3.Connection, snapshot: SnapshotMeta | None) -> None:
@@ -457,13 +457,13 @@ class SqliteRaftStorage:
         with transaction(writer):
             writer.execute("DELETE FROM log WHERE idx <= ?", (last_damaged,))
 
-    def _state(self, writer: sqlite3.Connection, snapshot: SnapshotMeta | None) -> InitialState:
+    def _read_initial_state(self, writer: sqlite3.Connection, snapshot: SnapshotMeta | None) -> InitialState:
         hard_state = read_hard_state(writer)
         self._check_snapshot_coverage(writer)
-        if self._mark is not None:
+        if self._high_water_file is not None:
             (end,) = writer.execute("SELECT max(idx) FROM log").fetchone()
-            self._check_high_water(self._mark, end or 0, hard_state, snapshot)
-        unproven = self._is_unproven(writer, snapshot)
+            self._check_high_water(self._high_water_file, end or 0, hard_state, snapshot)
+        unproven = self._is_revertible(writer, snapshot)
         if not unproven:
             self._drop_superseded(writer, snapshot)
         low = snapshot.index if unproven and snapshot else 0
@@ -489,11 +489,11 @@ class SqliteRaftStorage:
             first_index=first,
             last_index=last,
             last_term=last_entry.term,
-            configurations=tuple((entry.index, _configuration(entry)) for entry in map(row_to_entry, rows)),
+            configurations=tuple((entry.index, _entry_configuration(entry)) for entry in map(row_to_entry, rows)),
             unproven=unproven,
         )
 
-    def _is_unproven(self, writer: sqlite3.Connection, snapshot: SnapshotMeta | None) -> bool:
+    def _is_revertible(self, writer: sqlite3.Connection, snapshot: SnapshotMeta | None) -> bool:
         """Return whether the newest snapshot is marked as revertible. Clean up a marker whose snapshot is gone."""
         row = writer.execute("SELECT idx, snapshot FROM restored").fetchone()
         if row is None:
@@ -501,8 +501,8 @@ class SqliteRaftStorage:
         index, name = row
         if snapshot is not None and snapshot.id == name:
             return True
-        if self._mark is not None:
-            self._mark.lower_to(0)
+        if self._high_water_file is not None:
+            self._high_water_file.lower_to(0)
         with transaction(writer):
             if snapshot is not None and snapshot.index > index:
                 writer.execute("DELETE FROM log")  # a leader's snapshot was installed over it
@@ -561,8 +561,8 @@ class SqliteRaftStorage:
         here = writer.execute("SELECT term FROM log WHERE idx = ?", (snapshot.index,)).fetchone()
         if last is not None and (last < snapshot.index or (here is not None and here[0] != snapshot.term)):
             self._log.warn("raft log ends before the newest snapshot, dropping it", last_index=last, id=snapshot.id)
-            if self._mark is not None:
-                self._mark.lower_to(0)
+            if self._high_water_file is not None:
+                self._high_water_file.lower_to(0)
             with transaction(writer):
                 writer.execute("DELETE FROM log")
 
@@ -571,7 +571,7 @@ def _high_water_of(index: int, state: HardState) -> HighWater:
     return high_water_at(index, state.term, state.vote_term, state.voted_for)
 
 
-def _configuration(entry: LogEntry) -> Configuration:
+def _entry_configuration(entry: LogEntry) -> Configuration:
     try:
         if entry.type == EntryType.CONFIGURATION:
             return decode_configuration(entry.data or b"")

@@ -56,9 +56,9 @@ class Acceptor:
         self._tls = tls
         self._log = log
         self._clock = clock
-        self._throttled = ThrottledLog(clock.monotonic)
-        self._plain_hosts: set[str] = set()
-        self._plain_since = 0.0
+        self._throttled_log = ThrottledLog(clock.monotonic)
+        self._unencrypted_hosts: set[str] = set()
+        self._unencrypted_since = 0.0
         self._datacenter = datacenter
 
     async def begin(
@@ -90,12 +90,12 @@ class Acceptor:
     def _log_unencrypted(self, peer: str) -> None:
         """Log an unencrypted connection, once an hour for each host, to show what `verify_incoming` would reject."""
         now = self._clock.monotonic()
-        if now - self._plain_since >= PLAIN_WINDOW_S:
-            self._plain_hosts.clear()
-            self._plain_since = now
+        if now - self._unencrypted_since >= PLAIN_WINDOW_S:
+            self._unencrypted_hosts.clear()
+            self._unencrypted_since = now
         host = peer.rpartition(":")[0]
-        if host not in self._plain_hosts and len(self._plain_hosts) < PLAIN_HOSTS_MAX:
-            self._plain_hosts.add(host)
+        if host not in self._unencrypted_hosts and len(self._unencrypted_hosts) < PLAIN_HOSTS_MAX:
+            self._unencrypted_hosts.add(host)
             self._log.info("connection without TLS; verify_incoming would refuse it", peer=peer)
 
     async def _start_tls(
@@ -145,7 +145,7 @@ class Acceptor:
             raise
         if inner in (FirstByte.TLS, FirstByte.TLS_INSECURE):
             self._log_refusal("TLS connection attempting to establish inner TLS connection", peer=peer)
-        elif self._may_speak(inner, writer, peer):
+        elif self._may_use_protocol(inner, writer, peer):
             return AcceptedConnection(inner, reader, writer)
         writer.close()
         return None
@@ -158,12 +158,12 @@ class Acceptor:
         protocol = RPC_PROTOCOLS.get(name or "")
         if protocol is None:
             self._log_refusal("TLS connection did not negotiate an ALPN protocol", peer=peer)
-        elif self._may_speak(protocol, writer, peer):
+        elif self._may_use_protocol(protocol, writer, peer):
             return AcceptedConnection(protocol, reader, writer)
         writer.close()
         return None
 
-    def _may_speak(self, protocol: int, writer: asyncio.StreamWriter, peer: str) -> bool:
+    def _may_use_protocol(self, protocol: int, writer: asyncio.StreamWriter, peer: str) -> bool:
         if not self._tls.accepts(writer):
             self._log_refusal("refusing a connection from a machine that was removed or is not enrolled", peer=peer)
             return False
@@ -193,4 +193,4 @@ class Acceptor:
         return False
 
     def _log_refusal(self, message: str, **pairs: object) -> None:
-        self._throttled.emit(self._log.error, message, **pairs)
+        self._throttled_log.emit(self._log.error, message, **pairs)

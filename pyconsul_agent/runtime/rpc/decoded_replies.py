@@ -35,15 +35,15 @@ class ReplyDecoder:
     """
 
     def __init__(self) -> None:
-        self._replies = ShortLivedCache[tuple[str, bytes], Any](EQUAL_BYTES_MAX)
-        self._runs = ReadCache[Hashable, DecodedRuns](RUNS_BYTES_MAX)
+        self._reply_cache = ShortLivedCache[tuple[str, bytes], Any](EQUAL_BYTES_MAX)
+        self._decoded_runs = ReadCache[Hashable, DecodedRuns](RUNS_BYTES_MAX)
 
     async def decode(self, method: Method[Any, ReplyT], request: object, data: bytes) -> ReplyT:
         """Decode `data`, the reply to `request`. Raises RPCError."""
         try:
             if EQUAL_BYTES_MIN <= len(data) <= EQUAL_BYTES_MAX and self._may_be_shared(method, request, data):
                 decode = partial(self._decode_in_slices, method, request, data)
-                reply: ReplyT = await self._replies.get_or_compute((method.name, data), decode, lambda _: len(data))
+                reply: ReplyT = await self._reply_cache.get_or_compute((method.name, data), decode, lambda _: len(data))
                 return reply
             if len(data) > LARGE_BYTES:
                 return await self._decode_in_slices(method, request, data)
@@ -53,21 +53,21 @@ class ReplyDecoder:
 
     async def _decode_in_slices(self, method: Method[Any, ReplyT], request: object, data: bytes) -> ReplyT:
         key = query_key(method, request) if len(data) > LARGE_BYTES and method.name in LIST_METHODS else None
-        runs = None if key is None else self._runs.get(key)
-        if runs is None and key is not None and self._runs.admits(key):
+        runs = None if key is None else self._decoded_runs.get(key)
+        if runs is None and key is not None and self._decoded_runs.admits(key):
             runs = DecodedRuns(REPLY_BYTES_MAX)
         reply = await run_paced(decode_in_steps(method.reply, data, runs))
         if runs is not None:
-            self._runs.put(key, runs, DECODED_FACTOR * min(len(data), REPLY_BYTES_MAX))
+            self._decoded_runs.put(key, runs, DECODED_FACTOR * min(len(data), REPLY_BYTES_MAX))
         return reply
 
     def _may_be_shared(self, method: Method[Any, Any], request: object, data: bytes) -> bool:
         """Return whether the call has blocked, or its reply is cached, as for the second call of `shared_waits`."""
         if method.is_shared and bool(getattr(request, "min_query_index", 0)):
             return True
-        return bool(self._replies.size) and (method.name, data) in self._replies
+        return bool(self._reply_cache.size) and (method.name, data) in self._reply_cache
 
     def clear(self) -> None:
         """Empty the cache."""
-        self._replies.clear()
-        self._runs.clear()
+        self._reply_cache.clear()
+        self._decoded_runs.clear()

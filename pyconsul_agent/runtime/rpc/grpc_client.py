@@ -49,7 +49,7 @@ class GRPCPool:
         self._clock = clock
         self._log = log
         self._connections: dict[ServerAddress, _Connection] = {}
-        self._dials: dict[ServerAddress, asyncio.Lock] = {}
+        self._dial_locks: dict[ServerAddress, asyncio.Lock] = {}
         self._tasks = TaskOwner(log)
         self._closed = False
 
@@ -93,7 +93,7 @@ class GRPCPool:
         self._connections.clear()
 
     async def _connection(self, server: ServerAddress) -> _Connection:
-        async with self._dials.setdefault(server, asyncio.Lock()):
+        async with self._dial_locks.setdefault(server, asyncio.Lock()):
             connection = self._connections.get(server)
             if connection is None or not connection.usable:
                 connection = await self._dial(server)

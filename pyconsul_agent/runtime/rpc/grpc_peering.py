@@ -23,18 +23,18 @@ from pyconsul_agent.wire.raw_message import RawMessage
 TIMEOUT_S = 60.0
 
 
-def _peerings(reply: bytes) -> IndexedPeerings:
+def _decode_peerings(reply: bytes) -> IndexedPeerings:
     rows = (
         peering.PEERING.decode(value) for number, kind, value in parse_fields(reply) if (number, kind) == (1, BYTES)
     )
     return IndexedPeerings(index=max(1, RawMessage(reply).integer(2)), peerings=tuple(rows), known_leader=True)
 
 
-def _bundles_request(request: ServiceSpecificRequest) -> bytes:
+def _encode_bundles_request(request: ServiceSpecificRequest) -> bytes:
     return bytes_field(1, request.service_name.encode()) + bytes_field(4, request.service_kind.encode())
 
 
-def _bundles(reply: bytes) -> IndexedMessages:
+def _decode_bundles(reply: bytes) -> IndexedMessages:
     rows = (value for number, kind, value in parse_fields(reply) if (number, kind) == (2, BYTES))
     return IndexedMessages(index=max(1, RawMessage(reply).integer(1)), messages=tuple(rows), known_leader=True)
 
@@ -48,8 +48,12 @@ _CALLS: dict[str, tuple[str, Callable[[Any], bytes], Callable[[bytes], Any]]] = 
     ),
     methods.PEERING_ESTABLISH.name: (f"{_SERVICE}Establish", peering.ESTABLISH_REQUEST.encode, lambda _: Empty()),
     methods.PEERING_DELETE.name: (f"{_SERVICE}PeeringDelete", peering.NAME_REQUEST.encode, lambda _: Empty()),
-    methods.PEERING_STATES.name: (f"{_SERVICE}PeeringList", lambda _: b"", _peerings),
-    methods.PEERING_TRUST_BUNDLES.name: (f"{_SERVICE}TrustBundleListByService", _bundles_request, _bundles),
+    methods.PEERING_STATES.name: (f"{_SERVICE}PeeringList", lambda _: b"", _decode_peerings),
+    methods.PEERING_TRUST_BUNDLES.name: (
+        f"{_SERVICE}TrustBundleListByService",
+        _encode_bundles_request,
+        _decode_bundles,
+    ),
     methods.PEERING_EXCHANGE.name: (
         peering.EXCHANGE_PATH,
         peering.EXCHANGE_REQUEST.encode,

@@ -39,7 +39,7 @@ class GRPCPort:
         self.claim: Claim | None = None
         self._net = net
         self._log = log
-        self._throttled = ThrottledLog(clock.monotonic)
+        self._throttled_log = ThrottledLog(clock.monotonic)
         self._make_server = make_server
         self._server: GRPCServer | None = None
         self._listeners: list[Listener] = []
@@ -59,7 +59,7 @@ class GRPCPort:
         def connected(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             address = peer_address(writer)[0]
             if not self._quotas.try_acquire(address):
-                self._throttled.emit(self._log.warn, "gRPC connection limit reached", peer=address)
+                self._throttled_log.emit(self._log.warn, "gRPC connection limit reached", peer=address)
                 writer.transport.abort()
                 return
             task = self._connections.start_task(self._serve(reader, writer, tls), "gRPC connection")
@@ -91,7 +91,7 @@ class GRPCPort:
             server = None
             if tls is not None:
                 async with timeout(HANDSHAKE_TIMEOUT_S):
-                    hello = await _first_record(reader)
+                    hello = await _read_first_tls_record(reader)
                     context, server = (self.claim and self.claim(hello)) or (tls(), None)
                     if context is None:
                         raise ConnectionError("tls: no certificates configured")
@@ -102,10 +102,10 @@ class GRPCPort:
         except (ConnectionLost, ConnectionResetError) as error:
             self._log.debug("gRPC connection lost", peer=name, error=str(error))
         except (DecodeError, OSError) as error:
-            self._throttled.emit(self._log.warn, "gRPC connection failed", peer=name, error=str(error) or "timeout")
+            self._throttled_log.emit(self._log.warn, "gRPC connection failed", peer=name, error=str(error) or "timeout")
 
 
-async def _first_record(reader: asyncio.StreamReader) -> bytes:
+async def _read_first_tls_record(reader: asyncio.StreamReader) -> bytes:
     """Read at least the first TLS record, which contains the requested server name. Raises ConnectionLost."""
     data = b""
     while True:

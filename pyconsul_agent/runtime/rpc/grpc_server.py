@@ -117,7 +117,7 @@ class _Connection:
         self, server: GRPCServer, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, peer: Address
     ) -> None:
         self._server = server
-        self._address = peer[0]
+        self._peer_host = peer[0]
         self._peer = f"{peer[0]}:{peer[1]}"
         self._tasks = TaskOwner(server.log)
         self._calls: dict[int, _Call] = {}
@@ -131,7 +131,7 @@ class _Connection:
                 call.timer.cancel()
             await self._tasks.close()
             for _ in self._calls:
-                self._server.shares.release(self._address)
+                self._server.shares.release(self._peer_host)
             self._calls.clear()
             await self._http.close()
 
@@ -171,7 +171,7 @@ class _Connection:
         """Count a new call, or return the error that rejects it."""
         paths = (*self._server.methods, *self._server.duplex, *self._server.unary)
         if path in paths:
-            if self._server.shares.try_acquire(self._address):
+            if self._server.shares.try_acquire(self._peer_host):
                 return None
             self._server.log.warn("gRPC call limit reached", peer=self._peer)
             return GRPCError(Status.RESOURCE_EXHAUSTED, "too many concurrent calls")
@@ -248,7 +248,7 @@ class _Connection:
         call = self._calls.pop(number, None)
         if call is None:
             return
-        self._server.shares.release(self._address)
+        self._server.shares.release(self._peer_host)
         call.timer.cancel()
         self._http.credit(number, call.received)
         if call.task is not None:
@@ -296,7 +296,7 @@ class _Connection:
     async def _end_call(self, number: int) -> None:
         if (call := self._calls.pop(number, None)) is not None:
             self._http.credit(number, call.received)
-            self._server.shares.release(self._address)
+            self._server.shares.release(self._peer_host)
         await self._flush()
 
     def _refuse(self, number: int, error: GRPCError) -> None:

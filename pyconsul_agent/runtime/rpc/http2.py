@@ -76,12 +76,12 @@ class HTTP2Connection:
         }
         self.h2.local_settings = Settings(client=is_client, initial_values=limits)
         self.h2.decoder.max_header_list_size = HEADER_BYTES_MAX
-        self._frame_limit = TokenBucket(FRAMES_PER_S, FRAMES_BURST, clock.monotonic())
-        self._lengths = _FrameLengthGuard(0 if is_client else PREFACE_BYTES)
-        self._waiting: dict[int, asyncio.Future[None]] = {}
-        self._flushing = asyncio.Lock()
+        self._frame_rate_limit = TokenBucket(FRAMES_PER_S, FRAMES_BURST, clock.monotonic())
+        self._length_guard = _FrameLengthGuard(0 if is_client else PREFACE_BYTES)
+        self._window_waiters: dict[int, asyncio.Future[None]] = {}
+        self._flush_lock = asyncio.Lock()
         self.closed = False
-        self._said_why = False
+        self._has_sent_goaway = False
         self.greeted = asyncio.Event()
         """Set when the peer's SETTINGS frame arrives, or when the connection closes."""
 
@@ -102,7 +102,7 @@ class HTTP2Connection:
                 # Yield, so that a peer that sends continuously cannot starve other tasks.
                 await sleep(0)
         finally:
-            self._end()
+            self._mark_closed()
 
     async def _read(self, busy: Callable[[], bool]) -> bytes:
         try:
@@ -121,13 +121,13 @@ class HTTP2Connection:
 
     async def _process_data(self, data: bytes) -> None:
         try:
-            self._lengths.feed(data)
+            self._length_guard.feed(data)
             events = self.h2.receive_data(data)
         except ProtocolError as error:
             await self._send_goaway()
             raise DecodeError(f"HTTP/2: {type(error).__name__}: {error}") from error
         self._count_frames(events)
-        if self._frame_limit.is_overdrawn:
+        if self._frame_rate_limit.is_overdrawn:
             self.h2.close_connection(ErrorCodes.ENHANCE_YOUR_CALM)
             await self._send_goaway()
             raise DecodeError("HTTP/2: too many frames that carry no useful data")
@@ -138,25 +138,25 @@ class HTTP2Connection:
     def _dispatch(self, event: Event) -> None:
         match event:
             case WindowUpdated(stream_id=number):
-                self._wake(number)
+                self._wake_sender(number)
             case RemoteSettingsChanged():
                 self.greeted.set()
-                for number in list(self._waiting):
-                    self._wake(number)
+                for number in list(self._window_waiters):
+                    self._wake_sender(number)
             case SettingsAcknowledged() | PingAckReceived():
                 pass
             case _:
                 if isinstance(event, StreamReset):
-                    self._wake(event.stream_id)
+                    self._wake_sender(event.stream_id)
                 self._on_event(event)
 
     def _count_frames(self, events: Sequence[Event]) -> None:
         frames = sum(1 for event in events if not (isinstance(event, DataReceived) and event.data))
-        self._frame_limit.spend(frames, self._clock.monotonic())
+        self._frame_rate_limit.spend(frames, self._clock.monotonic())
 
     async def _send_goaway(self) -> None:
         """Try to send the GOAWAY frame with the reason. The peer may not be reading."""
-        self._said_why = True
+        self._has_sent_goaway = True
         try:
             await self.flush()
         except ConnectionLost:
@@ -171,7 +171,7 @@ class HTTP2Connection:
                 raise ConnectionLost("connection closed")
             self._writer.write(data)
         try:
-            async with self._flushing, timeout(SEND_TIMEOUT_S):
+            async with self._flush_lock, timeout(SEND_TIMEOUT_S):
                 await self._writer.drain()
         except TimeoutError:
             self.abort()
@@ -197,37 +197,37 @@ class HTTP2Connection:
             raise ConnectionLost(f"stream closed: {error}") from error
         except TimeoutError:
             raise ConnectionLost("the peer is not reading from the connection") from None
-        self._frame_limit.refund(FRAMES_PER_MESSAGE)
+        self._frame_rate_limit.refund(FRAMES_PER_MESSAGE)
         self._wake_next_sender()
 
     async def _wait_for_window(self, stream: int) -> None:
         if self.closed:
             raise ConnectionLost("connection closed")
-        self._waiting[stream] = asyncio.get_running_loop().create_future()
+        self._window_waiters[stream] = asyncio.get_running_loop().create_future()
         try:
-            await self._waiting[stream]
+            await self._window_waiters[stream]
         finally:
-            self._waiting.pop(stream, None)
+            self._window_waiters.pop(stream, None)
 
-    def _wake(self, stream: int) -> None:
+    def _wake_sender(self, stream: int) -> None:
         """Wake the sender of a stream whose window grew or that ended. Stream 0 means the connection's window."""
         if stream == 0:
             self._wake_next_sender()
             return
-        waiting = self._waiting.get(stream)
+        waiting = self._window_waiters.get(stream)
         if waiting is not None and not waiting.done():
             waiting.set_result(None)
 
     def _wake_next_sender(self) -> None:
         """Wake one sender that is waiting for the connection's window. It wakes the next if any capacity remains."""
-        if not self._waiting or self.h2.outbound_flow_control_window <= 0:
+        if not self._window_waiters or self.h2.outbound_flow_control_window <= 0:
             return
-        for number, waiting in self._waiting.items():
-            if not waiting.done() and self._window(number) > 0:
+        for number, waiting in self._window_waiters.items():
+            if not waiting.done() and self._send_window(number) > 0:
                 waiting.set_result(None)
                 return
 
-    def _window(self, stream: int) -> int:
+    def _send_window(self, stream: int) -> int:
         try:
             return self.h2.local_flow_control_window(stream)
         except ProtocolError:
@@ -256,15 +256,15 @@ class HTTP2Connection:
 
     async def close(self) -> None:
         """Send GOAWAY and close the connection."""
-        if not self._writer.transport.is_closing() and not self._said_why:
+        if not self._writer.transport.is_closing() and not self._has_sent_goaway:
             self.h2.close_connection()
             self._writer.write(self.h2.data_to_send())
         await close_writer(self._writer)
 
-    def _end(self) -> None:
+    def _mark_closed(self) -> None:
         self.closed = True
         self.greeted.set()
-        for waiting in list(self._waiting.values()):
+        for waiting in list(self._window_waiters.values()):
             if not waiting.done():
                 waiting.set_exception(ConnectionLost("connection closed"))
 
@@ -273,26 +273,26 @@ class _FrameLengthGuard:
     """Rejects frames by their declared length. h2 checks it only after buffering the whole frame."""
 
     def __init__(self, skip: int) -> None:
-        self._skip = skip
-        self._head = bytearray()
+        self._bytes_to_skip = skip
+        self._frame_header = bytearray()
 
     def feed(self, data: bytes) -> None:
         """Check the frame headers in the next bytes. Raises FrameTooLargeError."""
         at = 0
         while at < len(data):
-            if self._skip:
-                step = min(self._skip, len(data) - at)
-                self._skip -= step
+            if self._bytes_to_skip:
+                step = min(self._bytes_to_skip, len(data) - at)
+                self._bytes_to_skip -= step
                 at += step
                 continue
-            step = FRAME_HEADER_BYTES - len(self._head)
-            self._head += data[at : at + step]
+            step = FRAME_HEADER_BYTES - len(self._frame_header)
+            self._frame_header += data[at : at + step]
             at += step
-            if len(self._head) == FRAME_HEADER_BYTES:
-                self._skip = int.from_bytes(self._head[:3], "big")
-                if self._skip > FRAME_BYTES_MAX:
-                    raise FrameTooLargeError(f"frame of {self._skip} bytes")
-                self._head.clear()
+            if len(self._frame_header) == FRAME_HEADER_BYTES:
+                self._bytes_to_skip = int.from_bytes(self._frame_header[:3], "big")
+                if self._bytes_to_skip > FRAME_BYTES_MAX:
+                    raise FrameTooLargeError(f"frame of {self._bytes_to_skip} bytes")
+                self._frame_header.clear()
 
 
 def text_headers(headers: Sequence[tuple[bytes, bytes]]) -> dict[str, str]:

@@ -47,7 +47,7 @@ class MuxStream:
     def __init__(self, connection: MuxConnection, number: int) -> None:
         self._connection = connection
         self.number = number
-        self._pieces: deque[bytes] = deque()
+        self._received_chunks: deque[bytes] = deque()
         self._finished = False
         self._error: str | None = None
         self._changed: PendingResult[None] | None = None
@@ -64,18 +64,18 @@ class MuxStream:
     @property
     def idle(self) -> bool:
         """Whether the stream is open and has no unread data."""
-        return not self._pieces and not self._finished and self._error is None
+        return not self._received_chunks and not self._finished and self._error is None
 
     async def read(self) -> bytes:
         """Return the received bytes, waiting for at least one, or b"" after the peer's FIN. Raises ConnectionLost."""
-        while not self._pieces:
+        while not self._received_chunks:
             if self._error is not None:
                 raise ConnectionLost(self._error)
             if self._finished:
                 return b""
             await self._wait()
-        data = b"".join(self._pieces) if len(self._pieces) > 1 else self._pieces[0]
-        self._pieces.clear()
+        data = b"".join(self._received_chunks) if len(self._received_chunks) > 1 else self._received_chunks[0]
+        self._received_chunks.clear()
         self._connection.session.consume(self.number, len(data))
         self._connection.wake()
         return data
@@ -131,7 +131,7 @@ class MuxStream:
             self._connection.session.consume(self.number, len(data))
             self.tap(data)
             return
-        self._pieces.append(data)
+        self._received_chunks.append(data)
         self.on_changed()
 
     def on_finished(self) -> None:
@@ -246,10 +246,10 @@ class MuxConnection:
     async def run(self) -> str:
         """Serve the session until either side closes it, then close the connection and return the reason."""
         loop = asyncio.get_running_loop()
-        receiving = loop.create_task(self._receive(), name="yamux receive")
+        receiving = loop.create_task(self._receive_loop(), name="yamux receive")
         self._running = True
         try:
-            await self._send()
+            await self._send_loop()
         except asyncio.CancelledError:
             self._writer.transport.abort()  # on shutdown, do not wait for a peer that is not reading
             raise
@@ -262,7 +262,7 @@ class MuxConnection:
             await close_writer(self._writer)
         return self.session.ended or ""
 
-    async def _receive(self) -> None:
+    async def _receive_loop(self) -> None:
         """Keep reading even if output is blocked. Windows bound the input, and pings must be acknowledged."""
         try:
             data = await self._reader.read(BUFFERED_BYTES_MAX)
@@ -283,7 +283,7 @@ class MuxConnection:
             self._dispatch()
             self.wake()
 
-    async def _send(self) -> None:
+    async def _send_loop(self) -> None:
         session, transport = self.session, self._writer.transport
         while session.ended is None:
             try:
@@ -301,9 +301,9 @@ class MuxConnection:
             except (OSError, ConnectionLost) as error:
                 self.end(f"connection lost: {error}")
                 return
-            await self._sleep()
+            await self._wait_for_output()
 
-    async def _sleep(self) -> None:
+    async def _wait_for_output(self) -> None:
         """Wait until there is output or a deadline has passed."""
         self._wake.clear()
         if self.session.has_output or self.session.ended is not None:

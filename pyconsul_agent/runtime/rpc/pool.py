@@ -80,13 +80,13 @@ class RPCPool:
         self._dialer = dialer
         self._clock = clock
         self._log = log
-        self._idle_s = idle_s
+        self._idle_timeout_s = idle_s
         self._idle_streams_max = idle_streams_max
         self.call_timeout_s = call_timeout_s
         self.prompt_timeout_s = 0.0
         """If positive, the timeout of a `call` that is not a blocking query."""
         self._sessions: dict[ServerAddress, ServerSession] = {}
-        self._dials: dict[ServerAddress, asyncio.Future[ServerSession]] = {}
+        self._pending_dials: dict[ServerAddress, asyncio.Future[ServerSession]] = {}
         self._tasks = TaskOwner(log)
         self._reaping = False
         self.decoder = ReplyDecoder()
@@ -119,7 +119,7 @@ class RPCPool:
 
         If `shared`, equal calls in the same loop iteration are sent as one.
         """
-        session = self.open_session(server) or await self._session(server)
+        session = self.open_session(server) or await self._open_session(server)
         pending: PendingResult[bytes | RPCError] = PendingResult(session.loop)
         timeout_s = timeout_s if timeout_s > 0 else self.call_timeout_s
         call = session.call(method_name, body, timeout_s, pending.set, shared=shared)
@@ -183,13 +183,13 @@ class RPCPool:
 
     # --- sessions -------------------------------------------------------------------------------------------------
 
-    async def _session(self, server: ServerAddress) -> ServerSession:
+    async def _open_session(self, server: ServerAddress) -> ServerSession:
         """Connect to `server` and return the session. Concurrent callers share one connection attempt."""
         if self._closed:
             raise RPCError(netrpc.dial_failed("rpc error: conn pool is shut down"))
-        dial = self._dials.get(server)
+        dial = self._pending_dials.get(server)
         if dial is None:
-            dial = self._dials[server] = asyncio.get_running_loop().create_future()
+            dial = self._pending_dials[server] = asyncio.get_running_loop().create_future()
             dial.add_done_callback(lambda done: done.cancelled() or done.exception())
             task = self._tasks.start_task(self._dial(server, dial), f"dial {server}")
             task.add_done_callback(lambda _: self._on_dial_done(server, dial))
@@ -224,7 +224,7 @@ class RPCPool:
 
         This is a callback, because a task cancelled before it starts never runs its `finally`.
         """
-        del self._dials[server]
+        del self._pending_dials[server]
         if not dial.done():
             dial.set_exception(ConnectionLost("conn pool is shut down"))
 
@@ -253,5 +253,5 @@ class RPCPool:
             await sleep(REAP_INTERVAL_S)
             now = self._clock.monotonic()
             for server, session in list(self._sessions.items()):
-                if not session.in_flight and now - session.last_used >= self._idle_s:
+                if not session.in_flight and now - session.last_used >= self._idle_timeout_s:
                     self.forget(server)

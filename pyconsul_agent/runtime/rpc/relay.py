@@ -36,9 +36,9 @@ class Relay:
         self._pool = pool
         self._log = log
         self._server = server
-        self._retries = retries
+        self._should_retry = retries
         self._count = count
-        self._shared = shared
+        self._shares_calls = shared
         self._current_target: tuple[ServerAddress, ServerSession, float] | None = None
         """The server to call in this turn of the event loop, its session, and the time."""
 
@@ -55,7 +55,7 @@ class Relay:
             pool.loop.call_soon(self._on_iteration_end)
         server, session, now = self._current_target
         done = partial(self._on_reply, server, now, answered)
-        session.call(name, body, pool.prompt_timeout_s or pool.call_timeout_s, done, shared=self._shared)
+        session.call(name, body, pool.prompt_timeout_s or pool.call_timeout_s, done, shared=self._shares_calls)
 
     def _on_iteration_end(self) -> None:
         self._current_target = None
@@ -66,7 +66,7 @@ class Relay:
         try:
             if isinstance(outcome, bytes):
                 self._count(1, False)
-            elif self._retries(server, outcome, self._pool.loop.time() - began) or isinstance(outcome, Unsent):
+            elif self._should_retry(server, outcome, self._pool.loop.time() - began) or isinstance(outcome, Unsent):
                 answered(None)
                 return
             else:

@@ -39,9 +39,9 @@ class ServedSession:
         self.name = f"{peer[0]}:{peer[1]}"
         self.loop = asyncio.get_running_loop()
         self.scanner = netrpc.WholeValueCheck()
-        self._served: dict[_ServedStream, None] = {}
-        self._ending: dict[asyncio.Future[None], None] = {}
-        self._waiting: deque[MuxStream] = deque()
+        self._active_streams: dict[_ServedStream, None] = {}
+        self._ending_jobs: dict[asyncio.Future[None], None] = {}
+        self._queued_streams: deque[MuxStream] = deque()
         self._connection = MuxConnection(reader, writer, is_client=False, clock=clock, on_stream=self._on_opened)
 
     async def run(self) -> None:
@@ -49,17 +49,17 @@ class ServedSession:
         try:
             self.requests.log.debug("RPC session over", peer=self.name, reason=await self._connection.run())
         finally:
-            await asyncio.gather(*self._ending, return_exceptions=True)
+            await asyncio.gather(*self._ending_jobs, return_exceptions=True)
 
     def _on_opened(self, stream: MuxStream) -> None:
-        if len(self._served) >= self.requests.limits.streams_per_session_max:
-            self._waiting.append(stream)  # bounded by the accept backlog of the session
-            stream.on_lost = lambda: self._waiting.remove(stream)
+        if len(self._active_streams) >= self.requests.limits.streams_per_session_max:
+            self._queued_streams.append(stream)  # bounded by the accept backlog of the session
+            stream.on_lost = lambda: self._queued_streams.remove(stream)
             return
         stream.on_lost = None
         self._connection.accept(stream)
         if self.requests.streams.try_acquire(self.peer[0]):
-            self._served[served := _ServedStream(self, stream)] = None
+            self._active_streams[served := _ServedStream(self, stream)] = None
             served.listen()
         else:
             self.requests.log.warn("stream limit reached", peer=self.name)
@@ -68,17 +68,17 @@ class ServedSession:
     def release_stream(self, served: _ServedStream, job: inline.Job | None = None) -> None:
         """Release a stream that has ended, and cancel `job`, its request in progress."""
         if job is not None and job.cancel():
-            self._ending[job] = None
-            job.add_done_callback(self._ending.pop)
-        if served in self._served:
-            del self._served[served]
+            self._ending_jobs[job] = None
+            job.add_done_callback(self._ending_jobs.pop)
+        if served in self._active_streams:
+            del self._active_streams[served]
             self.requests.streams.release(self.peer[0])
-            if self._waiting:
-                self.loop.call_soon(self._admit)
+            if self._queued_streams:
+                self.loop.call_soon(self._admit_queued)
 
-    def _admit(self) -> None:
-        while self._waiting and len(self._served) < self.requests.limits.streams_per_session_max:
-            self._on_opened(self._waiting.popleft())
+    def _admit_queued(self) -> None:
+        while self._queued_streams and len(self._active_streams) < self.requests.limits.streams_per_session_max:
+            self._on_opened(self._queued_streams.popleft())
 
 
 class _ServedStream:
@@ -98,14 +98,14 @@ class _ServedStream:
         if self._stream.idle:
             self._stream.tap = self._on_received
         elif self._stream.broken is None:
-            self._start(b"")
+            self._start_job(b"")
 
     def _on_received(self, data: bytes) -> None:
         # Anything that arrives before the response is sent waits in the stream, which keeps requests in order.
         self._stream.tap = None
         shortcut = self._session.shortcut
         if shortcut is None or (call := netrpc.split_request(data)) is None:
-            self._start(data)
+            self._start_job(data)
             return
         self._request = data
         self._echoed, name, body = call
@@ -116,13 +116,13 @@ class _ServedStream:
         if self._stream.broken is not None:
             return
         if outcome is None:
-            self._start(request)
+            self._start_job(request)
         elif self._stream.answer(netrpc.echo_response(self._echoed, outcome)):
             self._stream.tap = self._on_received
         else:
-            self._start(b"")
+            self._start_job(b"")
 
-    def _start(self, data: bytes) -> None:
+    def _start_job(self, data: bytes) -> None:
         self._job = inline.start(self._session.loop, self._serve(data))
 
     def _on_lost(self) -> None:

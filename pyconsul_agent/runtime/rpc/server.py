@@ -56,12 +56,12 @@ class RPCServer:
         anonymous: RequestDispatcher | None = None,
     ) -> None:
         """Create a server. `accepted` is called for each connection. `anonymous` serves peers with no certificate."""
-        self._accepted = accepted
+        self._on_accepted = accepted
         self._net = net
         self._clock = clock
         self._log = log
         self._service = service
-        self._plain = plain
+        self._fast_path = plain
         self._anonymous = anonymous
         self._acceptor = Acceptor(tls or AgentTLS(), log, clock, datacenter=datacenter)
         self._limits = limits or RPCLimits()
@@ -72,12 +72,12 @@ class RPCServer:
         given = ((FirstByte.RAFT, raft_accept), (FirstByte.SNAPSHOT, snapshot), (FirstByte.GRPC, grpc))
         self._handlers.update({byte: handler for byte, handler in given if handler is not None})
         self._tasks = TaskOwner(log)
-        self._callers: set[asyncio.StreamWriter] = set()
+        self._caller_connections: set[asyncio.StreamWriter] = set()
         """The connections that carry calls or subscriptions."""
         self._listener: Listener | None = None
         self.limit_log = LimitLog(clock.monotonic, log.warn, "connection limit reached")
         self._connections = PeerQuotas(self._limits.connections_max, self._limits.connections_per_client_max)
-        self._requests = RequestProcessor(self._limits, log)
+        self._request_processor = RequestProcessor(self._limits, log)
 
     @property
     def connection_count(self) -> int:
@@ -109,7 +109,7 @@ class RPCServer:
 
     def abort_callers(self) -> None:
         """Abort the connections that carry calls or subscriptions. Raft connections stay open."""
-        for writer in list(self._callers):
+        for writer in list(self._caller_connections):
             writer.transport.abort()
 
     def _protocol(self) -> asyncio.BaseProtocol:
@@ -121,11 +121,11 @@ class RPCServer:
             self.limit_log.record_hit(peer[0], "limits.rpc_max_conns_per_client")
             writer.transport.abort()
             return
-        self._accepted()
+        self._on_accepted()
         task = self._tasks.start_task(self._serve_connection(reader, writer, peer), f"rpc {peer[0]}:{peer[1]}")
-        task.add_done_callback(lambda _: self._on_over(writer, peer))
+        task.add_done_callback(lambda _: self._release_connection(writer, peer))
 
-    def _on_over(self, writer: asyncio.StreamWriter, peer: Address) -> None:
+    def _release_connection(self, writer: asyncio.StreamWriter, peer: Address) -> None:
         """Release a connection. It is a callback, since a task cancelled before it starts never runs its `finally`."""
         self._connections.release(peer[0])
         if not writer.transport.is_closing():
@@ -140,7 +140,7 @@ class RPCServer:
             if accepted is not None:
                 writer = accepted.writer
                 if accepted.protocol != FirstByte.RAFT:
-                    self._callers.add(writer)
+                    self._caller_connections.add(writer)
                 await self._serve_protocol(accepted, peer)
         except TimeoutError:
             self._log.debug("timed out reading a message", peer=text)
@@ -151,7 +151,7 @@ class RPCServer:
         except Exception as error:
             self._log.error("RPC connection failed", peer=text, error=f"{type(error).__name__}: {error}")
         finally:
-            self._callers.discard(writer)
+            self._caller_connections.discard(writer)
         await close_writer(writer)
 
     async def _serve_protocol(self, accepted: AcceptedConnection, peer: Address) -> None:
@@ -181,11 +181,13 @@ class RPCServer:
             return
         protocol.on_lost = serving.cancel
         try:
-            await self._requests.serve_all(service, read, write, peer)
+            await self._request_processor.serve_all(service, read, write, peer)
         finally:
             protocol.on_lost = None
 
     # --- net/rpc in yamux streams ---------------------------------------------------------------------------------
 
     async def _serve_mux(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, peer: Address) -> None:
-        await ServedSession(self._requests, self._service, self._plain, reader, writer, peer, self._clock).run()
+        await ServedSession(
+            self._request_processor, self._service, self._fast_path, reader, writer, peer, self._clock
+        ).run()

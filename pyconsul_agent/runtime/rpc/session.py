@@ -48,12 +48,12 @@ class ServerSession:
         self._idle: list[MuxStream] = []
         self._sequence = 0
         self._unsent: dict[Hashable, Call] = {}
-        self._is_due = False
+        self._is_send_scheduled = False
         self._deadlines: dict[Call, float] = {}
         self._timer: asyncio.TimerHandle | None = None
         """A single timeout timer shared by all calls. It is not cancelled when they complete."""
         self._timer_due = 0.0
-        self._burst_end: asyncio.TimerHandle | None = None
+        self._burst_timer: asyncio.TimerHandle | None = None
         connection.on_room = self._send_soon
 
     @property
@@ -65,7 +65,7 @@ class ServerSession:
         """Abort the connection. Calls in flight fail."""
         self.connection.abort()
         self._send()
-        for timer in (self._timer, self._burst_end):
+        for timer in (self._timer, self._burst_timer):
             if timer is not None:
                 timer.cancel()
 
@@ -79,17 +79,17 @@ class ServerSession:
             self._send()
         call = Call(self, name, body, timeout_s, done)
         unsent[(name, body) if shared else call] = call
-        if not self._is_due:
+        if not self._is_send_scheduled:
             self._send_soon()
         return call
 
     def _send_soon(self) -> None:
-        if self._unsent and not self._is_due:
-            self._is_due = True
+        if self._unsent and not self._is_send_scheduled:
+            self._is_send_scheduled = True
             self.loop.call_soon(self._on_iteration_end)
 
     def _on_iteration_end(self) -> None:
-        self._is_due = False
+        self._is_send_scheduled = False
         if self._unsent:
             self._send()
 
@@ -113,7 +113,7 @@ class ServerSession:
     def _start_call(self, call: Call, now: float) -> bool:
         self._sequence += 1
         header = netrpc.encode_request(self._sequence, call.name, b"")
-        if (stream := self._idle_stream()) is not None:
+        if (stream := self._take_idle_stream()) is not None:
             self.connection.session.send_short(stream.number, header + call.body)
         elif self.connection.session.can_open:
             stream = self.connection.open(header + call.body)
@@ -134,8 +134,8 @@ class ServerSession:
             stream.finish()
         else:
             self._idle.append(stream)
-        if self._burst_end is None and len(self._idle) > self._idle_streams_max:
-            self._burst_end = self.loop.call_later(BURST_S, self._end_burst)
+        if self._burst_timer is None and len(self._idle) > self._idle_streams_max:
+            self._burst_timer = self.loop.call_later(BURST_S, self._end_burst)
         self._on_call_done(call)
         call.deliver(received_error(netrpc.call_failed(error), code) if error else body)
 
@@ -155,16 +155,16 @@ class ServerSession:
         call.deliver(error)
 
     def _end_burst(self) -> None:
-        self._burst_end = None
+        self._burst_timer = None
         while len(self._idle) > self._idle_streams_max:
             self._idle.pop(0).finish()
 
     def _arm(self, deadline: float) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        self._timer, self._timer_due = self.loop.call_at(deadline, self._expire), deadline
+        self._timer, self._timer_due = self.loop.call_at(deadline, self._expire_calls), deadline
 
-    def _expire(self) -> None:
+    def _expire_calls(self) -> None:
         self._timer, now = None, max(self.loop.time(), self._timer_due)
         for call, deadline in list(self._deadlines.items()):
             if deadline <= now:
@@ -172,7 +172,7 @@ class ServerSession:
         if self._deadlines:
             self._arm(min(self._deadlines.values()))
 
-    def _idle_stream(self) -> MuxStream | None:
+    def _take_idle_stream(self) -> MuxStream | None:
         while self._idle:
             stream = self._idle.pop()
             if stream.idle:
@@ -200,11 +200,11 @@ class ServerSession:
 class Call:
     """One request, and the callers that wait for its reply."""
 
-    __slots__ = ("_messages", "_session", "_success", "askers", "body", "name", "stream", "timeout_s")
+    __slots__ = ("_reply_reader", "_session", "_success", "askers", "body", "name", "stream", "timeout_s")
 
     def __init__(self, session: ServerSession, name: str, body: bytes, timeout_s: float, done: DoneCallback) -> None:
         self._session = session
-        self._messages: MessageReader[ResponseHeader] | None = None
+        self._reply_reader: MessageReader[ResponseHeader] | None = None
         self.stream: MuxStream | None = None
         self.name = name
         self.body = body
@@ -232,17 +232,17 @@ class Call:
     def _on_received(self, data: bytes) -> None:
         session, stream = self._session, self.stream
         assert stream is not None, "sent"
-        if self._messages is None:
+        if self._reply_reader is None:
             if data.startswith(self._success) and session.scanner.is_whole(body := data[len(self._success) :]):
                 session.complete_call(self, stream, "", body)
                 return
-            self._messages = MessageReader(ResponseHeader)
+            self._reply_reader = MessageReader(ResponseHeader)
         try:
             if not data:
                 raise ConnectionLost("EOF")
-            self._messages.feed(data)
-            answer = self._messages.next()
-            if answer is not None and self._messages.in_message:
+            self._reply_reader.feed(data)
+            answer = self._reply_reader.next()
+            if answer is not None and self._reply_reader.in_message:
                 raise DecodeError("unexpected bytes after the response")
         except (ConnectionLost, DecodeError) as error:
             session.fail_call(self, error)

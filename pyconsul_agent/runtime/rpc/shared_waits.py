@@ -38,7 +38,7 @@ class _NoReply(Enum):
     """The waiting caller should keep waiting, because the first caller was cancelled or timed out without a change."""
 
 
-class _Follower:
+class _Waiter:
     """A caller that waits for an identical call in flight. `woken` receives the reply, or a `_NoReply`."""
 
     __slots__ = ("woken",)
@@ -56,11 +56,11 @@ class SharedBlockingQueries:
 
     def __init__(self, call: Call, draw: random.Random) -> None:
         self._call = call
-        self._draw = draw
-        self._followers: dict[tuple[str, bytes], dict[_Follower, None]] = {}
+        self._random = draw
+        self._waiters: dict[tuple[str, bytes], dict[_Waiter, None]] = {}
         """The additional callers that are waiting on each in-flight call."""
         self._deadlines = Deadlines()
-        self._wakes = WakeQueue()
+        self._wake_queue = WakeQueue()
 
     def call(self, method: Method[Any, Any], request: Any) -> Coroutine[Any, Any, Any]:
         """Make a call, sharing it if it is a blocking query."""
@@ -72,9 +72,9 @@ class SharedBlockingQueries:
         key, now = (method.name, msgpack.encode(request)), asyncio.get_running_loop().time
         wait_s = seconds(request.max_query_time if request.max_query_time > 0 else WAIT_DEFAULT)
         deadline = now() + wait_s
-        while (followers := self._followers.get(key)) is not None:
-            followers[follower := _Follower()] = None
-            instant = self._deadlines.add(follower, deadline + self._draw.random() * wait_s / JITTER_FRACTION)
+        while (followers := self._waiters.get(key)) is not None:
+            followers[follower := _Waiter()] = None
+            instant = self._deadlines.add(follower, deadline + self._random.random() * wait_s / JITTER_FRACTION)
             try:
                 outcome = await follower.woken
             finally:
@@ -85,13 +85,13 @@ class SharedBlockingQueries:
             if outcome is _NoReply.READ_NOW or now() >= deadline:
                 return await self._call(method, _non_blocking(request))
             request = replace(request, max_query_time=duration(deadline - now()) or Duration(1))
-        followers = self._followers[key] = {}
+        followers = self._waiters[key] = {}
         outcome = _NoReply.READ_NOW
         try:
             try:
                 reply = await self._call(method, request)
             finally:
-                del self._followers[key]
+                del self._waiters[key]
             # A call that returns early with the same index indicates a restore, or servers with a shorter wait limit.
             has_news = getattr(reply, "index", 0) != request.min_query_index or now() < deadline
             if not has_news:
@@ -112,7 +112,7 @@ class SharedBlockingQueries:
             raise
         finally:
             for follower in list(followers):
-                self._wakes.wake(partial(follower.woken.set, outcome))
+                self._wake_queue.wake(partial(follower.woken.set, outcome))
 
 
 def _non_blocking(request: QueryOptions) -> QueryOptions:

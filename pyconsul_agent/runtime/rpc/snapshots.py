@@ -43,7 +43,7 @@ class SnapshotPort:
     """Serves snapshot connections, whose first byte is 5."""
 
     def __init__(self, answer: SnapshotHandler, log: Log) -> None:
-        self._answer = answer
+        self._handler = answer
         self._log = log
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, peer: Address) -> None:
@@ -53,7 +53,7 @@ class SnapshotPort:
         request = msgpack.decode(SnapshotRequest, head)
         body = _read_pieces(reader, rest)
         try:
-            answer = await self._answer(request, body)
+            answer = await self._handler(request, body)
         except ConsulError as error:
             self._log.error("snapshot request failed", peer=f"{peer[0]}:{peer[1]}", op=request.op, error=str(error))
             await _write(writer, msgpack.encode(SnapshotResponse(error=str(error))))
