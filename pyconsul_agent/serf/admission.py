@@ -29,7 +29,7 @@ class Admission:
         `networks` lists the allowed CIDRs, or is None for any. Raises ValueError for an invalid one.
         """
         self._veto = veto
-        self._networks = (
+        self._allowed_networks = (
             None if networks is None else [ipaddress.ip_network(network, strict=False) for network in networks]
         )
 
@@ -50,10 +50,10 @@ class Admission:
 
     def address_allowed(self, address: str) -> bool:
         """Return whether the configuration allows members at this address."""
-        if self._networks is None:
+        if self._allowed_networks is None:
             return True
         ip = ipaddress.ip_address(address)
-        return any(ip in network for network in self._networks if network.version == ip.version)
+        return any(ip in network for network in self._allowed_networks if network.version == ip.version)
 
 
 def same_identity(old_meta: bytes | None, new_meta: bytes | None) -> bool:

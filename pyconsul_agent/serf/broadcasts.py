@@ -23,7 +23,7 @@ class Broadcasts:
         mult = config.retransmit_mult
         self.intents, self.queries, self.events = (TransmitLimitedQueue(mult) for _ in range(3))
         self._queues = (self.intents, self.queries, self.events)
-        self._tickets: dict[int, float] = {}  # ticket -> deadline for its transmissions
+        self._ticket_deadlines: dict[int, float] = {}  # ticket -> deadline for its transmissions
         self._ticket_count = 0
 
     def __len__(self) -> int:
@@ -49,17 +49,17 @@ class Broadcasts:
 
     def announce(self, message: bytes, ticket: int, now: float) -> None:
         """Queue one of this node's intents. An `IntentSent` with the ticket follows."""
-        self._tickets[ticket] = now + self._config.broadcast_timeout_s
+        self._ticket_deadlines[ticket] = now + self._config.broadcast_timeout_s
         self.intents.queue(message, ticket=ticket)
 
     @property
     def is_awaited(self) -> bool:
         """Whether any sender is waiting on a ticket."""
-        return bool(self._tickets)
+        return bool(self._ticket_deadlines)
 
     def next_deadline(self) -> float | None:
         """Return when the first ticket times out."""
-        return min(self._tickets.values()) if self._tickets else None
+        return min(self._ticket_deadlines.values()) if self._ticket_deadlines else None
 
     def sent(self) -> list[IntentSent]:
         """Return an `IntentSent` for each awaited message that has left its queue since the last call."""
@@ -67,20 +67,20 @@ class Broadcasts:
             IntentSent(ticket, timed_out=False)
             for queue in (self.intents, self.events, self.queries)
             for ticket in queue.take_finished()
-            if self._tickets.pop(ticket, None) is not None
+            if self._ticket_deadlines.pop(ticket, None) is not None
         ]
 
     def expired(self, now: float) -> list[IntentSent]:
         """Return an `IntentSent` for each ticket that has timed out."""
-        late = [ticket for ticket, deadline in self._tickets.items() if deadline <= now]
+        late = [ticket for ticket, deadline in self._ticket_deadlines.items() if deadline <= now]
         for ticket in late:
-            del self._tickets[ticket]
+            del self._ticket_deadlines[ticket]
         return [IntentSent(ticket, timed_out=True) for ticket in late]
 
     def give_up(self) -> list[IntentSent]:
         """Complete all tickets, because no member is left to receive the messages."""
-        tickets = list(self._tickets)
-        self._tickets.clear()
+        tickets = list(self._ticket_deadlines)
+        self._ticket_deadlines.clear()
         return [IntentSent(ticket, timed_out=False) for ticket in tickets]
 
     # --- bounds ---------------------------------------------------------------------------------------------------

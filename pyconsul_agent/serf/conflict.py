@@ -51,7 +51,7 @@ class NameConflicts:
         self.taken_by: Address | None = None
         """The address of another node with this node's name, or None if the last join found none."""
         self._name = name
-        self._ask_owner = ask_owner
+        self._query_name_owner = ask_owner
         self._emit = emit
         self._vote: NameVote | None = None
 
@@ -86,10 +86,10 @@ class NameConflicts:
                 self._emit(log_line(LogLevel.INFO, text, answers=vote.answers, agreed=vote.agreed))
 
     def _start_name_vote(self, me: Node, now: float) -> None:
-        if self._ask_owner is None or self._vote is not None:
+        if self._query_name_owner is None or self._vote is not None:
             return
         try:
-            number = self._ask_owner(me, now)
+            number = self._query_name_owner(me, now)
         except ValueError as error:
             self._emit(log_line(LogLevel.ERROR, "failed to start the name conflict query", error=str(error)))
             return

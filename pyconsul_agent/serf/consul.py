@@ -148,23 +148,23 @@ def parse_server(member: Member) -> ServerInfo | None:
     if tags.get("role") != ROLE_SERVER:
         return None
     build = parse_version(tags.get("build", ""))
-    port, protocol = _number(tags.get("port")), _number(tags.get("vsn"))
+    port, protocol = _parse_int(tags.get("port")), _parse_int(tags.get("vsn"))
     if build is None or port is None or protocol is None:
         return None
     optional: dict[str, int] = {}
     for name in ("expect", "raft_vsn", "wan_join_port"):
-        number = _number(tags[name]) if name in tags else 0
+        number = _parse_int(tags[name]) if name in tags else 0
         if number is None:
             return None
         optional[name] = number
     features: dict[str, int] = {}
     for name, text in tags.items():
         if name.startswith(_FEATURE_PREFIX):
-            number = _number(text)
+            number = _parse_int(text)
             if number is None:
                 return None
             features[name.removeprefix(_FEATURE_PREFIX)] = number
-        elif name.startswith(_SEGMENT_PREFIX) and _number(text.rpartition(":")[2]) is None:
+        elif name.startswith(_SEGMENT_PREFIX) and _parse_int(text.rpartition(":")[2]) is None:
             return None
     return ServerInfo(
         name=member.name,
@@ -191,7 +191,7 @@ def parse_server(member: Member) -> ServerInfo | None:
 
 def grpc_ports(member: Member) -> dict[str, str]:
     """Return the gRPC ports that a newer server announces, by tag."""
-    return {name: str(port) for name in GRPC_PORT_TAGS if (port := _number(member.tags.get(name)) or 0) > 0}
+    return {name: str(port) for name in GRPC_PORT_TAGS if (port := _parse_int(member.tags.get(name)) or 0) > 0}
 
 
 def client_datacenter(member: Member) -> str | None:
@@ -199,7 +199,7 @@ def client_datacenter(member: Member) -> str | None:
     return member.tags.get("dc", "") if member.tags.get("role") == ROLE_CLIENT else None
 
 
-def _number(text: str | None) -> int | None:
+def _parse_int(text: str | None) -> int | None:
     return int(text) if text is not None and text.isascii() and _NUMBER.fullmatch(text) else None
 
 
@@ -242,7 +242,7 @@ class LanRules(Record):
                 reason = None if failed else self._id_conflict(member, node_id, seen)
                 if reason is not None:
                     return reason
-            reason = self._wrong_place(member)
+            reason = self._placement_error(member)
             if reason is not None:
                 return reason
         return None
@@ -257,7 +257,7 @@ class LanRules(Record):
         other = seen.setdefault(node_id, member.name)
         return f"{text} member '{other}'" if other != member.name else None
 
-    def _wrong_place(self, member: Member) -> str | None:
+    def _placement_error(self, member: Member) -> str | None:
         server, client_dc = parse_server(member), client_datacenter(member)
         datacenter = server.datacenter if server is not None else client_dc
         if datacenter is None:

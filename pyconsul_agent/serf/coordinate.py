@@ -86,9 +86,9 @@ class CoordinateClient:
 
     def __init__(self, rng: random.Random, start: VivaldiCoordinate | None = None) -> None:
         self._rng = rng
-        self._me = start or new_coordinate()
+        self._coordinate = start or new_coordinate()
         self._origin = new_coordinate()
-        self._samples = [0.0] * ADJUSTMENT_WINDOW
+        self._adjustment_samples = [0.0] * ADJUSTMENT_WINDOW
         self._sample_index = 0
         self._latencies: dict[str, tuple[float, ...]] = {}
         self._cache: dict[str, array[float]] = {}  # raw doubles use a third of the memory
@@ -97,7 +97,7 @@ class CoordinateClient:
     @property
     def coordinate(self) -> VivaldiCoordinate:
         """This node's current coordinate."""
-        return self._me
+        return self._coordinate
 
     def cached(self, node: str) -> VivaldiCoordinate | None:
         """Return the coordinate that `node` last reported."""
@@ -112,9 +112,9 @@ class CoordinateClient:
 
         If this raises CoordinateError, nothing has changed.
         """
-        if len(other.vec or ()) != len(self._me.vec or ()):
+        if len(other.vec or ()) != len(self._coordinate.vec or ()):
             raise CoordinateError("dimensions aren't compatible")
-        if not is_valid(other) or not math.isfinite(_raw_distance(self._me, other)):
+        if not is_valid(other) or not math.isfinite(_raw_distance(self._coordinate, other)):
             raise CoordinateError("coordinate is invalid")
         if not 0.0 <= rtt_s <= RTT_MAX_S:
             raise CoordinateError(
@@ -126,11 +126,11 @@ class CoordinateClient:
         self._update_vivaldi(other, rtt_s)
         self._update_adjustment(other, rtt_s)
         self._update_gravity()
-        if not is_valid(self._me):
+        if not is_valid(self._coordinate):
             self.resets += 1
-            self._me = new_coordinate()
+            self._coordinate = new_coordinate()
         self._cache[node] = array("d", (other.error, other.adjustment, other.height, *(other.vec or ())))
-        return self._me
+        return self._coordinate
 
     def forget(self, node: str) -> None:
         """Discard the samples and coordinate of a node that is gone from the pool."""
@@ -142,41 +142,43 @@ class CoordinateClient:
         return sorted(samples)[len(samples) // 2]
 
     def _update_vivaldi(self, other: VivaldiCoordinate, rtt_s: float) -> None:
-        distance = distance_s(self._me, other)
+        distance = distance_s(self._coordinate, other)
         rtt_s = max(rtt_s, ZERO)
         wrongness = abs(distance - rtt_s) / rtt_s
-        total_error = max(self._me.error + other.error, ZERO)
-        weight = self._me.error / total_error
-        error = min(CE * weight * wrongness + self._me.error * (1.0 - CE * weight), ERROR_MAX)
+        total_error = max(self._coordinate.error + other.error, ZERO)
+        weight = self._coordinate.error / total_error
+        error = min(CE * weight * wrongness + self._coordinate.error * (1.0 - CE * weight), ERROR_MAX)
         force = CC * weight * (rtt_s - distance)
         vec, height = self._apply_force(force, other)
-        self._me = VivaldiCoordinate(vec=vec, error=error, adjustment=self._me.adjustment, height=height)
+        self._coordinate = VivaldiCoordinate(
+            vec=vec, error=error, adjustment=self._coordinate.adjustment, height=height
+        )
 
     def _update_adjustment(self, other: VivaldiCoordinate, rtt_s: float) -> None:
-        self._samples[self._sample_index] = rtt_s - _raw_distance(self._me, other)
+        self._adjustment_samples[self._sample_index] = rtt_s - _raw_distance(self._coordinate, other)
         self._sample_index = (self._sample_index + 1) % ADJUSTMENT_WINDOW
         total = 0.0
-        for sample in self._samples:
+        for sample in self._adjustment_samples:
             total += sample
         adjustment = total / (2.0 * ADJUSTMENT_WINDOW)
-        me = self._me
-        self._me = VivaldiCoordinate(vec=me.vec, error=me.error, adjustment=adjustment, height=me.height)
+        me = self._coordinate
+        self._coordinate = VivaldiCoordinate(vec=me.vec, error=me.error, adjustment=adjustment, height=me.height)
 
     def _update_gravity(self) -> None:
-        distance = distance_s(self._origin, self._me)
+        distance = distance_s(self._origin, self._coordinate)
         vec, height = self._apply_force(-1.0 * (distance / GRAVITY_RHO) ** 2.0, self._origin)
-        me = self._me
-        self._me = VivaldiCoordinate(vec=vec, error=me.error, adjustment=me.adjustment, height=height)
+        me = self._coordinate
+        self._coordinate = VivaldiCoordinate(vec=vec, error=me.error, adjustment=me.adjustment, height=height)
 
     def _apply_force(self, force: float, other: VivaldiCoordinate) -> tuple[tuple[float, ...], float]:
-        unit, magnitude = self._direction(self._me.vec or (), other.vec or ())
-        vec = tuple(x + u * force for x, u in zip(self._me.vec or (), unit, strict=True))
-        height = self._me.height
+        unit, magnitude = self._unit_vector(self._coordinate.vec or (), other.vec or ())
+        vec = tuple(x + u * force for x, u in zip(self._coordinate.vec or (), unit, strict=True))
+        height = self._coordinate.height
         if magnitude > ZERO:
             height = max((height + other.height) * force / magnitude + height, HEIGHT_MIN)
         return vec, height
 
-    def _direction(self, a: Sequence[float], b: Sequence[float]) -> tuple[list[float], float]:
+    def _unit_vector(self, a: Sequence[float], b: Sequence[float]) -> tuple[list[float], float]:
         """Return the unit vector from `b` to `a` and their distance, or a random direction and 0 if they coincide."""
         difference = _difference(a, b)
         magnitude = _magnitude(difference)

@@ -100,9 +100,9 @@ class Serf:
         emit = self._effects.append
         self._events = UserEvents(emit)
         self._intents = IntentHandler(name, self._table, self._broadcasts, emit)
-        ask_owner = self._ask_owner if config.resolve_name_conflicts else None
-        self._names = NameConflicts(name, ask_owner, emit)
-        self._queries = QueryHandler(name, self._table, rng, self._names.filter_effect)
+        ask_owner = self._query_name_owner if config.resolve_name_conflicts else None
+        self._name_conflicts = NameConflicts(name, ask_owner, emit)
+        self._queries = QueryHandler(name, self._table, rng, self._name_conflicts.filter_effect)
         self._queries.answers_key_queries = config.answers_key_queries
         self._coalescer = Coalescer(
             config.coalesce_period_s,
@@ -114,12 +114,12 @@ class Serf:
         """The name and address of another member with this node's ID, or None if the last join found none."""
         self._now = 0.0
         self._joins_ignoring_old = 0
-        self._recorder: SnapshotRecorder | None = None
+        self._snapshot_recorder: SnapshotRecorder | None = None
         self._reconnector = Reconnector(config, self._table, rng)
-        self._rounds = PeriodicSchedule()
+        self._schedule = PeriodicSchedule()
         self._started_at = 0.0
         if snapshot is not None:
-            self._recorder = SnapshotRecorder(config, snapshot, snapshot_bytes)
+            self._snapshot_recorder = SnapshotRecorder(config, snapshot, snapshot_bytes)
             self._table.lost = {node: to for node, to in known_addresses(snapshot).items() if node != name}
             self._table.clock.witness(snapshot.clock)
             self._events.clock.witness(snapshot.event_clock)
@@ -140,13 +140,13 @@ class Serf:
             "leavers": LEAVERS_INTERVAL_S,
             "queues": config.queue_check_interval_s,
         }
-        if self._recorder is not None:
+        if self._snapshot_recorder is not None:
             intervals_s["snapshot"] = config.snapshot_interval_s
-        self._rounds.start(intervals_s, now)
+        self._schedule.start(intervals_s, now)
 
     def take(self) -> list[SerfEffect]:
         """Return the effects since the last call, in order."""
-        self._collect()
+        self._collect_effects()
         if self._coalescer.is_on:
             self._effects[:] = self._coalescer.apply(self._effects, self._now)
         if not self._effects:
@@ -157,7 +157,7 @@ class Serf:
 
     def next_deadline(self) -> float | None:
         """Return when `tick` must next be called, or None before `start`."""
-        due = self._rounds.next_due
+        due = self._schedule.next_due
         waiting = self._coalescer.next_deadline() if self._coalescer.is_on else None
         if waiting is not None:
             due = waiting if due is None else min(due, waiting)
@@ -176,7 +176,7 @@ class Serf:
             return
         self._table.prune_due(now)
         self._queries.expire(now)
-        is_due = self._rounds.take_due
+        is_due = self._schedule.take_due
         if is_due("reap", now):
             self._table.reap(now)
             if now - self._started_at > self.config.reconnect_timeout_s:
@@ -206,24 +206,24 @@ class Serf:
             case NotifyUpdate(node):
                 self._table.handle_update(node)
             case NotifyConflict(existing, other):
-                self._names.on_conflict(existing, other, now)
+                self._name_conflicts.on_conflict(existing, other, now)
             case Deliver(data):
                 self.receive(data, now)
             case MergeRemoteState(data, join):
-                self._merge(data, join, now)
+                self._merge_remote_state(data, join, now)
             case PingComplete(node, rtt_s, payload):
                 self._ping_complete(node, rtt_s, payload)
             case _:
                 return
-        self._collect()
+        self._collect_effects()
 
-    def _collect(self) -> None:
+    def _collect_effects(self) -> None:
         """Collect the pending output of the subcomponents as effects."""
         if self._table.changes:
             for change in self._table.changes:
                 self._effects.append(change)
-                if self._recorder is not None:
-                    self._recorder.member_event(change)
+                if self._snapshot_recorder is not None:
+                    self._snapshot_recorder.member_event(change)
                 if change.kind is MemberEventKind.REAP:
                     self._coordinates.forget(change.member.name)
             self._table.changes.clear()
@@ -262,7 +262,7 @@ class Serf:
             case _:
                 self._log(LogLevel.WARN, "ignored a serf message whose type is valid only as a payload", type=data[0])
 
-    def _merge(self, data: bytes, join: bool, now: float) -> None:
+    def _merge_remote_state(self, data: bytes, join: bool, now: float) -> None:
         try:
             state = decode_as(PushPullState, data)
         except DecodeError as error:
@@ -310,7 +310,7 @@ class Serf:
             self._broadcasts.queries.queue(data)
         return query.id
 
-    def _ask_owner(self, me: Node, now: float) -> int:
+    def _query_name_owner(self, me: Node, now: float) -> int:
         """Ask all members which node owns this node's name."""
         timeout_s = self.query_timeout_s(len(self._table.records))
         return self.ask(CONFLICT_QUERY, me.name.encode("utf-8", TEXT_ERRORS), now, timeout_s=timeout_s)
@@ -333,7 +333,7 @@ class Serf:
 
     def name_is_free(self) -> None:
         """Record that no other node is using this node's name."""
-        self._names.taken_by = None
+        self._name_conflicts.taken_by = None
 
     def finish_join(self, count: int, now: float) -> None:
         """Finish a join that reached `count` members."""
@@ -344,8 +344,8 @@ class Serf:
     def begin_leave(self, now: float) -> int:
         """Announce the leave, and return a ticket for `IntentSent`. After that effect, the caller makes Swim leave."""
         self._intents.state = SerfState.LEAVING
-        if self._recorder is not None:
-            self._recorder.leave()
+        if self._snapshot_recorder is not None:
+            self._snapshot_recorder.leave()
         return self._intents.announce_leave(self.name, now, prune=False)
 
     def finish_leave(self) -> None:
@@ -374,16 +374,16 @@ class Serf:
     def forget_broadcasts(self) -> None:
         """Discard all pending broadcasts, for simulations that start with an established pool."""
         self._broadcasts.forget()
-        self._collect()
+        self._collect_effects()
 
     def flush_snapshot(self) -> None:
         """Emit the pending changes to the snapshot file."""
-        if self._recorder is None:
+        if self._snapshot_recorder is None:
             return
-        self._collect()
+        self._collect_effects()
         clocks = (self._table.clock, self._events.clock, self._queries.clock)
-        self._recorder.clocks(*(clock.time - 1 for clock in clocks))
-        write = self._recorder.flush()
+        self._snapshot_recorder.clocks(*(clock.time - 1 for clock in clocks))
+        write = self._snapshot_recorder.flush()
         if write is not None:
             self._effects.append(write)
 
@@ -455,7 +455,7 @@ class Serf:
     @property
     def name_taken_by(self) -> Address | None:
         """The address of another node with this node's name, or None if the last join found none."""
-        return self._names.taken_by
+        return self._name_conflicts.taken_by
 
     def members(self) -> list[Member]:
         """Return all known members sorted by name, including failed and left ones."""

@@ -34,7 +34,7 @@ class UserEvents:
         self.clock = LamportClock()
         self.min_time = 0
         """The Lamport time before which events are neither delivered nor rebroadcast."""
-        self._ring: dict[int, _Slot] = {}
+        self._recent_events: dict[int, _Slot] = {}
 
     def is_too_old(self, ltime: int) -> bool:
         """Return whether `ltime` has fallen out of the window."""
@@ -80,7 +80,7 @@ class UserEvents:
 
     def slots(self) -> tuple[EventSlot | None, ...]:
         """Return the ring in its push/pull form, including gaps."""
-        return tuple(self._slot(self._ring.get(index)) for index in range(EVENT_SLOTS))
+        return tuple(self._slot_to_wire(self._recent_events.get(index)) for index in range(EVENT_SLOTS))
 
     def _is_new(self, message: UserEventMessage) -> bool:
         self.clock.witness(message.ltime)
@@ -88,9 +88,9 @@ class UserEvents:
             return False
         body = EventBody(name=message.name, payload=message.payload or None)
         index = message.ltime % EVENT_SLOTS
-        slot = self._ring.get(index)
+        slot = self._recent_events.get(index)
         if slot is None or slot.ltime != message.ltime:
-            self._ring[index] = _Slot(message.ltime, [body])
+            self._recent_events[index] = _Slot(message.ltime, [body])
             return True
         if body in slot.events or len(slot.events) >= EVENTS_PER_SLOT_MAX:
             return False
@@ -98,5 +98,5 @@ class UserEvents:
         return True
 
     @staticmethod
-    def _slot(slot: _Slot | None) -> EventSlot | None:
+    def _slot_to_wire(slot: _Slot | None) -> EventSlot | None:
         return None if slot is None else EventSlot(ltime=slot.ltime, events=tuple(slot.events))

@@ -45,7 +45,7 @@ class IntentHandler:
 
     def receive_leave(self, message: LeaveIntent, data: bytes, now: float) -> None:
         """Handle a leave intent, sent by the leaving node itself or on behalf of a failed one."""
-        outcome = self._leave_intent(message, now)
+        outcome = self._apply_leave_intent(message, now)
         if outcome is LeaveOutcome.REBROADCAST:
             self._broadcasts.intents.queue(data)
         elif outcome is LeaveOutcome.REFUTE:
@@ -56,7 +56,7 @@ class IntentHandler:
         left = dict.fromkeys(left_members)
         for name in left:
             message = LeaveIntent(ltime=status_ltimes.get(name, 0) + 1, node=name)
-            if self._leave_intent(message, now) is LeaveOutcome.REFUTE:
+            if self._apply_leave_intent(message, now) is LeaveOutcome.REFUTE:
                 self._deny_leave(now)
         for name in sorted(status_ltimes.keys() - left.keys()):
             known = JoinIntent(ltime=status_ltimes[name], node=name)
@@ -65,7 +65,7 @@ class IntentHandler:
             if deny:
                 self._deny_leave(now)
 
-    def _leave_intent(self, message: LeaveIntent, now: float) -> LeaveOutcome:
+    def _apply_leave_intent(self, message: LeaveIntent, now: float) -> LeaveOutcome:
         return self._table.leave_intent(message, now, local_is_staying=self.state is SerfState.ALIVE)
 
     def _deny_leave(self, now: float) -> None:
@@ -88,9 +88,9 @@ class IntentHandler:
         """Broadcast a leave intent for a member, which may be this node. Return a ticket for `IntentSent`."""
         message = LeaveIntent(ltime=self._table.clock.time, node=name, prune=prune)
         self._table.clock.increment()
-        self._leave_intent(message, now)
+        self._apply_leave_intent(message, now)
         ticket = self._broadcasts.new_ticket()
-        if self._is_anybody(MemberStatus.ALIVE):
+        if self._any_peer_has_status(MemberStatus.ALIVE):
             self._broadcasts.announce(encode(message), ticket, now)
         else:
             self._emit(IntentSent(ticket, timed_out=False))
@@ -112,10 +112,10 @@ class IntentHandler:
 
     def drop_unsendable(self) -> None:
         """Stop waiting for broadcasts if no recipient is left, so that two nodes leaving at once need not time out."""
-        if self._broadcasts.is_awaited and not self._is_anybody(MemberStatus.ALIVE, MemberStatus.LEAVING):
+        if self._broadcasts.is_awaited and not self._any_peer_has_status(MemberStatus.ALIVE, MemberStatus.LEAVING):
             for effect in self._broadcasts.give_up():
                 self._emit(effect)
 
-    def _is_anybody(self, *statuses: MemberStatus) -> bool:
+    def _any_peer_has_status(self, *statuses: MemberStatus) -> bool:
         """Return whether any other member has one of these statuses."""
         return any(record.status in statuses for name, record in self._table.records.items() if name != self._name)

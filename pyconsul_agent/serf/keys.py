@@ -20,12 +20,12 @@ NO_KEYRING = "No keyring to modify (encryption not enabled)"
 EMPTY_KEYRING = "Keyring is empty (encryption not enabled)"
 MANAGED_KEYS_ERROR = "Enrollment manages the gossip keys: use `cluster rotate gossip`"
 
-_CHANGES: Mapping[str, Callable[[Keyring, bytes], Keyring]] = {
+_KEYRING_OPERATIONS: Mapping[str, Callable[[Keyring, bytes], Keyring]] = {
     KEY_PREFIX + INSTALL: Keyring.add,
     KEY_PREFIX + USE: Keyring.use,
     KEY_PREFIX + REMOVE: Keyring.remove,
 }
-KEY_QUERIES = frozenset({*_CHANGES, KEY_PREFIX + LIST})
+KEY_QUERIES = frozenset({*_KEYRING_OPERATIONS, KEY_PREFIX + LIST})
 
 
 def key_text(key: bytes) -> str:
@@ -39,7 +39,7 @@ def execute_key_query(name: str, payload: bytes, keyring: Keyring | None) -> tup
         key = decode_as(KeyRequest, payload).key or b""
     except DecodeError as error:
         return KeyResponse(message=f"Failed to decode key request: {error.reason}"), keyring
-    if name not in _CHANGES:
+    if name not in _KEYRING_OPERATIONS:
         if keyring is None:
             return KeyResponse(message=EMPTY_KEYRING), None
         keys = tuple(key_text(key) for key in keyring.keys)
@@ -47,7 +47,7 @@ def execute_key_query(name: str, payload: bytes, keyring: Keyring | None) -> tup
     if keyring is None:
         return KeyResponse(message=NO_KEYRING), None
     try:
-        return KeyResponse(result=True), _CHANGES[name](keyring, key)
+        return KeyResponse(result=True), _KEYRING_OPERATIONS[name](keyring, key)
     except KeyringError as error:
         return KeyResponse(message=str(error)), keyring
 

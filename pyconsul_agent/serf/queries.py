@@ -110,7 +110,7 @@ class QueryBuffer:
     def __init__(self) -> None:
         self.clock = LamportClock()
         self.min_time = 0
-        self._ring: dict[int, _Slot] = {}
+        self._recent_queries: dict[int, _Slot] = {}
         self._open: dict[tuple[int, int], OpenQuery] = {}
 
     def receive(self, query: Query) -> bool:
@@ -120,9 +120,9 @@ class QueryBuffer:
         if query.ltime < self.min_time or (now > EVENT_SLOTS and query.ltime < now - EVENT_SLOTS):
             return False
         index = query.ltime % EVENT_SLOTS
-        slot = self._ring.get(index)
+        slot = self._recent_queries.get(index)
         if slot is None or slot.ltime != query.ltime:
-            self._ring[index] = _Slot(query.ltime, [query.id])
+            self._recent_queries[index] = _Slot(query.ltime, [query.id])
             return True
         if query.id in slot.ids or len(slot.ids) >= EVENTS_PER_SLOT_MAX:
             return False

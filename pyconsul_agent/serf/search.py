@@ -43,18 +43,18 @@ class Search:
         self._is_server = is_server
         self._servers = BoundedCache[str, KnownServer](SERVERS_MAX)
         self._servers.update((server.id, server) for server in memory.servers[-SERVERS_MAX:])
-        self._left = memory.left
+        self._has_left = memory.left
         self._deadline = now + SETTLED_S
         self._pause_s = PAUSE_MIN_S
 
     @property
     def saved_state(self) -> KnownServers:
         """The state to save for the next start."""
-        return KnownServers(tuple(self._servers.values()), self._left)
+        return KnownServers(tuple(self._servers.values()), self._has_left)
 
     def leave(self, *, returns: bool) -> None:
         """Record a deliberate leave. Unless the agent `returns`, it will not search after its next start."""
-        self._left = not returns
+        self._has_left = not returns
 
     def member_event(self, event: MemberEvent) -> bool:
         """Remember new servers and forget those that are permanently gone. Return whether to search soon."""
@@ -62,7 +62,7 @@ class Search:
         if server_id == self._own_id:
             return False
         if event.kind in (MemberEventKind.JOIN, MemberEventKind.UPDATE):
-            self._left = False  # an agent that sees other members has not left the pool
+            self._has_left = False  # an agent that sees other members has not left the pool
             return self._record_server(event.member)
         if event.kind is MemberEventKind.REAP:
             self._servers.pop(server_id, None)
@@ -95,7 +95,7 @@ class Search:
                 if member.tags.get("id") == self._own_id:
                     self._record_server(member)
         is_stranded = not is_settled and not any(self._is_living_peer(member) for member in members)
-        if not missing or self._left or (is_settled and (now > self._deadline or not self._is_server)):
+        if not missing or self._has_left or (is_settled and (now > self._deadline or not self._is_server)):
             if is_stranded:
                 return Round((), (), self._next_pause(), is_stranded)
             self._pause_s = PAUSE_MIN_S

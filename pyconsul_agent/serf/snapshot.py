@@ -42,9 +42,9 @@ class SnapshotRecorder:
 
     def __init__(self, config: SerfConfig, start: SnapshotState, file_bytes: int = 0) -> None:
         self._config = config
-        self._alive = dict(start.alive)
+        self._alive_members = dict(start.alive)
         self._clock, self._event_clock, self._query_clock = start.clock, start.event_clock, start.query_clock
-        self._lines: list[str] = []
+        self._pending_lines: list[str] = []
         self._file_bytes = file_bytes
         self._has_left = False
         self._must_sync = False
@@ -59,18 +59,18 @@ class SnapshotRecorder:
             return
         if event.kind is MemberEventKind.JOIN:
             self._record_alive(event.member)
-        elif event.kind in (MemberEventKind.LEAVE, MemberEventKind.REAP) and event.member.name in self._alive:
-            del self._alive[event.member.name]
-            self._lines.append(not_alive_line(event.member.name))
+        elif event.kind in (MemberEventKind.LEAVE, MemberEventKind.REAP) and event.member.name in self._alive_members:
+            del self._alive_members[event.member.name]
+            self._pending_lines.append(not_alive_line(event.member.name))
 
     def _record_alive(self, member: Member) -> None:
         if "\n" in member.name:  # would end the record early and forge the next one
             return
         address = endpoint(member.address, member.port)
         # Durable: after a power failure this may be all that a node without `join` addresses knows of its peers.
-        self._must_sync = self._must_sync or self._alive.get(member.name) != address
-        self._alive[member.name] = address
-        self._lines.append(alive_line(member.name, address))
+        self._must_sync = self._must_sync or self._alive_members.get(member.name) != address
+        self._alive_members[member.name] = address
+        self._pending_lines.append(alive_line(member.name, address))
 
     def clocks(self, member: int, event: int, query: int) -> None:
         """Record the clocks that have advanced."""
@@ -78,38 +78,38 @@ class SnapshotRecorder:
             return
         if member > self._clock:
             self._clock = member
-            self._lines.append(clock_line(member))
+            self._pending_lines.append(clock_line(member))
         if event > self._event_clock:
             self._event_clock = event
-            self._lines.append(event_clock_line(event))
+            self._pending_lines.append(event_clock_line(event))
         if query > self._query_clock:
             self._query_clock = query
-            self._lines.append(query_clock_line(query))
+            self._pending_lines.append(query_clock_line(query))
 
     def leave(self) -> None:
         """Record a deliberate leave, and stop recording."""
         if self._has_left:
             return
         self._has_left = True
-        self._lines.append(LEAVE_LINE)
+        self._pending_lines.append(LEAVE_LINE)
         if not self._config.rejoin_after_leave:
-            self._alive.clear()
+            self._alive_members.clear()
 
     def flush(self) -> AppendSnapshot | ReplaceSnapshot | None:
         """Return the write to perform now, or None if nothing is pending."""
-        if not self._lines:
+        if not self._pending_lines:
             return None
-        text = "".join(self._lines)
-        self._lines.clear()
+        text = "".join(self._pending_lines)
+        self._pending_lines.clear()
         self._file_bytes += len(text.encode("utf-8", "surrogateescape"))
-        if self._file_bytes <= self._compaction_bytes() or self._has_left:
+        if self._file_bytes <= self._compaction_threshold() or self._has_left:
             sync, self._must_sync = self._must_sync or self._has_left, False
             return AppendSnapshot(text, sync=sync)
-        state = SnapshotState(self._alive, self._clock, self._event_clock, self._query_clock)
+        state = SnapshotState(self._alive_members, self._clock, self._event_clock, self._query_clock)
         compact = render(state)
         self._file_bytes = len(compact.encode("utf-8", "surrogateescape"))
         return ReplaceSnapshot(compact)
 
-    def _compaction_bytes(self) -> int:
-        grown = len(self._alive) * SNAPSHOT_BYTES_PER_NODE * SNAPSHOT_COMPACTION_FACTOR
+    def _compaction_threshold(self) -> int:
+        grown = len(self._alive_members) * SNAPSHOT_BYTES_PER_NODE * SNAPSHOT_COMPACTION_FACTOR
         return max(self._config.snapshot_bytes_min, grown)

@@ -120,7 +120,7 @@ class MemberTable(MutableRecord):
                 if intent.kind is IntentKind.LEAVE:
                     status = MemberStatus.LEAVING
         else:
-            self._unlist(node.name)
+            self._remove_from_departed(node.name)
         record.member = node_to_member(node, status)
         record.gone_at = 0.0
         self._emit_event(MemberEventKind.JOIN, record)
@@ -228,7 +228,7 @@ class MemberTable(MutableRecord):
             wait_s = self.config.broadcast_timeout_s + self.config.leave_propagate_delay_s
             self.pending_prunes[record.member.name] = now + wait_s
         else:
-            self._erase(record.member.name)
+            self._erase_member(record.member.name)
 
     # --- forgetting -------------------------------------------------------------------------------------------
 
@@ -238,14 +238,14 @@ class MemberTable(MutableRecord):
             del self.pending_prunes[name]
             record = self.records.get(name)
             if record is not None and record.status is not MemberStatus.ALIVE:
-                self._erase(name)
+                self._erase_member(name)
 
     def reap(self, now: float) -> None:
         """Erase members that failed or left long ago, and intents for members that never appeared."""
         for name in self._expired_names(self.failed, now, self.config.reconnect_timeout_s):
-            self._erase(name)
+            self._erase_member(name)
         for name in self._expired_names(self.left, now, self.config.tombstone_timeout_s):
-            self._erase(name)
+            self._erase_member(name)
         limit = now - self.config.recent_intent_s
         for name in [name for name, intent in self.intents.items() if intent.seen_at < limit]:
             del self.intents[name]
@@ -266,14 +266,14 @@ class MemberTable(MutableRecord):
                 found.append(name)
         return found
 
-    def _erase(self, name: str) -> None:
-        self._unlist(name)
+    def _erase_member(self, name: str) -> None:
+        self._remove_from_departed(name)
         record = self.records.pop(name)
         self._emit_event(MemberEventKind.REAP, record)
 
     # --- inner workings -----------------------------------------------------------------------------------------
 
-    def _unlist(self, name: str) -> None:
+    def _remove_from_departed(self, name: str) -> None:
         if name in self.failed:
             self.failed.remove(name)
         if name in self.left:
