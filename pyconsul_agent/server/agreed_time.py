@@ -47,20 +47,20 @@ class AgreedTime:
 
     def __init__(self, clock: Clock, others: Callable[[], Sequence[float | None]], log: Log) -> None:
         self._clock = clock
-        self._others = others
+        self._peer_clock_offsets = others
         self._log = log
-        self._believed_s = self._epoch_s()
+        self._trusted_epoch_s = self._epoch_s()
         self._jumped_at: float | None = None
         self._distrusts_clock = False
         self._started_at = clock.monotonic()
 
     def now_ns(self) -> int:
         """Return a time that has certainly been reached, or 0 if there are other servers and none has reported yet."""
-        others = self._others()
+        others = self._peer_clock_offsets()
         told = sorted([0.0, *(ahead_s for ahead_s in others if ahead_s is not None)])
         if others and len(told) == 1:
             return 0
-        ahead_s = max(self._jump_s(), -told[(len(told) - 1) // 2])
+        ahead_s = max(self._untrusted_jump_s(), -told[(len(told) - 1) // 2])
         if ahead_s > DOUBT_S and not self._distrusts_clock:
             self._log.warn(
                 "this server's clock is ahead, so it is not used to decide what has expired", seconds=round(ahead_s)
@@ -70,7 +70,7 @@ class AgreedTime:
 
     def estimate_ns(self) -> int:
         """Return the time to use for timestamps: `now_ns`, or the local clock while that is unknown."""
-        return self.now_ns() or self._clock.wall_ns() - round(self._jump_s() * 1e9)
+        return self.now_ns() or self._clock.wall_ns() - round(self._untrusted_jump_s() * 1e9)
 
     def estimate_s(self) -> int:
         """Return `estimate_ns` in seconds."""
@@ -81,7 +81,7 @@ class AgreedTime:
 
         This also corrects a slow clock, and immediately trusts a jump of all clocks, which suits access deadlines.
         """
-        told = sorted([0.0, *(ahead_s for ahead_s in self._others() if ahead_s is not None)])
+        told = sorted([0.0, *(ahead_s for ahead_s in self._peer_clock_offsets() if ahead_s is not None)])
         median_s = told[(len(told) - 1) // 2] if len(told) >= MAJORITY_CLOCKS_MIN else 0.0
         return self._clock.wall_ns() // 10**9 + (round(median_s) if abs(median_s) > DOUBT_S else 0)
 
@@ -100,16 +100,16 @@ class AgreedTime:
     @property
     def is_unconfirmed(self) -> bool:
         """Whether this server has just started alone. It then cannot tell a wrong clock from a long outage."""
-        return self._clock.monotonic() - self._started_at < JUMP_HOLD_S and not self._others()
+        return self._clock.monotonic() - self._started_at < JUMP_HOLD_S and not self._peer_clock_offsets()
 
     def _epoch_s(self) -> float:
         return self._clock.wall_ns() / 1e9 - self._clock.monotonic()
 
-    def _jump_s(self) -> float:
+    def _untrusted_jump_s(self) -> float:
         """Return the size, in seconds, of a forward clock jump that is not trusted yet."""
         epoch_s, now = self._epoch_s(), self._clock.monotonic()
         if self._jumped_at is None:
             self._jumped_at = now
-        if epoch_s - self._believed_s <= DOUBT_S or now - self._jumped_at >= JUMP_HOLD_S:
-            self._believed_s, self._jumped_at = epoch_s, None
-        return epoch_s - self._believed_s
+        if epoch_s - self._trusted_epoch_s <= DOUBT_S or now - self._jumped_at >= JUMP_HOLD_S:
+            self._trusted_epoch_s, self._jumped_at = epoch_s, None
+        return epoch_s - self._trusted_epoch_s

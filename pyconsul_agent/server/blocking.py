@@ -110,17 +110,17 @@ class BlockingQueries:
         caches_replies: bool = True,
     ) -> None:
         self.cache = QueryCache(store, is_enabled=caches_replies)
-        self._applied = applied
+        self._applied_index = applied
         self._restored_until = 0.0
         store.on_replaced = self._on_restore
-        self._basis = basis
+        self._rights_basis = basis
         self._store = store
         self._consistency = consistency
         self._leadership = consistency.leadership
-        self._draw = draw
-        self._waits = waits
+        self._random = draw
+        self._time_limits = waits
         self._deadlines = Deadlines()
-        self._wakes = WakeQueue()
+        self._wake_queue = WakeQueue()
 
     async def run(
         self,
@@ -143,7 +143,7 @@ class BlockingQueries:
             return self.finish(reply if isinstance(reply, QueryMeta) else await run_paced(reply))
         threshold = IndexThreshold(options.min_query_index)
         deadline = self.deadline(options)
-        waits, basis = True, self._basis(options.token)
+        waits, basis = True, self._rights_basis(options.token)
         while True:
             generation = self._store.generation
             watch, is_outdated = WatchSet(), False
@@ -152,13 +152,17 @@ class BlockingQueries:
                 reply, is_outdated = await self._compute_in_slices(reply, watch)
             # The token may have changed while this read was blocked. The query still uses the old permissions, so
             # return to the guard, which authorizes the caller again.
-            if threshold.passed(max(1, reply.index), found(reply)) or not waits or self._basis(options.token) != basis:
+            if (
+                threshold.passed(max(1, reply.index), found(reply))
+                or not waits
+                or self._rights_basis(options.token) != basis
+            ):
                 return self.finish(reply)
             if max(1, reply.index, basis.changed_at) < options.min_query_index <= self._restored_index():
                 deadline = min(deadline, asyncio.get_running_loop().time() + LOST_INDEX_WAIT_S)
             if basis.watch is not None:
                 watch.include(basis.watch)
-            sleeper = _BlockedRead(self._wakes, count_rows(reply))
+            sleeper = _BlockedRead(self._wake_queue, count_rows(reply))
             token = self._store.watchers.register(watch, sleeper)
             if token is None:
                 return self.finish(reply)
@@ -189,14 +193,14 @@ class BlockingQueries:
         state, and would block although its data is outdated. compat: Consul ends only the queries that are waiting at
         the time of the restore.
         """
-        return self._applied() if asyncio.get_running_loop().time() < self._restored_until else 0
+        return self._applied_index() if asyncio.get_running_loop().time() < self._restored_until else 0
 
     def _on_restore(self) -> None:
         self._restored_until = asyncio.get_running_loop().time() + AFTER_RESTORE_S
 
     def deadline(self, options: QueryOptions) -> float:
         """Return the deadline, in event loop time, for a blocking read that starts now."""
-        return asyncio.get_running_loop().time() + wait_s(options, self._draw, self._waits)
+        return asyncio.get_running_loop().time() + wait_s(options, self._random, self._time_limits)
 
     async def sleep(self, options: QueryOptions, watch: WatchSet, deadline: float, ends: Callable[[], None]) -> bool:
         """Block until a change or the deadline, and return whether the read may block again.
@@ -207,7 +211,7 @@ class BlockingQueries:
 
         `ends` is called exactly once: during the first commit that touches `watch`, or else at the deadline.
         """
-        sleeper, has_ended = _BlockedRead(self._wakes), False
+        sleeper, has_ended = _BlockedRead(self._wake_queue), False
 
         def touched() -> None:
             nonlocal has_ended

@@ -45,7 +45,7 @@ class LeaderWait:
 
     def __init__(self, draw: random.Random, timeout_s: float = HOLD_TIMEOUT_S) -> None:
         self.timeout_s = timeout_s
-        self._draw = draw
+        self._random = draw
         self.notifier = Notifier()
         self.forwarded: dict[Timeout, str] = {}
         """Maps the timeout of each forwarded blocking query to the address of the leader that it was sent to."""
@@ -68,7 +68,7 @@ class LeaderWait:
     async def pause(self, seen: int) -> None:
         """Wait until `notifier` advances past version `seen`, or until a random delay has passed."""
         with contextlib.suppress(TimeoutError):
-            async with timeout(self._draw.uniform(0.0, self.timeout_s / JITTER_FRACTION)):
+            async with timeout(self._random.uniform(0.0, self.timeout_s / JITTER_FRACTION)):
                 await self.notifier.after(seen)
 
 
@@ -78,7 +78,7 @@ class Consistency:
     def __init__(self, leadership: Leadership, ready: Callable[[], bool], wait: LeaderWait) -> None:
         self.leadership = leadership
         self.ready = ready
-        self._wait = wait
+        self._leader_wait = wait
 
     def is_current(self) -> bool:
         """Return whether a reply computed in this loop iteration is certainly current, without a quorum round."""
@@ -109,10 +109,10 @@ class Consistency:
         except RaftError as error:
             raise RPCError(str(error)) from error
         loop = asyncio.get_running_loop()
-        deadline = loop.time() + self._wait.timeout_s
+        deadline = loop.time() + self._leader_wait.timeout_s
         # A new leader can pass the quorum round before it has applied the writes that its predecessor acknowledged. A
         # read at that point would miss them.
         while not self.ready():
             if loop.time() >= deadline:
                 raise RPCError(netrpc.NOT_READY_FOR_CONSISTENT_READS)
-            await self._wait.pause(self._wait.notifier.version)
+            await self._leader_wait.pause(self._leader_wait.notifier.version)

@@ -80,9 +80,9 @@ class ServerDelegate(LanMember):
         self._datacenters = core.datacenters
         self._dispatcher = dispatcher
         self._service = service
-        self._waits = SharedBlockingQueries(service.call, core.env.random)
+        self._shared_queries = SharedBlockingQueries(service.call, core.env.random)
         self._snapshots = snapshots
-        self._measures = measures
+        self._gauges = measures
         self._leader_watch = leader_watch
 
     def call(self, method: Method[RequestT, ReplyT], request: RequestT) -> Coroutine[Any, Any, ReplyT]:
@@ -90,7 +90,7 @@ class ServerDelegate(LanMember):
         is_own = self._raft.is_leader or not method.is_read or getattr(request, "allow_stale", False)
         if is_own and method.name != HISTORY_CHANGES.name:  # thousands of clients may follow the journal
             return self._service.call(method, request)
-        return self._waits.call(method, request)
+        return self._shared_queries.call(method, request)
 
     async def snapshot(self, request: SnapshotRequest, archive: Archive) -> SnapshotAnswer:
         """Save or restore the state for this agent."""
@@ -130,9 +130,9 @@ class ServerDelegate(LanMember):
         sections: dict[str, Mapping[str, str]] = {
             "consul": {
                 "acl": "disabled" if self._config.acl is None else "enabled",
-                "bootstrap": _bool(self._config.bootstrap),
+                "bootstrap": _format_bool(self._config.bootstrap),
                 "known_datacenters": str(len(self._datacenters.names())),
-                "leader": _bool(raft.is_leader),
+                "leader": _format_bool(raft.is_leader),
                 "leader_addr": raft.leader_address,
                 "server": "true",
             },
@@ -144,7 +144,7 @@ class ServerDelegate(LanMember):
         return sections
 
     def read_gauges(self) -> Iterable[Gauge]:
-        yield from self._measures.read()
+        yield from self._gauges.read()
         if self._wan is not None:
             yield from self._wan.read_gauges()
         yield from self._lan.read_gauges()
@@ -201,5 +201,5 @@ class ServerDelegate(LanMember):
         self._store.watchers.register(watch, changed)
 
 
-def _bool(value: bool) -> str:
+def _format_bool(value: bool) -> str:
     return "true" if value else "false"

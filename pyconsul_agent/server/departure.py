@@ -73,11 +73,11 @@ class GracefulLeave:
         tasks = TaskOwner(self._log)
         tasks.start(self._keep_transferring_leadership(), "leadership transfer while leaving")
         try:
-            await self._withdraw(pools, on_left, patience_ends)
+            await self._leave_and_drain(pools, on_left, patience_ends)
         finally:
             await tasks.close()
 
-    async def _withdraw(self, pools: Sequence[Pool], on_left: Callable[[], None], patience_ends: float) -> None:
+    async def _leave_and_drain(self, pools: Sequence[Pool], on_left: Callable[[], None], patience_ends: float) -> None:
         drained_at = self._clock.monotonic() + self._drain_s
         were_in = await self._announce_leave(pools)
         on_left()

@@ -74,7 +74,7 @@ def diagnose(facts: DiagnosisInputs, leaderless_s: float) -> Diagnosis:
     rows = _rows(facts, configured)
     return Diagnosis(
         leader=facts.leader,
-        reason="" if facts.leader else _reason(facts, voters, rows),
+        reason="" if facts.leader else _no_leader_reason(facts, voters, rows),
         leaderless_s=0.0 if facts.leader else round(leaderless_s, 3),
         role=facts.role,
         term=facts.term,
@@ -88,13 +88,15 @@ def diagnose(facts: DiagnosisInputs, leaderless_s: float) -> Diagnosis:
 
 def _rows(facts: DiagnosisInputs, configured: Sequence[Server]) -> list[DiagnosedServer]:
     """Return a row for each server: first those in the raft configuration, then those that only gossip knows."""
-    rows = [_row(facts, server.id, server.address, server.suffrage == Suffrage.VOTER) for server in configured]
+    rows = [_server_row(facts, server.id, server.address, server.suffrage == Suffrage.VOTER) for server in configured]
     present = {server.id for server in configured}
     others = sorted(facts.known.items(), key=lambda item: item[1].name)
-    return rows + [_row(facts, id_, rpc_address(info), voter=False) for id_, info in others if id_ not in present]
+    return rows + [
+        _server_row(facts, id_, rpc_address(info), voter=False) for id_, info in others if id_ not in present
+    ]
 
 
-def _row(facts: DiagnosisInputs, server_id: str, address: str, voter: bool) -> DiagnosedServer:
+def _server_row(facts: DiagnosisInputs, server_id: str, address: str, voter: bool) -> DiagnosedServer:
     info = facts.known.get(server_id)
     refusal = facts.refusals.get(server_id)
     return DiagnosedServer(
@@ -104,12 +106,12 @@ def _row(facts: DiagnosisInputs, server_id: str, address: str, voter: bool) -> D
         voter=voter,
         gossip=info.status.label if info is not None else "unknown",
         expect=info.expect if info is not None else 0,
-        vote=_refusal(refusal) if refusal is not None else "",
+        vote=_describe_vote_refusal(refusal) if refusal is not None else "",
         dial=facts.dial_errors.get(server_id, ""),
     )
 
 
-def _refusal(refusal: VoteRejection) -> str:
+def _describe_vote_refusal(refusal: VoteRejection) -> str:
     if refusal.is_weak:
         return "the voter has lost its log or is new, so a server that has the data must vote too"
     if refusal.term > refusal.asked_in_term:
@@ -120,13 +122,13 @@ def _refusal(refusal: VoteRejection) -> str:
     )
 
 
-def _reason(facts: DiagnosisInputs, voters: Sequence[Server], rows: Sequence[DiagnosedServer]) -> str:
+def _no_leader_reason(facts: DiagnosisInputs, voters: Sequence[Server], rows: Sequence[DiagnosedServer]) -> str:
     if facts.is_stray:
         return "this server's Raft log belongs to another cluster, not the one it joined"
     if facts.has_lost_log:
         return "this server has set a damaged log aside, and is waiting for the other servers to elect a leader"
     if not (facts.configuration.servers or ()):
-        return _not_bootstrapped(facts)
+        return _not_bootstrapped_reason(facts)
     if facts.recovering and (awaited := _awaited_survivors(facts, rows)):
         return (
             "the recovery is waiting for every surviving server, because each may hold writes that the others lack; "
@@ -156,7 +158,7 @@ def _awaited_survivors(facts: DiagnosisInputs, rows: Sequence[DiagnosedServer]) 
     return [row for row in rows if row.id in named and _is_absent(row)]
 
 
-def _not_bootstrapped(facts: DiagnosisInputs) -> str:
+def _not_bootstrapped_reason(facts: DiagnosisInputs) -> str:
     if not facts.expect:
         return (
             "this server has no raft configuration: it was started without -bootstrap and -bootstrap-expect, or the "
@@ -200,19 +202,19 @@ class LeaderWatch:
         divergence: Callable[[], tuple[str, ...]] = tuple,
     ) -> None:
         self._divergence = divergence
-        self._facts = facts
+        self._collect_inputs = facts
         self._clock = clock
         self._log = log
-        self._since = clock.monotonic()
+        self._leaderless_since = clock.monotonic()
 
     def leader_changed(self, address: str) -> None:
         """Record a leader change. An empty address means that there is no leader."""
         if not address:
-            self._since = self._clock.monotonic()
+            self._leaderless_since = self._clock.monotonic()
 
     def diagnosis(self, *, brief: bool = False) -> Diagnosis:
         """Return the current diagnosis. `brief` omits the divergence check, whose cost grows with the state."""
-        found = diagnose(self._facts(), self._clock.monotonic() - self._since)
+        found = diagnose(self._collect_inputs(), self._clock.monotonic() - self._leaderless_since)
         return found if brief else replace(found, divergence=self._divergence())
 
     async def run(self) -> None:

@@ -28,9 +28,9 @@ class ServerDirectory:
         self._own_name = own_name
         self._lan: dict[str, ServerInfo] = {}
         self._wan: dict[str, list[ServerInfo]] = {}
-        self._seen_at: dict[str, tuple[str, int]] = {}
+        self._last_addresses: dict[str, tuple[str, int]] = {}
         """The address and port at which each server in this datacenter was last seen alive, by raft ID."""
-        self._pre_voters: set[str] = set()
+        self._pre_vote_capable: set[str] = set()
 
     # --- feeding ----------------------------------------------------------------------------------------------
 
@@ -41,14 +41,14 @@ class ServerDirectory:
             return None
         if kind in (MemberEventKind.JOIN, MemberEventKind.UPDATE):
             self._lan[info.name] = info
-            self._seen_at[info.id] = info.address, info.port
+            self._last_addresses[info.id] = info.address, info.port
             knows = Capability.PRE_VOTE in info.capabilities
-            (self._pre_voters.add if knows else self._pre_voters.discard)(info.id)
+            (self._pre_vote_capable.add if knows else self._pre_vote_capable.discard)(info.id)
         else:
             self._lan.pop(info.name, None)
             if kind is MemberEventKind.REAP:
-                self._seen_at.pop(info.id, None)
-                self._pre_voters.discard(info.id)
+                self._last_addresses.pop(info.id, None)
+                self._pre_vote_capable.discard(info.id)
         return info
 
     def wan_event(self, kind: MemberEventKind, member: Member) -> ServerInfo | None:
@@ -74,7 +74,7 @@ class ServerDirectory:
         """Return the server in this datacenter with that raft address, or None if it is unknown or is this server."""
         for info in self._lan.values():
             if info.name != self._own_name and rpc_address(info) == raft_address:
-                return _address(info)
+                return _server_address(info)
         return None
 
     def by_id(self, server_id: str) -> ServerInfo | None:
@@ -102,11 +102,11 @@ class ServerDirectory:
 
     def is_at_address(self, server_id: str, host: str, port: int) -> bool:
         """Return whether the server with that raft ID was last seen alive at this address."""
-        return self._seen_at.get(server_id) == (host, port)
+        return self._last_addresses.get(server_id) == (host, port)
 
     def supports_pre_vote(self, server_id: str) -> bool:
         """Return whether the server with that raft ID supports pre-votes, based on its last known build."""
-        return server_id in self._pre_voters
+        return server_id in self._pre_vote_capable
 
     @property
     def lan_servers(self) -> list[ServerInfo]:
@@ -130,7 +130,7 @@ class ServerDirectory:
         """Return the server to call next in the datacenter, or None if no other server is alive there."""
         for info in self._wan.get(datacenter, ()):
             if info.status in ALIVE and (info.short_name, datacenter) != (self._own_name, self._datacenter):
-                return _address(info)
+                return _server_address(info)
         return None
 
     def failed(self, server: ServerAddress) -> None:
@@ -147,7 +147,7 @@ def rpc_address(info: ServerInfo) -> str:
     return endpoint(info.address, info.port)
 
 
-def _address(info: ServerInfo) -> ServerAddress:
+def _server_address(info: ServerInfo) -> ServerAddress:
     return ServerAddress(info.name, info.address, info.port, info.datacenter)
 
 

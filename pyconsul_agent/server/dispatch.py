@@ -106,39 +106,41 @@ class Dispatcher:
         replies: ReplyDecoder | None = None,
     ) -> None:
         self._endpoints = {endpoint.method.name: Endpoint(endpoint.method, guard(endpoint)) for endpoint in endpoints}
-        self._own_reads = frozenset(name for name, endpoint in self._endpoints.items() if _is_own(endpoint.method))
+        self._leader_local_reads = frozenset(
+            name for name, endpoint in self._endpoints.items() if _is_leader_local_read(endpoint.method)
+        )
         """Methods whose default reads the leader serves locally."""
-        self._services = frozenset(name.rpartition(".")[0] for name in self._endpoints)
+        self._service_names = frozenset(name.rpartition(".")[0] for name in self._endpoints)
         self._strip_local_token = strip_local_token
         self._admit_large = admit_large
-        self._off = off
+        self._disabled_services = off
         self._consistency = consistency
         self._leadership = consistency.leadership
         self._forwarder = forwarder
-        self._wait = wait
+        self._leader_wait = wait
         self._datacenter = datacenter
         self._primary = primary_datacenter or datacenter
         self._is_leaving = is_leaving
         self._is_transferring = is_transferring
-        self._settled = settled
+        self._is_state_settled = settled
         self._caught_up = caught_up
-        self._replies = replies or ReplyDecoder()
+        self._reply_decoder = replies or ReplyDecoder()
         self.encoded_replies = EncodedReplies()
 
     async def call(self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
         """Serve a call from this server's own agent, without encoding it if it is served locally. Raises RPCError."""
-        endpoint = self._endpoint(method.name)
+        endpoint = self._find_endpoint(method.name)
         try:
             outcome = await self._route_call(endpoint, request, None)
         except RaftError as error:
             raise as_rpc_error(error) from error
         if not isinstance(outcome, _Remote):
             return outcome  # type: ignore[no-any-return]
-        return await self._replies.decode(method, request, outcome.body)
+        return await self._reply_decoder.decode(method, request, outcome.body)
 
     async def serve(self, method_name: str, body: bytes, peer: Address) -> bytes:
         """Serve a call that came over the network. Raises RPCError or RaftError, whose text is sent to the caller."""
-        endpoint = self._endpoint(method_name)
+        endpoint = self._find_endpoint(method_name)
         try:
             if (
                 len(body) > CALL_BYTES_FREE
@@ -188,7 +190,7 @@ class Dispatcher:
     def can_serve_reads(self, stale: bool) -> bool:
         """Return whether a default or stale read may be served from the state in this loop iteration."""
         if stale:
-            return self._has_state and self._settled()
+            return self._has_state and self._is_state_settled()
         return self._consistency.is_current() and not self._is_leaving()
 
     def would_wait_for_leader(self, request: object) -> bool:
@@ -232,7 +234,7 @@ class Dispatcher:
 
     def _is_own_read(self, endpoint: Endpoint, request: Any) -> bool:
         """Return whether this is a default read that this leader can run without verifying leadership first."""
-        if endpoint.method.name not in self._own_reads or request.allow_stale or request.require_consistent:
+        if endpoint.method.name not in self._leader_local_reads or request.allow_stale or request.require_consistent:
             return False
         if (datacenter := request.datacenter) and datacenter != self._datacenter:
             return False
@@ -240,12 +242,12 @@ class Dispatcher:
 
     # --- routing --------------------------------------------------------------------------------------------------
 
-    def _endpoint(self, name: str) -> Endpoint:
+    def _find_endpoint(self, name: str) -> Endpoint:
         endpoint = self._endpoints.get(name)
         if endpoint is None:
-            if text := self._off.get(name.rpartition(".")[0]):
+            if text := self._disabled_services.get(name.rpartition(".")[0]):
                 raise RPCError(text)
-            raise RPCError(netrpc.unknown_method(name, self._services))
+            raise RPCError(netrpc.unknown_method(name, self._service_names))
         return endpoint
 
     async def _route_call(self, endpoint: Endpoint, request: Any, body: bytes | None) -> Any:
@@ -270,7 +272,7 @@ class Dispatcher:
         datacenter = getattr(request, "datacenter", "")
         if method.where is not Where.LOCAL and datacenter and datacenter != self._datacenter:
             leaving = self._strip_local_token(request)
-            body = _encoded(leaving, body if leaving is request else None)
+            body = _encoded_request(leaving, body if leaving is request else None)
             return _Remote(await self._forwarder.to_datacenter(datacenter, method.name, body))
         if method.where not in (Where.FORWARD, Where.PRIMARY):
             return self._with_meta(method, await endpoint.run(request))
@@ -278,7 +280,7 @@ class Dispatcher:
         if is_stale and self._has_state:
             # A restore replaces the local state before it is committed. If the leader then fails, the restore is
             # undone, and a read served in between would have returned data that the cluster never had.
-            if not self._settled():
+            if not self._is_state_settled():
                 raise RPCError(RESTORING_ERROR)
             await self._consistency.verify_before_read(request)
             return self._with_meta(method, await endpoint.run(request))
@@ -301,11 +303,11 @@ class Dispatcher:
                 raise NoLeader
             # Take the version before the attempt. If a leader is elected while the attempt is failing, the notification
             # precedes the pause below, which must then return immediately.
-            seen = self._wait.notifier.version
+            seen = self._leader_wait.notifier.version
             try:
                 if self._leadership.is_leader:
                     return await self._serve_as_leader(endpoint, request)
-                body = _encoded(request, body)
+                body = _encoded_request(request, body)
                 if not (endpoint.method.is_read and request.min_query_index):
                     return _Remote(await self._forwarder.to_leader(endpoint.method.name, body))
                 if (reply := await self._waited_at_leader(endpoint.method.name, body)) is not None:
@@ -321,23 +323,23 @@ class Dispatcher:
                 failure = error
             now = asyncio.get_running_loop().time()
             first_failure = now if first_failure is None else first_failure
-            if now - first_failure >= self._wait.timeout_s:
+            if now - first_failure >= self._leader_wait.timeout_s:
                 raise failure
-            await self._wait.pause(seen)
+            await self._leader_wait.pause(seen)
 
     async def _waited_at_leader(self, name: str, body: bytes) -> bytes | None:
         """Forward a blocking query to the leader. Returns None if another server becomes the leader first."""
         limit = timeout(None)
         try:
             async with limit:
-                self._wait.forwarded[limit] = self._leadership.leader_address
+                self._leader_wait.forwarded[limit] = self._leadership.leader_address
                 return await self._forwarder.to_leader(name, body)
         except TimeoutError:
             if not limit.expired():
                 raise
             return None
         finally:
-            self._wait.forwarded.pop(limit, None)
+            self._leader_wait.forwarded.pop(limit, None)
 
     async def _serve_as_leader(self, endpoint: Endpoint, request: Any) -> Any:
         """Run the endpoint here. Raises NotProven if a read cannot be proven current. That is safe to retry."""
@@ -384,12 +386,12 @@ class Dispatcher:
         return replace(reply, index=index, known_leader=known, last_contact=duration(since or 0.0))
 
 
-def _is_own(method: Method[Any, Any]) -> bool:
+def _is_leader_local_read(method: Method[Any, Any]) -> bool:
     """Return whether the method is a read that its datacenter's leader serves without a quorum round each time."""
     if not method.is_read or not method.may_be_stale or method.where is not Where.FORWARD:
         return False
     return any(field.name == "datacenter" for field in fields(method.request))
 
 
-def _encoded(request: object, body: bytes | None) -> bytes:
+def _encoded_request(request: object, body: bytes | None) -> bytes:
     return msgpack.encode(request) if body is None else body

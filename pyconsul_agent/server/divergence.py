@@ -80,9 +80,9 @@ class DivergenceWatch:
     ) -> None:
         self._servers = servers
         self._store = store
-        self._presented = presented
+        self._presented_version = presented
         self._was_mixed = False
-        self._mixed_until = 0
+        self._last_mixed_index = 0
         """The index of the latest divergence that may have occurred while a Consul server was present."""
 
     def lines(self) -> tuple[str, ...]:
@@ -90,14 +90,14 @@ class DivergenceWatch:
         servers, store = list(self._servers()), self._store()
         is_mixed = not all(server.is_ours for server in servers)
         if is_mixed or self._was_mixed:  # the Consul server may have left just after a split
-            self._mixed_until = max(store.splits.values(), default=0)
+            self._last_mixed_index = max(store.splits.values(), default=0)
         self._was_mixed = is_mixed
         inherited = [
             f"a server that got its state from Consul may differ since index {index}: {what}. {REMEDY}"
             for what, index in store.splits.items()
-            if not is_mixed and index <= self._mixed_until
+            if not is_mixed and index <= self._last_mixed_index
         ]
-        return (*inherited, *divergence(servers, store, self._presented))
+        return (*inherited, *divergence(servers, store, self._presented_version))
 
 
 def _describe_divergences(store: Store) -> Iterator[str]:

@@ -61,7 +61,7 @@ class PublishedEvent(Record):
     data: bytes
 
 
-class _Row(MutableRecord):
+class _EncodedInstance(MutableRecord):
     """A service instance and its event payload, encoded once for all readers."""
 
     instance: CheckServiceNode
@@ -107,11 +107,11 @@ class Feed:
         self._peer = peer
         self._store = store
         self._name = name
-        self._connect = topic is Topic.SERVICE_HEALTH_CONNECT
+        self._is_connect = topic is Topic.SERVICE_HEALTH_CONNECT
         self._bytes_per_feed = share
-        self._rows: dict[bytes, dict[bytes, _Row]] = {}
+        self._rows: dict[bytes, dict[bytes, _EncodedInstance]] = {}
         """The current view, keyed by node and then by the key in the services table."""
-        self._sole_name: str | None = None
+        self._common_service_name: str | None = None
         """The exact service name that all instances share.
 
         None if there are several names, no instances, or gateways.
@@ -120,28 +120,28 @@ class Feed:
         """How far the view has read in the store's log of changed nodes."""
         self._events: deque[PublishedEvent] = deque()
         self._bytes = 0
-        self._base = 0
+        self._base_index = 0
         """The view's index before the first retained event in `_events`."""
         self.end = 0
         """The total number of events published."""
         self.index = 0
         self.readers: dict[Reader, None] = {}
         self.broken = False
-        self._generation = store.generation
-        self._token: int | None = None
-        self._due: asyncio.Handle | None = None
+        self._store_generation = store.generation
+        self._watcher_id: int | None = None
+        self._scheduled_update: asyncio.Handle | None = None
         self._reread_view()
-        self._base = self.index
+        self._base_index = self.index
 
     def close(self) -> None:
         """Stop following the store, and wake all readers. Idempotent."""
         self.broken = True
-        if self._due is not None:
-            self._due.cancel()
-            self._due = None
-        if self._token is not None:
-            self._store.watchers.unregister(self._token)
-            self._token = None
+        if self._scheduled_update is not None:
+            self._scheduled_update.cancel()
+            self._scheduled_update = None
+        if self._watcher_id is not None:
+            self._store.watchers.unregister(self._watcher_id)
+            self._watcher_id = None
         for reader in self.readers:
             reader.changed.set()
 
@@ -151,7 +151,7 @@ class Feed:
         """Return the index and one encoded event per instance, sorted by node and service ID, as of the first step."""
         if not self._rows:
             # The index of an absent service advances with the catalog's index, which this feed does not watch.
-            index, _ = health.service_nodes(self._view(), WatchSet(), self._name, connect=self._connect)
+            index, _ = health.service_nodes(self._visible_store(), WatchSet(), self._name, connect=self._is_connect)
             self.index = self._index_of(index)
         index, rows = self.index, {key: row for on_node in self._rows.values() for key, row in on_node.items()}
         return index, (yield from map_in_slices(sorted(rows), lambda key: encode_event(index, rows[key].part())))
@@ -168,12 +168,12 @@ class Feed:
         for at in range(len(self._events) - 1, -1, -1):
             if self._events[at].index == index:
                 return self.end - (len(self._events) - 1 - at)
-        return self.end - len(self._events) if index == self._base and index > 0 else None
+        return self.end - len(self._events) if index == self._base_index and index > 0 else None
 
     def refresh(self) -> None:
         """Apply any pending store changes to the view now."""
-        if self._due is not None:
-            self._due.cancel()
+        if self._scheduled_update is not None:
+            self._scheduled_update.cancel()
             self._update()
 
     # --- following the store ----------------------------------------------------------------------------------
@@ -183,14 +183,14 @@ class Feed:
 
         This runs during a commit, so one later update covers all commits of the loop iteration.
         """
-        if self._due is None and not self.broken:
-            self._due = asyncio.get_running_loop().call_soon(self._update)
+        if self._scheduled_update is None and not self.broken:
+            self._scheduled_update = asyncio.get_running_loop().call_soon(self._update)
 
     def _update(self) -> None:
-        self._due = None
+        self._scheduled_update = None
         if self.broken:
             return
-        if self._store.generation != self._generation:
+        if self._store.generation != self._store_generation:
             self.close()
             return
         try:
@@ -204,18 +204,18 @@ class Feed:
 
     def _reread_view(self) -> Iterator[bytes]:
         """Reread the whole view, and return the differences as parts of an event."""
-        if self._token is not None:
-            self._store.watchers.unregister(self._token)
-        watch, view = WatchSet(), self._view()
-        index, found = health.service_nodes(view, watch, self._name, connect=self._connect)
+        if self._watcher_id is not None:
+            self._store.watchers.unregister(self._watcher_id)
+        watch, view = WatchSet(), self._visible_store()
+        index, found = health.service_nodes(view, watch, self._name, connect=self._is_connect)
         if self._peer:
             watch, looked_at = WatchSet(), watch
             watch_at_peer(watch, self._peer, looked_at)
-        self._token = self._store.watchers.register(watch, self._schedule_update)
-        if self._token is None:
+        self._watcher_id = self._store.watchers.register(watch, self._schedule_update)
+        if self._watcher_id is None:
             raise TooManyFeeds("too many watchers")
-        names = _names(found).union(view.hidden_services)
-        self._sole_name = names.pop() if len(names) == 1 and not self._has_gateways() else None
+        names = _service_names(found).union(view.hidden_services)
+        self._common_service_name = names.pop() if len(names) == 1 and not self._has_gateways() else None
         return self._replace(sorted(self._rows), found, index)
 
     def _reread_changed_nodes(self) -> Iterator[bytes] | None:
@@ -225,20 +225,20 @@ class Feed:
         name and at least one remains, which is why there must be fewer changes than nodes.
         """
         nodes = self._store.changed_nodes.since(self._read_position, at_most=len(self._rows) - 1)
-        if self._peer or nodes is None or self._sole_name is None or self._has_gateways():
+        if self._peer or nodes is None or self._common_service_name is None or self._has_gateways():
             return None
-        found = health.service_on_nodes(self._store, self._name, nodes, connect=self._connect)
-        if _names(found) - {self._sole_name}:
+        found = health.service_on_nodes(self._store, self._name, nodes, connect=self._is_connect)
+        if _service_names(found) - {self._common_service_name}:
             return None
-        return self._replace(nodes, found, self._store.index(f"service.{self._sole_name}"))
+        return self._replace(nodes, found, self._store.index(f"service.{self._common_service_name}"))
 
-    def _view(self) -> Store:
+    def _visible_store(self) -> Store:
         if self._peer:
             return peer_catalog(self._store, self._peer, is_hidden=not self.rights.imports_read())
         return filtered_store(self._store, self.rights)
 
     def _has_gateways(self) -> bool:
-        mappings = self._store.tables.gateway_services.lookup("service", fold(self._name)) if self._connect else ()
+        mappings = self._store.tables.gateway_services.lookup("service", fold(self._name)) if self._is_connect else ()
         return any(mapping.gateway_kind == TERMINATING_GATEWAY for mapping in mappings)
 
     def _replace(self, nodes: list[bytes], found: list[CheckServiceNode], index: int) -> Iterator[bytes]:
@@ -252,23 +252,27 @@ class Feed:
             key = service_key(instance.node.node, instance.service.id)
             row = old.pop(key, None)
             if row is None or row.instance != instance:
-                if row is not None and _spelling(row.instance) != _spelling(instance):
+                if row is not None and _node_and_service_id(row.instance) != _node_and_service_id(instance):
                     respelled.append(row.instance)
-                row = _Row(instance)
+                row = _EncodedInstance(instance)
                 new.append(row)
             self._rows.setdefault(node_of(key), {})[key] = row
         self.index, self._read_position = self._index_of(index), self._store.changed_nodes.position
         # Consul agents compare instance names case-sensitively and pyconsul does not, so remove the old spelling first.
         gone_first = map(encode_deregistered, respelled)
-        return chain(gone_first, map(_Row.part, new), (encode_deregistered(row.instance) for row in old.values()))
+        return chain(
+            gone_first, map(_EncodedInstance.part, new), (encode_deregistered(row.instance) for row in old.values())
+        )
 
     def _index_of(self, of_instances: int) -> int:
         """Return the index that a query for the same instances would report."""
-        return max(1, connect_index(self._view(), of_instances) if self._connect else of_instances)
+        return max(1, connect_index(self._visible_store(), of_instances) if self._is_connect else of_instances)
 
     def _is_visible(self, instance: CheckServiceNode) -> bool:
         """Return whether readers may see an instance. Seeing a service's proxies also requires read access to it."""
-        return can_see_instance(self.rights, instance) and (not self._connect or self.rights.service_read(self._name))
+        return can_see_instance(self.rights, instance) and (
+            not self._is_connect or self.rights.service_read(self._name)
+        )
 
     def _publish(self, data: bytes) -> None:
         self._events.append(PublishedEvent(self.index, data))
@@ -277,17 +281,17 @@ class Feed:
         while len(self._events) > 1 and (len(self._events) > EVENTS_MAX or self._bytes > self._bytes_per_feed()):
             oldest = self._events.popleft()
             self._bytes -= len(oldest.data)
-            self._base = oldest.index
+            self._base_index = oldest.index
         for reader in self.readers:
             reader.changed.set()
 
 
-def _spelling(instance: CheckServiceNode) -> tuple[str, str]:
+def _node_and_service_id(instance: CheckServiceNode) -> tuple[str, str]:
     assert instance.node is not None and instance.service is not None
     return instance.node.node, instance.service.id
 
 
-def _names(instances: list[CheckServiceNode]) -> set[str]:
+def _service_names(instances: list[CheckServiceNode]) -> set[str]:
     return {instance.service.service for instance in instances if instance.service is not None}
 
 
@@ -296,7 +300,7 @@ class Feeds:
 
     def __init__(self, store: Store) -> None:
         self._store = store
-        self._watcher: int | None = None
+        self._acl_watcher: int | None = None
         """The store watcher for permission changes, registered once the first reader with limited
         permissions arrives.
         """
@@ -310,11 +314,11 @@ class Feeds:
     @contextmanager
     def read(self, topic: Topic, name: str, rights: Authorizer, peer: str = "") -> Iterator[tuple[Feed, Reader]]:
         """Provide an up-to-date feed and a reader positioned at its end. Raises TooManyFeeds."""
-        if self._watcher is None and rights is not MANAGE:
+        if self._acl_watcher is None and rights is not MANAGE:
             watch = WatchSet()
             for table in acl.AUTHORIZATION_TABLES:
                 watch.table(table)
-            self._watcher = self._store.watchers.register(watch, self._wake)
+            self._acl_watcher = self._store.watchers.register(watch, self._wake_readers)
         key = (topic, name, rights, peer)
         feed = self._open(key)
         reader = Reader(feed)
@@ -328,9 +332,9 @@ class Feeds:
 
     def close(self) -> None:
         """Close all feeds."""
-        if self._watcher is not None:
-            self._store.watchers.unregister(self._watcher)
-            self._watcher = None
+        if self._acl_watcher is not None:
+            self._store.watchers.unregister(self._acl_watcher)
+            self._acl_watcher = None
         for timer in self._idle.values():
             timer.cancel()
         self._idle.clear()
@@ -338,7 +342,7 @@ class Feeds:
             feed.close()
         self._feeds.clear()
 
-    def _wake(self) -> None:
+    def _wake_readers(self) -> None:
         """Wake every reader so that it rechecks its permissions, which may have changed."""
         for feed in self._feeds.values():
             for reader in feed.readers:

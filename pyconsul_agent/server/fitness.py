@@ -35,7 +35,7 @@ class StateWatch:
     def __init__(self, raft: RaftNode, log: Log, cut_callers: Callable[[], None]) -> None:
         self._raft = raft
         self._log = log
-        self._cut_callers = cut_callers
+        self._disconnect_callers = cut_callers
         self._is_stalled = False
 
     def is_usable(self) -> bool:
@@ -55,7 +55,7 @@ class StateWatch:
                 self._log.warn(f"{cause}; the leader serves its stale reads until it recovers")
             self._is_stalled = is_stalled
             if was_usable and not self.is_usable():
-                self._cut_callers()
+                self._disconnect_callers()
             was_usable = self.is_usable()
 
 

@@ -56,7 +56,7 @@ class Forwarder:
     ) -> None:
         """Create the forwarder. `crossed` is called with the datacenter's name for each cross-datacenter call."""
         self._pool = pool
-        self._crossed = crossed
+        self._on_cross_dc_call = crossed
         self._leadership = leadership
         self._servers = servers
         self._last_leader = ""
@@ -90,7 +90,7 @@ class Forwarder:
             if self._servers.has_datacenter(datacenter):
                 raise RPCError(netrpc.REMOTE_DATACENTER_UNREACHABLE)
             raise NoPathToDatacenter
-        self._crossed(datacenter)
+        self._on_cross_dc_call(datacenter)
         try:
             return await self._pool.call_raw(server, name, body, shared=name in SHAREABLE_METHODS)
         except RPCError:

@@ -46,7 +46,7 @@ class ServerGauges:
         journal: Journal | None = None,
         more: Callable[[], Iterable[Gauge]] = tuple,
     ) -> None:
-        self._more = more
+        self._extra_gauges = more
         self._journal = journal
         self._raft = raft
         self._store = store
@@ -54,8 +54,8 @@ class ServerGauges:
         self._server_states = server_states
         self._sessions = sessions
         self._datacenter = datacenter
-        self._committed = 0
-        self._services = ServiceGauges(store)
+        self._last_commit_index = 0
+        self._service_gauges = ServiceGauges(store)
 
     def read(self) -> Iterator[Gauge]:
         """Yield the current value of every gauge."""
@@ -66,8 +66,8 @@ class ServerGauges:
             yield "history.failing", float(bool(journal.trouble)), {}
             yield "history.bytes", row_bytes, {}
             yield "history.value_bytes", value_bytes, {}
-        yield from self._services.read()
-        yield from self._more()
+        yield from self._service_gauges.read()
+        yield from self._extra_gauges()
         watchers = len(self._store().watchers)
         yield "rpc.queries_blocking", watchers, {}
         yield "runtime.watchers", watchers, {}
@@ -86,8 +86,8 @@ class ServerGauges:
         raft = self._raft
         yield "raft.last_index", raft.last_index, {}
         yield "raft.applied_index", raft.applied_index, {}
-        yield "raft.commitNumLogs", max(raft.commit_index - self._committed, 0), {}
-        self._committed = raft.commit_index
+        yield "raft.commitNumLogs", max(raft.commit_index - self._last_commit_index, 0), {}
+        self._last_commit_index = raft.commit_index
         yield "raft.peers", len(raft.configuration()[0].servers), {}
         yield "server.isLeader", float(raft.is_leader), {}
         server_states = self._server_states() if raft.is_leader else {}

@@ -37,10 +37,10 @@ def peering_methods(call: RemoteCaller) -> dict[str, UnaryMethod]:
         "GenerateToken": partial(_write, methods.PEERING_GENERATE_TOKEN, peering.GENERATE_REQUEST),
         "Establish": partial(_write, methods.PEERING_ESTABLISH, peering.ESTABLISH_REQUEST),
         "PeeringDelete": partial(_write, methods.PEERING_DELETE, peering.NAME_REQUEST),
-        "PeeringList": _peerings,
-        "PeeringRead": _peering,
-        "TrustBundleListByService": _bundles,
-        "TrustBundleRead": _bundle,
+        "PeeringList": _list_peerings,
+        "PeeringRead": _get_peering,
+        "TrustBundleListByService": _list_bundles,
+        "TrustBundleRead": _get_bundle,
     }
     return {
         **{peering.PEERING_SERVICE + name: partial(method, call) for name, method in served.items()},
@@ -80,34 +80,34 @@ async def _read(call: RemoteCaller, method: Method[Any, ReplyT], asked: Metadata
     return await _call(call, method, request)
 
 
-def _reply(meta: QueryMeta, rows: Iterable[bytes], *, rows_field: int, index_field: int = 0) -> Reply:
+def _encode_reply(meta: QueryMeta, rows: Iterable[bytes], *, rows_field: int, index_field: int = 0) -> Reply:
     index = number_field(index_field, meta.index) if index_field else b""
     metadata = {"index": str(meta.index), "knownleader": str(meta.known_leader).lower()}
     return index + b"".join(bytes_field(rows_field, row) for row in rows), metadata
 
 
-async def _peerings(call: RemoteCaller, body: bytes, asked: Metadata) -> Reply:
+async def _list_peerings(call: RemoteCaller, body: bytes, asked: Metadata) -> Reply:
     reply = await _read(call, methods.PEERING_STATES, asked)
-    return _reply(reply, map(peering.PEERING.encode, reply.peerings), rows_field=1, index_field=2)
+    return _encode_reply(reply, map(peering.PEERING.encode, reply.peerings), rows_field=1, index_field=2)
 
 
-async def _peering(call: RemoteCaller, body: bytes, asked: Metadata) -> Reply:
+async def _get_peering(call: RemoteCaller, body: bytes, asked: Metadata) -> Reply:
     reply, name = await _read(call, methods.PEERING_STATES, asked), RawMessage(body).text(1).lower()
     rows = [peering.PEERING.encode(row) for row in reply.peerings if row.name.lower() == name]
-    return _reply(reply, rows, rows_field=1)
+    return _encode_reply(reply, rows, rows_field=1)
 
 
 async def _read_bundles(call: RemoteCaller, asked: Metadata, service: str = "") -> IndexedMessages:
     return await _read(call, methods.PEERING_TRUST_BUNDLES, asked, allow_stale=True, service_name=service)
 
 
-async def _bundles(call: RemoteCaller, body: bytes, asked: Metadata) -> Reply:
+async def _list_bundles(call: RemoteCaller, body: bytes, asked: Metadata) -> Reply:
     request = RawMessage(body)
     reply = await _read_bundles(call, asked, "" if request.text(4) == "mesh-gateway" else request.text(1))
-    return _reply(reply, reply.messages, rows_field=2, index_field=1)
+    return _encode_reply(reply, reply.messages, rows_field=2, index_field=1)
 
 
-async def _bundle(call: RemoteCaller, body: bytes, asked: Metadata) -> Reply:
+async def _get_bundle(call: RemoteCaller, body: bytes, asked: Metadata) -> Reply:
     reply, name = await _read_bundles(call, asked), RawMessage(body).text(1).lower()
     rows = [row for row in reply.messages if RawMessage(row).text(NAME).lower() == name]
-    return _reply(reply, rows, rows_field=2, index_field=1)
+    return _encode_reply(reply, rows, rows_field=2, index_field=1)

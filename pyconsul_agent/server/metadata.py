@@ -56,7 +56,7 @@ class MetadataTable(Generic[ValueT]):
         self.bound = bound
         self.on_restore = on_restore
         self._folded_prefix = fold(prefix)
-        self._command = CommandType.SYSTEM_METADATA | (IGNORE_UNKNOWN if is_optional else 0)
+        self._command_type = CommandType.SYSTEM_METADATA | (IGNORE_UNKNOWN if is_optional else 0)
 
     def entry(self, tables: Tables, row_id: str = "") -> SystemMetadataEntry | None:
         """Return a row without decoding it, or None. IDs are case-insensitive."""
@@ -82,12 +82,12 @@ class MetadataTable(Generic[ValueT]):
     async def put(self, proposer: Proposer, value: ValueT, row_id: str = "") -> None:
         """Create or replace a row. Must run on the leader. Raises RPCError."""
         entry = SystemMetadataEntry(key=self.prefix + row_id, value=self.codec.encode(value))
-        await propose(proposer, self._command, SystemMetadataRequest(op="upsert", entry=entry))
+        await propose(proposer, self._command_type, SystemMetadataRequest(op="upsert", entry=entry))
 
     async def delete(self, proposer: Proposer, row_id: str = "") -> None:
         """Delete a row, whether or not it exists. Must run on the leader. Raises RPCError."""
         entry = SystemMetadataEntry(key=self.prefix + row_id)
-        await propose(proposer, self._command, SystemMetadataRequest(op="delete", entry=entry))
+        await propose(proposer, self._command_type, SystemMetadataRequest(op="delete", entry=entry))
 
     async def write_back(self, proposer: Proposer, previous: Tables, restored: Tables, *, prune: bool) -> None:
         """Rewrite the rows that a restore has changed. `prune` also deletes those that it added. Raises RPCError."""
@@ -109,7 +109,7 @@ class CachedReader(Generic[ValueT]):
     def __init__(self, table: MetadataTable[ValueT], store: Store) -> None:
         self._table = table
         self._store = store
-        self._decoded: dict[str, ValueT] = {}
+        self._values_by_text: dict[str, ValueT] = {}
         """The values of the previous read, keyed by their stored text."""
         self._entries: list[SystemMetadataEntry] = []
         self._values: list[ValueT] = []
@@ -130,10 +130,10 @@ class CachedReader(Generic[ValueT]):
 
     def _decode(self, entries: list[SystemMetadataEntry]) -> list[ValueT]:
         if entries != self._entries:
-            known, decode = self._decoded, self._table.codec.decode
+            known, decode = self._values_by_text, self._table.codec.decode
             texts = [entry.value for entry in entries]
-            self._decoded = {text: known[text] if text in known else decode(text) for text in texts}
-            self._entries, self._values = entries, [self._decoded[text] for text in texts]
+            self._values_by_text = {text: known[text] if text in known else decode(text) for text in texts}
+            self._entries, self._values = entries, [self._values_by_text[text] for text in texts]
         return list(self._values)
 
 

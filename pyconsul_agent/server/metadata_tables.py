@@ -56,7 +56,7 @@ def _decode_backup_key(text: str) -> BackupKey:
     return _decode_json(BackupKey, text)
 
 
-def _enrollment_json(struct_name: str) -> Codec[Any]:
+def _enrollment_codec(struct_name: str) -> Codec[Any]:
     def encode(row: GoStruct) -> str:
         from pyconsul_agent.wire.enrollment import encode_row
 
@@ -71,13 +71,13 @@ def _enrollment_json(struct_name: str) -> Codec[Any]:
     return Codec("JSON, with newer fields in a second object", encode, decode)
 
 
-def _encode_farewell(farewell: PendingTermination) -> str:
+def _encode_termination(farewell: PendingTermination) -> str:
     from pyconsul_agent.wire.peering import PENDING_TERMINATION
 
     return base64.b64encode(PENDING_TERMINATION.encode(farewell)).decode()
 
 
-def _decode_farewell(text: str) -> PendingTermination:
+def _decode_termination(text: str) -> PendingTermination:
     from pyconsul_agent.wire.peering import PENDING_TERMINATION
 
     return PENDING_TERMINATION.decode(base64.b64decode(text))
@@ -98,14 +98,14 @@ TEXT: Codec[str] = Codec("text", str, str)
 
 TRUST: MetadataTable[Trust] = MetadataTable(
     "pyconsul-enrollment/trust",
-    _enrollment_json("Trust"),
+    _enrollment_codec("Trust"),
     content="The trust record: CAs, gossip keys, token seeds, and the keys of servers and removed machines",
     bound="one row",
     on_restore="the leader writes its own copy back if the snapshot's is older or belongs to another cluster",
 )
 MACHINES: MetadataTable[Machine] = MetadataTable(
     "pyconsul-enrollment/machine/",
-    _enrollment_json("Machine"),
+    _enrollment_codec("Machine"),
     id_name="NAME",
     content="An enrolled machine",
     bound="one row for each machine, until it is retired or removed",
@@ -113,7 +113,7 @@ MACHINES: MetadataTable[Machine] = MetadataTable(
 )
 JOIN_TOKENS: MetadataTable[StoredJoinToken] = MetadataTable(
     "pyconsul-enrollment/join/",
-    _enrollment_json("StoredJoinToken"),
+    _enrollment_codec("StoredJoinToken"),
     id_name="ID",
     content="A join token, with a digest of its secret",
     bound=f"{JOIN_TOKENS_MAX:,} rows",
@@ -121,7 +121,7 @@ JOIN_TOKENS: MetadataTable[StoredJoinToken] = MetadataTable(
 )
 DEPARTURES: MetadataTable[Departures] = MetadataTable(
     "pyconsul-enrollment/departures",
-    _enrollment_json("Departures"),
+    _enrollment_codec("Departures"),
     content="The record of retired machines",
     bound="one row",
     on_restore="the leader writes the servers' own copy back if that is newer",
@@ -206,7 +206,7 @@ PEERING_TOKEN_EXPIRIES = MetadataTable(
 )
 DELETED_PEERINGS = MetadataTable(
     "pyconsul-peering/deleted/",
-    Codec("protobuf in base64", _encode_farewell, _decode_farewell),
+    Codec("protobuf in base64", _encode_termination, _decode_termination),
     id_name="ID",
     content="A deleted peering with its secret",
     bound="one row for each deletion, until the peer is notified or 30 days have passed",

@@ -76,10 +76,10 @@ LOOKUPS = {methods.CATALOG_SERVICE_NODES.name: "catalog", methods.HEALTH_SERVICE
 
 def meter_endpoints(endpoints: Sequence[Endpoint], meter: RPCMeter, clock: Clock) -> list[Endpoint]:
     """Return the endpoints, with metrics added to those that Consul measures. Forwarding time is not included."""
-    return [_metered(endpoint, meter, clock.monotonic) for endpoint in endpoints]
+    return [_meter_endpoint(endpoint, meter, clock.monotonic) for endpoint in endpoints]
 
 
-def _metered(endpoint: Endpoint, meter: RPCMeter, now: Callable[[], float]) -> Endpoint:
+def _meter_endpoint(endpoint: Endpoint, meter: RPCMeter, now: Callable[[], float]) -> Endpoint:
     name, metric, run = endpoint.method.name, endpoint.method.metric, endpoint.run
     if metric:
         samples = meter.method(metric)

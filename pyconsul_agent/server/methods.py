@@ -103,12 +103,12 @@ def build_endpoints(
         caches_replies=has_shortcuts(env.environ),
     )
     coordinates = Coordinates(store, raft, blocking, datacenters.coordinates, log)
-    connect = ConnectSwitch(config, store, lambda: _ca_duty(core, blocking, remote, http))
+    connect = ConnectSwitch(config, store, lambda: _make_ca_duty(core, blocking, remote, http))
     catalog = Catalog(store, raft, blocking, near, datacenters.names, gate)
     proposed = core.machine.proposed
     keys = KeyValues(store, raft, blocking, now, ready=consistency.ready, proposed=proposed)
     lists = config.acl is not None and config.acl.key_list_policy
-    history = _history(core, blocking, consistency, lists=lists)
+    history = _make_history_service(core, blocking, consistency, lists=lists)
     families: Sequence[EndpointProvider] = (
         Status(raft, raft, core.evidence.stats),
         catalog,
@@ -176,7 +176,7 @@ def build_endpoints(
     return ServerMethods(endpoints, coordinates, federation, connect, replication, blocking)
 
 
-def _history(core: Core, blocking: BlockingQueries, consistency: Consistency, *, lists: bool) -> History:
+def _make_history_service(core: Core, blocking: BlockingQueries, consistency: Consistency, *, lists: bool) -> History:
     raft, own_id = core.raft, core.config.raft_server.id
 
     def other_servers() -> list[ServerInfo]:
@@ -249,7 +249,7 @@ def _mesh_services(
     )
 
 
-def _ca_duty(core: Core, blocking: BlockingQueries, remote: RemoteCaller, http: HTTPCall | None) -> CADuty:
+def _make_ca_duty(core: Core, blocking: BlockingQueries, remote: RemoteCaller, http: HTTPCall | None) -> CADuty:
     from pyconsul_agent.server.ca.duty import CADuty
 
     return CADuty(core, blocking, remote, http)

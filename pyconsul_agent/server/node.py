@@ -114,7 +114,7 @@ class ServerNode(ServerDelegate):
             config, env, core.store, core.raft, log.named("quota"), server_states, self._note_resources
         )
         autopilot.on_evaluated = quota.update_limit
-        self._access = access = access_control(core, remote, web)
+        self._access_control = access = access_control(core, remote, web)
         methods = build_endpoints(
             core,
             consistency,
@@ -192,7 +192,7 @@ class ServerNode(ServerDelegate):
             quota,
         )
         core.raft.on_leader_change(self._on_leader_changed)
-        self._watcher = PoolWatcher(
+        self._pool_watcher = PoolWatcher(
             core.directory,
             self._bootstrapper,
             self._leader,
@@ -202,7 +202,7 @@ class ServerNode(ServerDelegate):
             server_moved=self._on_server_moved,
             met=self._search.member_event,
         )
-        self._streaming, self._rpc = self._make_ports(core)
+        self._streaming, self._rpc = self._make_port_servers(core)
 
     # --- parts ------------------------------------------------------------------------------------------------
 
@@ -246,11 +246,11 @@ class ServerNode(ServerDelegate):
             log=log,
             restored_behind=core.history.restored_behind,
             around_restore=RestoreRecord(
-                core, self._access.tokens, self._enrolling, consistency.prove, self.problems
+                core, self._access_control.tokens, self._enrolling, consistency.prove, self.problems
             ).wrap_restore,
         )
 
-    def _make_ports(self, core: Core) -> tuple[Streaming, RPCServer]:
+    def _make_port_servers(self, core: Core) -> tuple[Streaming, RPCServer]:
         """Create the streaming service and the RPC server that share the server port."""
         config, env, log = core.config, core.env, core.log
         streaming = Streaming(
@@ -330,7 +330,7 @@ class ServerNode(ServerDelegate):
         if self._wan is not None:
             await self._wan.start()
         await self._lan.start()
-        self._watcher.start(self._lan)
+        self._pool_watcher.start(self._lan)
         await self._search.start()
         self._tasks.start(self.peering.maintain_port(), "peering port")
         self._tasks.start(self._leader_watch.run(), "leader watch")
@@ -375,9 +375,9 @@ class ServerNode(ServerDelegate):
         self._log.event("server_shutdown")
         await self._tasks.close()
         await self._leader.stop()
-        if self._access.close is not None:
-            await self._access.close()
-        await self._watcher.stop()
+        if self._access_control.close is not None:
+            await self._access_control.close()
+        await self._pool_watcher.stop()
         await self._search.stop()
         await self._rpc.close()
         await self._streaming.close()
@@ -402,14 +402,14 @@ class ServerNode(ServerDelegate):
             address=me.address,
             drain_s=self._config.leave_drain_s,
         )
-        await departure.run([pool for pool in (self._wan, self._lan) if pool is not None], self._has_left)
+        await departure.run([pool for pool in (self._wan, self._lan) if pool is not None], self._mark_leaving)
 
     # --- callbacks --------------------------------------------------------------------------------------------
 
     def _knows_other_servers(self) -> bool:
         return any(server_id != self._config.node_id for server_id in self._search.names())
 
-    def _has_left(self) -> None:
+    def _mark_leaving(self) -> None:
         self._leaving = True
 
     def _on_leader_changed(self, address: str, id_: str) -> None:

@@ -48,42 +48,44 @@ class ServerObserver:
         self._enrolling = enrolling
         self._core = core
         self._server_states = server_states
-        self._divergence = divergence
-        self._scan_due = 0.0
+        self._find_divergence = divergence
+        self._next_scan_at = 0.0
         self._scanned_index = -1
-        self._enrolled: tuple[str, ...] = ()
+        self._enrolled_names: tuple[str, ...] = ()
         self._enrolled_version: tuple[int, int] | None = None
-        self._unattended: Mapping[str, str] = {}
-        self._diverging: tuple[str, ...] = ()
-        self._lifetimes: tuple[Lifetime, ...] = ()
+        self._unattended_nodes: Mapping[str, str] = {}
+        self._cached_divergence: tuple[str, ...] = ()
+        self._certificate_lifetimes: tuple[Lifetime, ...] = ()
 
     async def observe(self) -> ServerObservations:
         """Return the current observations. Those derived from the state date from the last scan."""
         core = self._core
-        await self._scan()
+        await self._scan_state()
         leads, now = core.raft.is_leader, core.env.clock.monotonic()
         states = list(self._server_states().values()) if leads else []
         commits = core.evidence.commits
         peerings = tuple(self._peering.peerings()) if leads else ()
         return ServerObservations(
             leads=leads,
-            judged=tuple(EvaluatedServer(_name(state), state.has_vote, state.silence, state.lag) for state in states),
+            judged=tuple(
+                EvaluatedServer(_display_name(state), state.has_vote, state.silence, state.lag) for state in states
+            ),
             expected_servers=core.config.expect,
             enrolled_servers=self._enrolled_servers() if leads else (),
             failure_tolerance=failure_tolerance(states) if states else None,
-            broken_links=tuple(_links_between(states) if leads else self._own_broken_links()),
+            broken_links=tuple(_broken_links(states) if leads else self._own_broken_links()),
             commit_stalled_s=commits.stopwatch.stalled_s(now) if leads else 0.0,
             commit_slow_s=commits.stopwatch.slow_s(now) if leads else 0.0,
             elections=commits.recent_elections(),
             is_stray=core.raft.is_stray,
             refuses_leader=core.raft.has_lost_writes,
             foreign_servers=tuple(self._foreign_servers()),
-            divergence=self._diverging,
+            divergence=self._cached_divergence,
             quota=self._quota_status() if leads else None,
             journal_fails=bool(core.history.trouble),
             lacks_connect_ca=leads and self._lacks_connect_ca(),
-            lifetimes=self._lifetimes,
-            unattended=self._unattended,
+            lifetimes=self._certificate_lifetimes,
+            unattended=self._unattended_nodes,
             peerings=peerings,
             unknown_peers=unknown_peers(core.store, {peering.name.lower() for peering in peerings}) if leads else {},
             peering_port_problem=self._peering.port_problem(),
@@ -93,8 +95,8 @@ class ServerObserver:
         """Return the enrolled servers' names. They are cached, because reading them decodes every machine's row."""
         version = metadata_version(self._core.store)
         if self._enrolling is not None and version != self._enrolled_version:
-            self._enrolled, self._enrolled_version = tuple(self._enrolling.server_names()), version
-        return self._enrolled
+            self._enrolled_names, self._enrolled_version = tuple(self._enrolling.server_names()), version
+        return self._enrolled_names
 
     def _own_broken_links(self) -> Iterator[BrokenLink]:
         core = self._core
@@ -114,27 +116,27 @@ class ServerObserver:
             return False
         return not config.ca_on_demand or connect_ca.config(store, WatchSet())[1] is not None
 
-    async def _scan(self) -> None:
+    async def _scan_state(self) -> None:
         core = self._core
         now, index = core.env.clock.monotonic(), core.raft.applied_index
-        if now < self._scan_due or not core.raft.settled:
+        if now < self._next_scan_at or not core.raft.settled:
             return
-        self._scan_due = now + SCAN_INTERVAL_S
-        self._diverging = self._divergence()
+        self._next_scan_at = now + SCAN_INTERVAL_S
+        self._cached_divergence = self._find_divergence()
         if index != self._scanned_index:
             issued = self._enrolling.lifetimes() if self._enrolling else ()
-            self._lifetimes = (*_connect_lifetimes(core.store), *issued)
-            self._unattended = await run_paced(unattended_nodes(core.store))
+            self._certificate_lifetimes = (*_connect_lifetimes(core.store), *issued)
+            self._unattended_nodes = await run_paced(unattended_nodes(core.store))
             self._scanned_index = index
 
 
-def _name(server: ServerState) -> str:
+def _display_name(server: ServerState) -> str:
     return server.name or server.address
 
 
-def _links_between(servers: list[ServerState]) -> Iterator[BrokenLink]:
+def _broken_links(servers: list[ServerState]) -> Iterator[BrokenLink]:
     for link in unproven_links(servers):
-        yield BrokenLink(_name(link.source), _name(link.target), link.error)
+        yield BrokenLink(_display_name(link.source), _display_name(link.target), link.error)
 
 
 def _connect_lifetimes(store: Store) -> Iterator[Lifetime]:

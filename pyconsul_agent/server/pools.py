@@ -43,8 +43,8 @@ class PoolWatcher:
         self._listeners = listeners
         self._log = log
         self._wan = wan
-        self._server_moved = server_moved
-        self._met = met
+        self._on_server_moved = server_moved
+        self._member_event_callback = met
         self._tasks = TaskOwner(log)
 
     def start(self, lan: GossipPool) -> None:
@@ -78,7 +78,7 @@ class PoolWatcher:
             self._listeners.user_event(event)
 
     def _on_member_event(self, event: MemberEvent) -> None:
-        self._met(event)
+        self._member_event_callback(event)
         info = self._directory.lan_event(event.kind, event.member)
         if info is not None:
             self._on_server_event(event.kind, info)
@@ -89,11 +89,11 @@ class PoolWatcher:
         if kind in (MemberEventKind.JOIN, MemberEventKind.UPDATE):
             if kind is MemberEventKind.JOIN:
                 self._log.event("server_added", **fields)
-            self._server_moved(info)
+            self._on_server_moved(info)
             self._listeners.on_server_joined()
             if self._bootstrapper.expect:
                 self._tasks.start(self._bootstrapper.maybe_bootstrap(), "bootstrap")
-            self._flood(info)
+            self._flood_join(info)
         else:
             self._log.event("server_removed", **fields)
 
@@ -105,7 +105,7 @@ class PoolWatcher:
             for info in missing[:FLOOD_JOINS_MAX]:
                 await self._join_wan(wan, info)
 
-    def _flood(self, info: ServerInfo) -> None:
+    def _flood_join(self, info: ServerInfo) -> None:
         """Join a server from the LAN pool to the WAN pool, if it is missing there."""
         if self._wan is not None and self._is_missing_from_wan(self._wan, info):
             self._tasks.start(self._join_wan(self._wan, info), "flood join")

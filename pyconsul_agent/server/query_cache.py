@@ -29,7 +29,7 @@ VIEWERS_MAX = 64
 Query = Callable[[Store, WatchSet], Steps[Any]]
 
 
-class _Result:
+class _CachedResult:
     """A reply, with what its query has read and watched."""
 
     __slots__ = ("log", "reply", "viewers", "watch")
@@ -52,7 +52,7 @@ class QueryCache:
     def __init__(self, store: Store, *, is_enabled: bool = True) -> None:
         self._store = store
         self._is_enabled = is_enabled
-        self._results = ReadCache[Hashable, _Result](BYTES_MAX, trial_bytes_max=BYTES_MAX // 4, may_restart=True)
+        self._results = ReadCache[Hashable, _CachedResult](BYTES_MAX, trial_bytes_max=BYTES_MAX // 4, may_restart=True)
         """Shared results by `query_key`, and the others by that key and the caller's permissions."""
 
     def wrap(
@@ -88,7 +88,7 @@ class QueryCache:
         reply = on_frozen_view(cast(Store, RecordingStore(store, log)), rights, query, view)(watched)
 
         def keep(reply: QueryMeta) -> QueryMeta:
-            result = _Result(reply, log, watched)
+            result = _CachedResult(reply, log, watched)
             # A query in slices reads frozen tables. If a commit or a restore has changed its rows in the meantime, the
             # reply is right for this request, but for no later one.
             if log.is_current(store):
@@ -100,7 +100,7 @@ class QueryCache:
 
         return keep(reply) if isinstance(reply, QueryMeta) else keep_when_finished(reply)
 
-    def _sees_all(self, rights: Authorizer, view: type[View], result: _Result) -> bool:
+    def _sees_all(self, rights: Authorizer, view: type[View], result: _CachedResult) -> bool:
         """Return whether the reads of a current result have the same results in this caller's view of the store."""
         filtered = filtered_tables(rights, cast(Hashable, view))
         if filtered.isdisjoint(result.log.tables):

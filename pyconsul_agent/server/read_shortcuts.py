@@ -66,10 +66,10 @@ class ServerReads:
         self._tokens = tokens
         self._has_acls = core.config.acl is not None
         self._key_replies = KeyReplies()
-        self._key_calls = BoundedCache[tuple[bytes, bytes], Any](CALLS_MAX)
+        self._key_request_cache = BoundedCache[tuple[bytes, bytes], Any](CALLS_MAX)
         """Decoded `KVS.Get` requests, keyed by their bytes before and after the key."""
         self.decode = core.pool.decoder.decode
-        self._unproven: list[tuple[bytes, str, ReplyCallback]] = []
+        self._awaiting_leader_check: list[tuple[bytes, str, ReplyCallback]] = []
         """The key, token and callback of each consistent read in this loop iteration."""
         to_leader = partial(
             Relay,
@@ -79,8 +79,8 @@ class ServerReads:
             server=lambda: core.directory.server_at(raft.leader_address),
             retries=lambda server, error, took_s: error.may_retry(is_read=True),
         )
-        self._own = to_leader(count=meter.own_reads)
-        self._relayed = to_leader(count=meter.network_reads)
+        self._own_forwarder = to_leader(count=meter.own_reads)
+        self._network_forwarder = to_leader(count=meter.network_reads)
 
     # --- for this agent -------------------------------------------------------------------------------------------
 
@@ -88,7 +88,7 @@ class ServerReads:
         return not stale and not self._limiter.limits_reads and self._dispatcher.forwards_reads()
 
     def forward(self, name: str, body: bytes, stale: bool, answered: ReplyCallback) -> None:
-        self._own.forward(name, body, answered)
+        self._own_forwarder.forward(name, body, answered)
 
     def key(self, key: bytes, secret: str, stale: bool) -> DirEntry | int | None:
         if self._limiter.limits_reads or not self._dispatcher.can_serve_reads(stale):
@@ -110,12 +110,12 @@ class ServerReads:
     def last_contact(self) -> int:
         return 0 if self._raft.is_leader else duration(self._raft.last_contact_s or 0.0)
 
-    def _is_open(self, stale: bool) -> bool:
+    def _allows_fast_path(self, stale: bool) -> bool:
         return not self._limiter.limits_reads and self._dispatcher.can_serve_reads(stale)
 
     def _can_serve(self, request: Any) -> bool:
         """Return whether this server may serve a read now, and knows its token."""
-        return self._is_open(request.allow_stale) and known_caller(self._tokens, request.token) is not None
+        return self._allows_fast_path(request.allow_stale) and known_caller(self._tokens, request.token) is not None
 
     # --- for other agents -----------------------------------------------------------------------------------------
 
@@ -128,12 +128,12 @@ class ServerReads:
                 if name != KVS_GET.name:
                     request = self._decode_read(name, body)
                     outcome = None if request is None else self._list_reply(name, request)
-                elif (call := self._key_call(body)) is not None:
+                elif (call := self._decode_key_call(body)) is not None:
                     request, key = call
                     if not request.require_consistent:
                         outcome = self._key_reply(key, request.token, request.allow_stale)
-                    elif not request.allow_stale and self._is_open(stale=False):
-                        self._after_proof(key, request.token, answered)
+                    elif not request.allow_stale and self._allows_fast_path(stale=False):
+                        self._queue_consistent_read(key, request.token, answered)
                         return
             except RPCError:
                 # The request is invalid. The general path reports that to the caller.
@@ -144,7 +144,7 @@ class ServerReads:
         if outcome is not None:
             self._meter.network_reads(1, isinstance(outcome, RPCError))
         elif request is not None and self.forwards(request.allow_stale):
-            self._relayed.forward(name, body, answered)
+            self._network_forwarder.forward(name, body, answered)
             return
         answered(outcome)
 
@@ -157,7 +157,7 @@ class ServerReads:
             return None
         return request if is_plain(method, request, self.datacenter) else None
 
-    def _key_call(self, body: bytes) -> tuple[Any, bytes] | None:
+    def _decode_key_call(self, body: bytes) -> tuple[Any, bytes] | None:
         """Return a request with this call's options, and the call's key.
 
         Returns None if the fast path does not apply.
@@ -166,29 +166,29 @@ class ServerReads:
         if parts is None:
             return None
         before, key, after = parts
-        request = self._key_calls.get((before, after))
+        request = self._key_request_cache.get((before, after))
         if request is None:
             request = self._decode_read(KVS_GET.name, body)
             if request is None or request.key != key:
                 return None
-            self._key_calls.put((before, after), request)
+            self._key_request_cache.put((before, after), request)
         return request, key
 
     def _key_reply(self, key: bytes, secret: str, stale: bool) -> bytes | None:
         found = self.key(key, secret, stale)
         return None if found is None else self._key_replies.encode(found, self.last_contact() if stale else 0)
 
-    def _after_proof(self, key: bytes, secret: str, answered: ReplyCallback) -> None:
-        if not self._unproven:
+    def _queue_consistent_read(self, key: bytes, secret: str, answered: ReplyCallback) -> None:
+        if not self._awaiting_leader_check:
             loop = asyncio.get_running_loop()
             loop.call_soon(lambda: inline.start(loop, self._prove_and_answer()))
-        self._unproven.append((key, secret, answered))
+        self._awaiting_leader_check.append((key, secret, answered))
 
     async def _prove_and_answer(self) -> None:
         """Serve the queued consistent reads after one shared leadership check. If it fails, use the general path."""
         # Take the batch before the round starts. A read that arrives later needs a new round: the followers may have
         # confirmed this one and then elected another leader, which acknowledged a write before that read arrived.
-        reads, self._unproven = self._unproven, []
+        reads, self._awaiting_leader_check = self._awaiting_leader_check, []
         try:
             await self._dispatcher.prove()
             is_proven = True

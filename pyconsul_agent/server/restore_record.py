@@ -32,8 +32,8 @@ class RestoreRecord:
         self._core = core
         self._tokens = tokens
         self._enrollment = enrollment
-        self._prove = prove
-        self._problems = problems
+        self._wait_until_current = prove
+        self._problem_monitor = problems
         self._log = core.log.named("snapshot")
 
     @asynccontextmanager
@@ -42,10 +42,10 @@ class RestoreRecord:
 
         Raises ConsulError.
         """
-        await self._prove()
+        await self._wait_until_current()
         actor = (await self._tokens.resolve(request.token)).actor  # the restore may delete the token
         backup = "" if request.skip_backup else await self._save_backup()
-        async with self._problems.restoring(meta.index):
+        async with self._problem_monitor.restoring(meta.index):
             with self._core.history.restoring():
                 yield backup
             try:

@@ -78,17 +78,17 @@ class Snapshots:
         around_restore: AroundRestore = lambda request, meta: nullcontext(""),
     ) -> None:
         self._around_restore = around_restore
-        self._restored_behind = restored_behind
+        self._restore_index_of = restored_behind
         self._raft = raft
         self._leadership = leadership
         self._servers = servers
-        self._remote = remote
+        self._call_remote = remote
         self._datacenter = datacenter
         self._worker = worker
         self._wall_ns = wall_ns
-        self._consistent = consistent
-        self._reassert = reassert
-        self._admit = admit
+        self._ensure_consistent = consistent
+        self._reassert_leadership = reassert
+        self._authorize = admit
         self._log = log
         self._restoring = False
 
@@ -102,7 +102,7 @@ class Snapshots:
             if server is None:
                 raise NoLeader
             return await self._call_server(server, request, archive)
-        await self._admit(request.token)
+        await self._authorize(request.token)
         if request.op == SAVE:
             return await self._save(request)
         if request.op == RESTORE:
@@ -125,7 +125,7 @@ class Snapshots:
 
     async def _call_server(self, server: ServerAddress, request: SnapshotRequest, archive: Archive) -> SnapshotAnswer:
         try:
-            return await self._remote(server, request, archive)
+            return await self._call_remote(server, request, archive)
         except NetError as error:
             raise RPCError(str(error)) from error
 
@@ -133,27 +133,27 @@ class Snapshots:
 
     async def _save(self, request: SnapshotRequest) -> SnapshotAnswer:
         if not request.allow_stale:
-            await self._consistent()
-        response = self._meta()
+            await self._ensure_consistent()
+        response = self._response_meta()
         try:
             source = await self._raft.open_snapshot()
         except ConsulError as error:
             raise RPCError(f"Raft error when taking snapshot: {error}") from error
-        archive = ArchiveStream(self._archive(source, request.token), source.close)
+        archive = ArchiveStream(self._stream_archive(source, request.token), source.close)
         return SnapshotAnswer(replace(response, index=source.meta.index), archive)
 
-    def _meta(self) -> SnapshotResponse:
+    def _response_meta(self) -> SnapshotResponse:
         """Return the response metadata. It is read before the snapshot is taken, so the snapshot is never older."""
         if self._leadership.is_leader:
             return SnapshotResponse(known_leader=True, last_contact=Duration(0))
         since = self._leadership.last_contact_s
         return SnapshotResponse(known_leader=bool(self._leadership.leader_address), last_contact=duration(since or 0.0))
 
-    async def _archive(self, source: SnapshotSource, secret: str) -> AsyncGenerator[bytes, None]:
+    async def _stream_archive(self, source: SnapshotSource, secret: str) -> AsyncGenerator[bytes, None]:
         """Yield the archive in pieces, packed on the worker on demand. The caller is reauthorized for each piece."""
         packed = write_archive(source.meta, source.chunks(), self._wall_ns() // NANOSECONDS_PER_SECOND)
-        while piece := await self._worker(lambda: _piece(packed)):
-            await self._admit(secret)
+        while piece := await self._worker(lambda: _next_archive_piece(packed)):
+            await self._authorize(secret)
             yield piece
 
     # --- restore ----------------------------------------------------------------------------------------------
@@ -168,7 +168,7 @@ class Snapshots:
                 meta = await self._validate_archive(archive, scratch)
                 # Authorize again. The sender can prolong the upload at will, and the token may have been revoked since
                 # the upload began.
-                await self._admit(request.token)
+                await self._authorize(request.token)
                 async with self._around_restore(request, meta) as backup:
                     await self._put_in_place(scratch, meta)
             finally:
@@ -200,7 +200,7 @@ class Snapshots:
     async def _put_in_place(self, scratch: SnapshotSink, meta: SnapshotMeta) -> None:
         self._log.warn("restoring a snapshot", id=meta.id, index=meta.index, bytes=meta.size)
         try:
-            await self._raft.restore(scratch.chunks(), replace(meta, index=self._restored_behind(meta)))
+            await self._raft.restore(scratch.chunks(), replace(meta, index=self._restore_index_of(meta)))
         except DecodeError as error:
             raise RPCError(f"Raft error when restoring snapshot: failed to restore snapshot: {error}") from error
         except ConsulError as error:
@@ -208,11 +208,11 @@ class Snapshots:
         await self._raft.barrier()
         if not self._leadership.is_leader:
             raise RaftError("leadership lost while committing log")
-        await self._reassert()
+        await self._reassert_leadership()
         self._log.info("snapshot restored", id=meta.id, index=meta.index)
 
 
-def _piece(packed: Iterator[bytes]) -> bytes:
+def _next_archive_piece(packed: Iterator[bytes]) -> bytes:
     """Return about `PIECE_BYTES` more bytes of an archive, or no bytes at its end. Runs on the worker."""
     parts, size = [], 0
     for part in packed:

@@ -58,7 +58,7 @@ class Streaming:
         self._servers = servers
         self._tokens = tokens
         self._datacenter = datacenter
-        self._settled = settled
+        self._is_settled = settled
         self._store = store
         self.feeds = Feeds(store)
         self._server: GRPCServer | None = None
@@ -74,7 +74,7 @@ class Streaming:
             from pyconsul_agent.server.subscribe import Subscriptions
 
             subscriptions = Subscriptions(
-                self.feeds, self._tokens, self._datacenter, self._forward_subscription, self._settled, self._store
+                self.feeds, self._tokens, self._datacenter, self._forward_subscription, self._is_settled, self._store
             )
             unary = peering_methods(self.call_peering) if self._call else {}
             if self._call:

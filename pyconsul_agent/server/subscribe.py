@@ -51,9 +51,9 @@ class Subscriptions:
         self._feeds = feeds
         self._store = store
         self._tokens = tokens
-        self._settled = settled
+        self._is_settled = settled
         self._datacenter = datacenter
-        self._remote = remote
+        self._subscribe_remote = remote
 
     async def serve(self, body: bytes, send: Send) -> None:
         """Serve one subscription. Raises GRPCError when it must end, and DecodeError if the request is malformed."""
@@ -61,9 +61,9 @@ class Subscriptions:
         if subject := request.named_subject:
             request = replace(request, key=subject.key, peer_name=subject.peer_name, named_subject=None)
         if request.datacenter not in ("", self._datacenter):
-            await self._pass_through(request, send)
+            await self._relay_remote_events(request, send)
             return
-        if not self._settled():
+        if not self._is_settled():
             # A restored state that may still be undone must stay hidden (P4). The restore ended all open calls.
             raise GRPCError(Status.UNAVAILABLE, RESTORING_ERROR)
         if not request.key:
@@ -73,7 +73,7 @@ class Subscriptions:
         except ValueError:
             raise GRPCError(Status.UNKNOWN, f"unknown topic {request.topic}") from None
         try:
-            rights = await self._rights(request.token)
+            rights = await self._resolve_rights(request.token)
         except RPCError as error:
             raise GRPCError(Status.UNKNOWN, str(error)) from None
         try:
@@ -99,13 +99,13 @@ class Subscriptions:
                 request.token, lambda caller: caller.authorizer is feed.rights, reader.changed.wait()
             )
 
-    async def _rights(self, secret: str) -> Authorizer:
+    async def _resolve_rights(self, secret: str) -> Authorizer:
         """Return the caller's permissions. Raises RPCError."""
         return (self._tokens.resolve_nowait(secret) or await self._tokens.resolve(secret)).authorizer
 
-    async def _pass_through(self, request: SubscribeRequest, send: Send) -> None:
+    async def _relay_remote_events(self, request: SubscribeRequest, send: Send) -> None:
         try:
-            async with aclosing(self._remote(request)) as messages:
+            async with aclosing(self._subscribe_remote(request)) as messages:
                 async for message in messages:
                     await send(encode_message(message))
         except GRPCError:

@@ -16,7 +16,7 @@ RequestT = TypeVar("RequestT")
 NAMED_MAX = 8
 SELECTORS = (".PeerName", ".Peer", ".SamenessGroup")
 """The fields that select what a read is about. Other unknown fields only fine-tune the reply."""
-_MAY_SELECT = patterns.pattern(rb"(?:Peer(?:Name)?|SamenessGroup)[\xa1-\xbf\xd9-\xdb]").search
+_SELECTOR_PATTERN = patterns.pattern(rb"(?:Peer(?:Name)?|SamenessGroup)[\xa1-\xbf\xd9-\xdb]").search
 """Finds one of these keys followed by a non-empty value, so that all other reads skip the search for unknown fields."""
 
 
@@ -26,7 +26,7 @@ def decode_call(method: Method[RequestT, Any], body: bytes) -> RequestT:
     Raises DecodeError if it is malformed, and RPCError for a write that sets an unknown field or a read that sets one
     of `SELECTORS`.
     """
-    if method.name == methods.KVS_APPLY.name or not (method.write or _MAY_SELECT(body)):
+    if method.name == methods.KVS_APPLY.name or not (method.write or _SELECTOR_PATTERN(body)):
         return decode(method.request, body)  # KV writes have the same fields in every version
     request, unknown = build_noting_unknown(method.request, unpack(body))
     names = [name for name in unknown if method.write or name.endswith(SELECTORS)]

@@ -28,7 +28,7 @@ from pyconsul_agent.wire.read_shortcuts import ReplyCallback
 from pyconsul_agent.wire.write_shortcuts import FALSE, TRUE
 
 OPERATIONS = frozenset({"set", "cas", "lock", "unlock", "delete", "delete-cas"})
-_COMMAND = bytes((CommandType.KVS,))
+_KVS_TYPE_BYTE = bytes((CommandType.KVS,))
 
 
 class ServerWrites:
@@ -46,16 +46,16 @@ class ServerWrites:
         self.datacenter = core.config.datacenter
         self._raft = core.raft
         self._store = core.store
-        self._proposed = core.machine.proposed
+        self._proposed_requests = core.machine.proposed
         self._now = core.env.clock.monotonic
         self._log = core.log.named("rpc")
         self._meter = core.meters.rpc
-        self._samples = core.meters.rpc.method(KVS_APPLY.metric)
+        self._latency_samples = core.meters.rpc.method(KVS_APPLY.metric)
         self._dispatcher = dispatcher
         self._limiter = limiter
         self._tokens = tokens
         self._quota = quota
-        self._others = others
+        self._serve_other_calls = others
         self._has_acls = core.config.acl is not None
 
     def is_open(self) -> bool:
@@ -67,7 +67,7 @@ class ServerWrites:
     def serve(self, name: str, body: bytes, answered: ReplyCallback) -> None:
         """Serve a call that came over the network: a `runtime.rpc.served_streams.ServePlain`."""
         if name != KVS_APPLY.name:
-            self._others(name, body, answered)
+            self._serve_other_calls(name, body, answered)
         elif len(body) <= CALL_BYTES_FREE and self.is_open() and self._serve_write(body, answered):
             self._meter.network_call()
         else:
@@ -87,7 +87,7 @@ class ServerWrites:
         entry = request.dir_ent
         if request.op not in OPERATIONS or request.datacenter != self.datacenter or request.expire_after:
             return False
-        if not entry.key or (request.op == "lock" and not self._is_free(entry)):
+        if not entry.key or (request.op == "lock" and not self._can_lock_now(entry)):
             return False
         extensions, actor = None, ""
         if self._has_acls:
@@ -100,10 +100,10 @@ class ServerWrites:
                 self._quota.admit(KVS_APPLY.name, request, actor)
             except (QuotaExceeded, Retryable):  # the general path reports or retries it
                 return False
-        self._proposed.remember(body, request)
-        return self._raft.propose(_COMMAND + body, ended, extensions)
+        self._proposed_requests.remember(body, request)
+        return self._raft.propose(_KVS_TYPE_BYTE + body, ended, extensions)
 
-    def _is_free(self, entry: DirEntry) -> bool:
+    def _can_lock_now(self, entry: DirEntry) -> bool:
         """Return whether `KeyValues.write` would propose this lock request without waiting."""
         if not self._dispatcher.can_serve_reads(False) or held_by_another(self._store, entry):
             return False
@@ -112,7 +112,7 @@ class ServerWrites:
     def _on_proposal_done(self, answered: ReplyCallback, is_own: bool, result: object, seconds: float) -> None:
         """Report what the state machine returned, or the error that ended the proposal."""
         failed = isinstance(result, Exception)
-        self._samples.add(seconds * 1000)
+        self._latency_samples.add(seconds * 1000)
         if is_own:
             self._meter.own_call(failed=failed)
         try:

@@ -53,7 +53,7 @@ def authorize_registration(
                 f"Node '{check.node}' for check '{check.check_id}' doesn't match register request node '{request.node}'"
             )
         authorize_check(store, authorizer, check, service, reworded=reworded)
-    return request if _writes_node(store, authorizer, request.node) else replace(request, skip_node_update=True)
+    return request if _can_write_node(store, authorizer, request.node) else replace(request, skip_node_update=True)
 
 
 def _changes_node(known: Node, request: RegisterRequest) -> bool:
@@ -68,12 +68,12 @@ def _changes_node(known: Node, request: RegisterRequest) -> bool:
 
 def authorize_node(store: Store, authorizer: Authorizer, name: str, node_id: str) -> None:
     """Require write access to the node, and to the node that now has its ID, which a rename would remove."""
-    require_allowed(_writes_node(store, authorizer, name), "node:write", name)
+    require_allowed(_can_write_node(store, authorizer, name), "node:write", name)
     renamed = store.tables.nodes.first("id", fold(node_id)) if node_id else None
     require_allowed(renamed is None or authorizer.node_write(renamed.node), "node:write")
 
 
-def _writes_node(store: Store, authorizer: Authorizer, name: str) -> bool:
+def _can_write_node(store: Store, authorizer: Authorizer, name: str) -> bool:
     """Return whether the node is writable. The catalog ignores case but rules do not, so check the stored name too."""
     known = store.tables.nodes.get(fold(name))
     return authorizer.node_write(name) and (known is None or authorizer.node_write(known.node))
@@ -81,20 +81,20 @@ def _writes_node(store: Store, authorizer: Authorizer, name: str) -> bool:
 
 def authorize_service(store: Store, authorizer: Authorizer, node: str, service: NodeService) -> None:
     """Authorize writing the service, the service that now has its ID, its proxy destination, and any Envoy JSON."""
-    require_allowed(_writes_service(store, authorizer, service.service), "service:write", service.service)
+    require_allowed(_can_write_service(store, authorizer, service.service), "service:write", service.service)
     known = store.tables.services.get(service_key(node, service.id))
     if known is not None and known.service.service != service.service:
         authorize_stored_service(authorizer, known.service.service, service.id)
     if service.kind == CONNECT_PROXY:
         destination = service.proxy.destination_service_name
-        require_allowed(_writes_service(store, authorizer, destination), "service:write", destination)
+        require_allowed(_can_write_service(store, authorizer, destination), "service:write", destination)
         behind = store.tables.services.get(service_key(node, service.proxy.destination_service_id))
         if behind is not None:
             authorize_stored_service(authorizer, behind.service.service, behind.service.id)
-    require_mesh_write(authorizer, service, _approved(store, service, known))
+    require_mesh_write(authorizer, service, _approved_services(store, service, known))
 
 
-def _writes_service(store: Store, authorizer: Authorizer, name: str) -> bool:
+def _can_write_service(store: Store, authorizer: Authorizer, name: str) -> bool:
     """Return whether the caller may write the service.
 
     The catalog ignores case, so a name in a different case also requires access to the spellings already stored.
@@ -108,7 +108,7 @@ def _writes_service(store: Store, authorizer: Authorizer, name: str) -> bool:
     return name in stored or all(map(authorizer.service_write, stored))
 
 
-def _approved(store: Store, service: NodeService, known: ServiceRow | None) -> Iterator[NodeService]:
+def _approved_services(store: Store, service: NodeService, known: ServiceRow | None) -> Iterator[NodeService]:
     """Yield the services whose Envoy JSON is already approved and may be registered again.
 
     These are the stored service and the central configuration that agents merge into it.
@@ -151,7 +151,7 @@ def authorize_deregistration(
     store: Store, authorizer: Authorizer, request: DeregisterRequest, *, reworded: bool = False
 ) -> None:
     """Authorize a deregistration, which requires write access to the node or to the affected service."""
-    if _writes_node(store, authorizer, request.node):
+    if _can_write_node(store, authorizer, request.node):
         return
     word = " ID" if reworded else ""
     if request.service_id:

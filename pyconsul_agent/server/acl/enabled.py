@@ -44,7 +44,7 @@ def build_access_control(core: Core, remote: RemoteCaller, web: HTTPClient, sett
         has_tokens=config.is_primary or settings.token_replication,
         presented=config.presented,
     )
-    tokens = _resolver(core, remote, settings, place, log)
+    tokens = _make_resolver(core, remote, settings, place, log)
 
     duties = ACLDuties(
         store,
@@ -114,7 +114,9 @@ def build_access_control(core: Core, remote: RemoteCaller, web: HTTPClient, sett
     )
 
 
-def _resolver(core: Core, remote: RemoteCaller, settings: ACLSettings, place: DatacenterRole, log: Log) -> ServerTokens:
+def _make_resolver(
+    core: Core, remote: RemoteCaller, settings: ACLSettings, place: DatacenterRole, log: Log
+) -> ServerTokens:
     config, clock, store = core.config, core.env.clock, core.store
     authorizers = AuthorizerCache(default_allow=settings.default_allow)
 

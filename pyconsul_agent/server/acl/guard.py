@@ -34,7 +34,7 @@ _FILTERED_WITHOUT_VIEW = frozenset(
     {"ACL.TokenBatchRead", "ACL.TokenList", "KVS.ListKeys", "KVS.Page", "PreparedQuery.Get"}
 )
 """The blocking reads whose results depend on the caller's permissions, other than those that declare a view."""
-_TOKENLESS = {"ACL.Bootstrap": "acl:bootstrap", "ACL.BootstrapTokens": "acl:bootstrap", "ACL.Login": "acl:login"}
+_TOKENLESS_ACTORS = {"ACL.Bootstrap": "acl:bootstrap", "ACL.BootstrapTokens": "acl:bootstrap", "ACL.Login": "acl:login"}
 """The actor names that the journal records for methods that write without a token."""
 
 
@@ -60,26 +60,26 @@ class Guard:
         permission. `is_local` recognizes the secrets of local tokens. `basis` reports when a secret's permissions last
         changed.
         """
-        self._basis = basis
-        self._is_local = is_local
+        self._rights_basis = basis
+        self._is_local_token = is_local
         self._reports_filtered = tells_filtered
-        self._names_permissions = names_permissions
+        self._explains_denials = names_permissions
         self._tokens = tokens
-        self._refused = refused
-        self._methods = {**methods, **KEY_LIST_POLICY} if key_list_policy else methods
+        self._on_denied = refused
+        self._method_permissions = {**methods, **KEY_LIST_POLICY} if key_list_policy else methods
 
     def __call__(self, endpoint: Endpoint) -> Run:
         """Wrap an endpoint with its ACL checks. Raises LookupError if the method declares no permissions."""
         method, run = endpoint.method, endpoint.run
-        access = self._methods.get(method.name)
+        access = self._method_permissions.get(method.name)
         if access is None:
             raise LookupError(f"{method.name} does not declare its required permissions")
         if endpoint.needs_token != (access.uses_token and (access.views or bool(access.endpoint_check))):
             raise LookupError(f"{method.name}: the endpoint and the ACL table disagree")
         if not access.uses_token:
-            return _as_actor(run, _TOKENLESS[method.name]) if method.name in _TOKENLESS else run
+            return _as_actor(run, _TOKENLESS_ACTORS[method.name]) if method.name in _TOKENLESS_ACTORS else run
         tokens, judges, hide = self._tokens, endpoint.needs_token, access.filter
-        basis = self._basis if access.views or method.name in _FILTERED_WITHOUT_VIEW else empty_basis
+        basis = self._rights_basis if access.views or method.name in _FILTERED_WITHOUT_VIEW else empty_basis
 
         async def guarded(request: Any) -> Any:
             caller = None
@@ -102,7 +102,9 @@ class Guard:
                 if method.is_read and request.min_query_index:
                     caller = tokens.resolve_nowait(request.token) or await tokens.resolve(request.token)
             except (PermissionDenied, TokenNotFound) as error:
-                raise self._refusal(method.name, error, None if isinstance(error, TokenNotFound) else caller) from None
+                raise self._denial_error(
+                    method.name, error, None if isinstance(error, TokenNotFound) else caller
+                ) from None
             # The token may have been changed while the read was blocked. The reply was computed with the old
             # permissions, and may contain rows that the caller can no longer see, so run the read again.
             if caller.authorizer is not rights:
@@ -127,16 +129,16 @@ class Guard:
     def strip_local_token(self, request: Any) -> Any:
         """Prepare a request for another datacenter by removing its secret if the token is local to this one."""
         secret = getattr(request, "token", "")
-        return replace(request, token="") if secret and self._is_local(secret) else request
+        return replace(request, token="") if secret and self._is_local_token(secret) else request
 
     async def admit_large(self, method: str, secret: str, size: int) -> None:
         """Authorize decoding a call of this size. Raises TokenNotFound, PermissionDenied or RPCError."""
-        access = self._methods[method]
+        access = self._method_permissions[method]
         if size <= access.free_bytes:
             return
         caller = self._tokens.resolve_nowait(secret) or await self._tokens.resolve(secret)
         if not may_send_call(access, caller.authorizer, size):
-            self._refused(method, caller.accessor_id)
+            self._on_denied(method, caller.accessor_id)
             raise PermissionDenied
 
     async def admit(self, what: str, access: Access, secret: str) -> None:
@@ -145,11 +147,11 @@ class Guard:
         try:
             enforce(access, caller.authorizer, None)
         except PermissionDenied as error:
-            raise self._refusal(what, error, caller) from None
+            raise self._denial_error(what, error, caller) from None
 
-    def _refusal(self, what: str, error: RPCError, caller: ResolvedToken | None) -> RPCError:
-        self._refused(what, "" if caller is None else caller.accessor_id)
-        return explain_denial(error, caller) if self._names_permissions else error
+    def _denial_error(self, what: str, error: RPCError, caller: ResolvedToken | None) -> RPCError:
+        self._on_denied(what, "" if caller is None else caller.accessor_id)
+        return explain_denial(error, caller) if self._explains_denials else error
 
 
 def _as_actor(run: Run, actor: str) -> Run:

@@ -95,19 +95,19 @@ class ServerTokens:
         caller gets the default policy.
         """
         self._leader_has_acls_off = leader_has_acls_off
-        self._has_tokens = has_tokens
-        self._names_bootstrap = names_bootstrap
-        self._patience_s = patience_s
+        self._stores_tokens = has_tokens
+        self._reports_not_bootstrapped = names_bootstrap
+        self._wait_timeout_s = patience_s
         self._store = store
-        self._own = own
+        self._agent_tokens = own
         self._authorizers = authorizers
         self._datacenter = datacenter
         self._wall_ns = wall_ns
-        self._elsewhere = elsewhere
-        self._recovery = ResolvedToken(recovery_authorizer(node_name), alias=f"agent-recovery:{node_name}")
-        self._known = BoundedCache[str, tuple[ResolvedToken, int]](SECRETS_MAX)
+        self._primary = elsewhere
+        self._recovery_token = ResolvedToken(recovery_authorizer(node_name), alias=f"agent-recovery:{node_name}")
+        self._token_cache = BoundedCache[str, tuple[ResolvedToken, int]](SECRETS_MAX)
         """The resolved tokens by secret, each with its expiration time in nanoseconds since 1970."""
-        self._bases = BoundedCache[str, RightsBasis](SECRETS_MAX)
+        self._rights_basis_cache = BoundedCache[str, RightsBasis](SECRETS_MAX)
         watch = WatchSet()
         for table in acl.AUTHORIZATION_TABLES:
             watch.table(table)
@@ -115,27 +115,27 @@ class ServerTokens:
         self._watch = TokenWatch(self, log)
 
     def _clear_cache(self) -> None:
-        self._known.clear()
-        self._bases.clear()
+        self._token_cache.clear()
+        self._rights_basis_cache.clear()
 
     def basis(self, secret: str) -> RightsBasis:
         """Return the state on which a secret's permissions depend."""
-        found = self._bases.get(secret)
+        found = self._rights_basis_cache.get(secret)
         if found is None:
             found = rights_basis(self._store, effective_secret(secret))
             if found is not NO_BASIS:  # caching unknown secrets would evict valid ones
-                self._bases.put(secret, found)
+                self._rights_basis_cache.put(secret, found)
         return found
 
     async def close(self) -> None:
         """Stop watching tokens and looking them up in the primary datacenter."""
         await self._watch.close()
-        if self._elsewhere is not None:
-            await self._elsewhere.tokens.close()
+        if self._primary is not None:
+            await self._primary.tokens.close()
 
     def resolve_nowait(self, secret: str) -> ResolvedToken | None:
         """Resolve a secret without waiting, or return None if that is not possible. Raises RPCError."""
-        found = self._known.get(secret)
+        found = self._token_cache.get(secret)
         if found is None:
             return self._look_up(secret)
         resolved, ends = found
@@ -153,17 +153,17 @@ class ServerTokens:
             found = self.resolve_nowait(secret)
         if found is not None:
             return found
-        if self._elsewhere is not None:
-            return self._reevaluate(await self._elsewhere.tokens.resolve(secret))
+        if self._primary is not None:
+            return self._reevaluate(await self._primary.tokens.resolve(secret))
         return await self._when_set_up(secret)
 
     async def resolve_promptly(self, secret: str) -> ResolvedToken:
         """Resolve a secret for a request that must keep working during an outage (see
         `TokenResolver.resolve_promptly`).
         """
-        if self._elsewhere is None or self._stored_token(secret) is not None:
+        if self._primary is None or self._stored_token(secret) is not None:
             return await self.resolve(secret)
-        return self.resolve_nowait(secret) or self._reevaluate(await self._elsewhere.tokens.resolve_promptly(secret))
+        return self.resolve_nowait(secret) or self._reevaluate(await self._primary.tokens.resolve_promptly(secret))
 
     def run_while_authorized(self, secret: str, holds: PermissionCheck, work: Awaitable[T]) -> Awaitable[T]:
         """Await `work`, but cancel it and raise PermissionRevoked if the token stops satisfying `holds`."""
@@ -172,7 +172,7 @@ class ServerTokens:
     async def _when_set_up(self, secret: str) -> ResolvedToken:
         """Wait until the first leader has initialized ACLs, then resolve the secret. Raises NoLeader on timeout."""
         try:
-            async with timeout(self._patience_s):
+            async with timeout(self._wait_timeout_s):
                 while True:
                     await sleep(SET_UP_POLL_S)
                     if (found := self.resolve_nowait(secret)) is not None:
@@ -186,7 +186,7 @@ class ServerTokens:
             self.resolve_nowait(secret)
         except RPCError:
             return False
-        found = self._known.get(secret)
+        found = self._token_cache.get(secret)
         return found is not None and found[1] == NEVER_NS
 
     def is_local(self, secret: str) -> bool:
@@ -202,34 +202,34 @@ class ServerTokens:
         return self._store.tables.acl_tokens.get(exact_key(effective_secret(secret)))
 
     def _look_up(self, secret: str) -> ResolvedToken | None:
-        if self._own.is_recovery(secret):
-            return self._recovery
+        if self._agent_tokens.is_recovery(secret):
+            return self._recovery_token
         if self._is_server_token(secret):
             return ResolvedToken(MANAGE, alias=SERVER_TOKEN.prefix)
         token = self._stored_token(secret)
         if token is None:
-            if self._has_tokens and self._store.tables.acl_tokens.get(exact_key(ANONYMOUS)) is not None:
-                if self._names_bootstrap and not acl_reads.bootstrap_index(self._store):
+            if self._stores_tokens and self._store.tables.acl_tokens.get(exact_key(ANONYMOUS)) is not None:
+                if self._reports_not_bootstrapped and not acl_reads.bootstrap_index(self._store):
                     raise TokenNotFound(NOT_BOOTSTRAPPED)
                 raise TokenNotFound
-            if self._elsewhere is None:
+            if self._primary is None:
                 return ResolvedToken(self._authorizers.authorizer_for([])) if self._leader_has_acls_off() else None
-            found = self._elsewhere.tokens.resolve_nowait(secret)
+            found = self._primary.tokens.resolve_nowait(secret)
             return None if found is None else self._reevaluate(found)
         ends = expires_ns(token)
         if ends <= self._wall_ns():
             raise TokenNotFound
         if self._authorizers.is_slow(policy_texts(self._store, token, self._datacenter)):
             return None
-        return self._known.put(secret, (self.resolve_token(token), ends))[0]
+        return self._token_cache.put(secret, (self.resolve_token(token), ends))[0]
 
     def _reevaluate(self, found: ResolvedToken) -> ResolvedToken:
         """Re-evaluate a token from the primary datacenter against the current local copies of its
         policies and roles.
         """
-        if self._elsewhere is None or found.token is None or found.fetched is None:
+        if self._primary is None or found.token is None or found.fetched is None:
             return found
-        return self._elsewhere.source.with_rights(found.token, found.fetched)
+        return self._primary.source.with_rights(found.token, found.fetched)
 
     def resolve_token(self, token: ACLToken) -> ResolvedToken:
         """Resolve a token's permissions in this datacenter."""

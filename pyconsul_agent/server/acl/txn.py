@@ -32,8 +32,8 @@ class TxnAuthorizer:
     def __init__(self, store: Store, authorizer: Authorizer, *, reworded: bool = False) -> None:
         self._store = store
         self._authorizer = authorizer
-        self._reworded = reworded
-        self._written: dict[bytes, NodeService] = {}
+        self._uses_newer_wording = reworded
+        self._registered_services: dict[bytes, NodeService] = {}
         """The services that earlier operations register, for which later operations may register checks."""
 
     def authorize(self, op: TxnOp) -> None:
@@ -98,7 +98,7 @@ class TxnAuthorizer:
             )
         else:
             authorize_service(self._store, self._authorizer, op.node, op.service)
-            self._written[key] = op.service
+            self._registered_services[key] = op.service
 
     def _authorize_check(self, op: TxnCheckOp) -> None:
         check = op.check
@@ -111,7 +111,7 @@ class TxnAuthorizer:
                 authorize_node(self._store, self._authorizer, check.node, "")
         else:
             key = service_key(check.node, check.service_id)
-            service = self._written.get(key)
+            service = self._registered_services.get(key)
             if check.service_id and service is None and self._store.tables.services.get(key) is None:
                 authorize_stored_service(
                     self._authorizer, check.service_name, check.service_name
@@ -119,4 +119,4 @@ class TxnAuthorizer:
                 # The caller may write any service, so let the state machine check whether this one exists.
                 if self._authorizer.service_write_all():
                     service = NodeService(id=check.service_id, service=check.service_name)
-            authorize_check(self._store, self._authorizer, check, service, reworded=self._reworded)
+            authorize_check(self._store, self._authorizer, check, service, reworded=self._uses_newer_wording)

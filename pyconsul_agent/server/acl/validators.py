@@ -48,7 +48,7 @@ class Validators:
     def __init__(self, web: HTTPClient, clock: Clock) -> None:
         self._web = web
         self._clock = clock
-        self._kept = BoundedCache[str, tuple[ACLAuthMethod, Validator]](KEPT_MAX)
+        self._validator_cache = BoundedCache[str, tuple[ACLAuthMethod, Validator]](KEPT_MAX)
 
     def make(self, method: ACLAuthMethod) -> Validator:
         """Create a validator. Raises ValueError for an invalid configuration."""
@@ -58,7 +58,7 @@ class Validators:
 
     def for_method(self, method: ACLAuthMethod) -> Validator:
         """Return the cached validator for a stored auth method, creating it if needed. Raises RPCError."""
-        known = self._kept.get(method.name)
+        known = self._validator_cache.get(method.name)
         if known is not None and known[0] is method:
             return known[1]
         try:
@@ -66,7 +66,7 @@ class Validators:
         except ValueError as error:
             name = quote(method.name)
             raise RPCError(f"auth method validator for {name} could not be initialized: {error}") from None
-        self._kept.put(method.name, (method, made))
+        self._validator_cache.put(method.name, (method, made))
         return made
 
 
@@ -84,13 +84,13 @@ class JWTValidator:
                 self._keys.append(jws.parse_pem_key(text))
             except ValueError as error:
                 raise ValueError(f"error parsing public key JWTValidationPubKeys[{position}]: {error}") from None
-        self._published = None if self._keys else PublishedKeys(config, web, clock)
+        self._published_keys = None if self._keys else PublishedKeys(config, web, clock)
         self.blank = jwt.empty_identity(config)
 
     async def check_provider(self) -> None:
         """Verify that the provider's published keys, if any, can be fetched. Raises ValueError or NetError."""
-        if self._published is not None:
-            await self._published.keys(REFETCH_S)
+        if self._published_keys is not None:
+            await self._published_keys.keys(REFETCH_S)
 
     async def login(self, credential: str) -> Identity:
         """Validate a JWT, and return the identity in its claims. Raises ValueError or NetError."""
@@ -107,7 +107,7 @@ class JWTValidator:
             raise ValueError(f"error verifying token: algorithm {quote(signed.algorithm)} is not allowed")
         if not await self._is_vouched_for(signed):
             raise ValueError("no known key successfully validated the token signature")
-        claims = jwt.parse_claims(signed.payload, unique=self._published is None)
+        claims = jwt.parse_claims(signed.payload, unique=self._published_keys is None)
         jwt.check_claims(self._config, claims, self._clock.wall_ns() / NANOSECONDS_PER_SECOND)
         return jwt.identity_from_claims(self._config, claims)
 
@@ -116,11 +116,11 @@ class JWTValidator:
 
         On a mismatch, refetch published keys, which may have rotated.
         """
-        if self._published is None:
+        if self._published_keys is None:
             return signed.is_signed_by(self._keys)
-        if signed.is_signed_by(await self._published.keys(KEYS_AGE_MAX_S)):
+        if signed.is_signed_by(await self._published_keys.keys(KEYS_AGE_MAX_S)):
             return True
-        return signed.is_signed_by(await self._published.keys(0))
+        return signed.is_signed_by(await self._published_keys.keys(0))
 
 
 class PublishedKeys:
@@ -130,9 +130,9 @@ class PublishedKeys:
         self._config = config
         self._web = web
         self._clock = clock
-        self._known: list[jws.Key] = []
+        self._cached_keys: list[jws.Key] = []
         self._failure = ""
-        self._known_at = self._fetched_at = -math.inf
+        self._keys_cached_at = self._fetched_at = -math.inf
         self._fetch_lock = asyncio.Lock()
 
     async def keys(self, age_max_s: float) -> list[jws.Key]:
@@ -142,21 +142,21 @@ class PublishedKeys:
         began.
         """
         oldest = self._clock.monotonic() - age_max_s
-        if self._known_at > oldest:
-            return self._known
+        if self._keys_cached_at > oldest:
+            return self._cached_keys
         async with self._fetch_lock:
             since_s = self._clock.monotonic() - self._fetched_at
-            if since_s >= REFETCH_S if self._failure else self._known_at < oldest:
+            if since_s >= REFETCH_S if self._failure else self._keys_cached_at < oldest:
                 await sleep(max(FETCH_GAP_S - since_s, 0))
                 started_at = self._clock.monotonic()
                 try:
-                    self._known, self._failure, self._known_at = await self._fetch(), "", started_at
+                    self._cached_keys, self._failure, self._keys_cached_at = await self._fetch(), "", started_at
                 except ValueError as error:
                     self._failure = str(error)
                 self._fetched_at = self._clock.monotonic()
         if self._failure:
             raise ValueError(self._failure)
-        return self._known
+        return self._cached_keys
 
     async def _fetch(self) -> list[jws.Key]:
         config = self._config

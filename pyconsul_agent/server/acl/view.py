@@ -45,14 +45,14 @@ class VisibleRows(Generic[RowT]):
     def __init__(self, view: View, table: Table[RowT], sees: Callable[[Authorizer, RowT], bool], blind: bool) -> None:
         self._view = view
         self._table = table
-        self._sees = sees
-        self._blind = blind
+        self._can_see = sees
+        self._hides_all = blind
 
     @property
     def rows(self) -> dict[bytes, RowT]:
         """The visible rows by primary key. Rows omitted here do not mark the reply as filtered."""
         rights, rows = self._view.rights, self._table.rows
-        return {} if self._blind else {key: row for key, row in rows.items() if self._sees(rights, row)}
+        return {} if self._hides_all else {key: row for key, row in rows.items() if self._can_see(rights, row)}
 
     def get(self, key: bytes) -> RowT | None:
         row = self._table.get(key)
@@ -76,16 +76,16 @@ class VisibleRows(Generic[RowT]):
         return in_slices(self._candidates(index, key), self._visible_rows, LARGE_ROW_COUNT)
 
     def _candidates(self, index: str, key: bytes) -> list[RowT]:
-        if not self._blind:
+        if not self._hides_all:
             return self._table.lookup(index, key)
         first = self._table.first(index, key)
         return [] if first is None else [first]
 
     def _is_blind_below(self, prefix: bytes) -> bool:
-        return self._blind
+        return self._hides_all
 
     def _visible_rows(self, rows: Sequence[RowT]) -> list[RowT]:
-        rights, sees = self._view.rights, self._sees
+        rights, sees = self._view.rights, self._can_see
         kept = [row for row in rows if sees(rights, row)]
         self._view.has_hidden |= len(kept) < len(rows)
         return kept
@@ -95,7 +95,7 @@ def _reads_whole_tree(rights: Authorizer, prefix: bytes) -> bool:
     return rights.keys.lowest_below(prefix) >= READ
 
 
-class _Keys(VisibleRows[Any]):
+class _VisibleKeys(VisibleRows[Any]):
     def scan_in_steps(self, prefix: bytes = b"") -> Steps[list[Any]]:
         if _reads_whole_tree(self._view.rights, prefix):
             return self._table.scan_in_steps(prefix)
@@ -105,7 +105,7 @@ class _Keys(VisibleRows[Any]):
         return self._view.rights.keys.highest_below(prefix) < READ
 
 
-class _Instances(VisibleRows[ServiceRow]):
+class _VisibleInstances(VisibleRows[ServiceRow]):
     def lookup_in_steps(self, index: str, key: bytes) -> Steps[list[ServiceRow]]:
         rows = self._candidates(index, key)
         kept = yield from in_slices(rows, self._visible_rows, LARGE_ROW_COUNT)
@@ -114,7 +114,7 @@ class _Instances(VisibleRows[ServiceRow]):
         return kept
 
 
-class _Checks(VisibleRows[HealthCheck]):
+class _VisibleChecks(VisibleRows[HealthCheck]):
     def lookup(self, index: str, key: bytes) -> list[HealthCheck]:
         """Look up health checks by index.
 
@@ -124,9 +124,9 @@ class _Checks(VisibleRows[HealthCheck]):
         return self._table.lookup(index, key) if index == "node_service" else super().lookup(index, key)
 
 
-class _Entries(VisibleRows[ConfigEntry]):
+class _VisibleEntries(VisibleRows[ConfigEntry]):
     def scan(self, prefix: bytes = b"") -> list[ConfigEntry]:
-        if not self._blind:
+        if not self._hides_all:
             return super().scan(prefix)
         starts = [entry_key(kind, "") for kind in visible.PUBLIC_KINDS]
         rows = [row for start in starts if start.startswith(prefix) for row in self._table.scan(start)]
@@ -188,7 +188,7 @@ class View:
     @cached_property
     def services(self) -> Any:
         return self._table(
-            self._unfiltered.services, _sees_instance, (self.rights.nodes, self.rights.services), _Instances
+            self._unfiltered.services, _sees_instance, (self.rights.nodes, self.rights.services), _VisibleInstances
         )
 
     @cached_property
@@ -196,7 +196,7 @@ class View:
         rights, table = self.rights, self._unfiltered.checks
         if rights.node_read_all() and rights.service_read_all():
             return table
-        return _Checks(self, table, visible.can_see_check, rights.nodes.highest < READ)
+        return _VisibleChecks(self, table, visible.can_see_check, rights.nodes.highest < READ)
 
     @cached_property
     def gateway_services(self) -> Any:
@@ -215,13 +215,13 @@ class View:
 
     @cached_property
     def kvs(self) -> Any:
-        return self._table(self._unfiltered.kvs, visible.can_see_key, (self.rights.keys,), _Keys)
+        return self._table(self._unfiltered.kvs, visible.can_see_key, (self.rights.keys,), _VisibleKeys)
 
     @cached_property
     def tombstones(self) -> Any:
         """The tombstones, which only affect indexes. Skipping those of unreadable keys does not count as filtering."""
         aside = View(self._unfiltered, self.rights)
-        return aside._table(self._unfiltered.tombstones, lambda rights, row: True, (self.rights.keys,), _Keys)
+        return aside._table(self._unfiltered.tombstones, lambda rights, row: True, (self.rights.keys,), _VisibleKeys)
 
     @cached_property
     def prepared_queries(self) -> Any:
@@ -243,7 +243,7 @@ class NameView(View):
         def sees(rights: Authorizer, row: ServiceRow) -> bool:
             return rights.service_read(row.service.service)
 
-        return self._table(self._unfiltered.services, sees, (self.rights.services,), _Instances)
+        return self._table(self._unfiltered.services, sees, (self.rights.services,), _VisibleInstances)
 
 
 class EntryView(View):
@@ -252,7 +252,7 @@ class EntryView(View):
     @cached_property
     def config_entries(self) -> Any:
         blind = max(self.rights.services.highest, self.rights.intentions.highest) < READ and not self.rights.mesh_read()
-        return _Entries(self, self._unfiltered.config_entries, visible.can_see_config_entry, blind)
+        return _VisibleEntries(self, self._unfiltered.config_entries, visible.can_see_config_entry, blind)
 
 
 class _StoreView:
@@ -287,7 +287,9 @@ def sees_same_results(store: Store, rights: Authorizer, form: type[View], table:
     return recorded.match(getattr(filtered_store(store, rights, form).tables, table))
 
 
-def _at_peer(peer: str, rights: Authorizer, query: Callable[[Store, WatchSet], Any]) -> Callable[..., Steps[Any]]:
+def _on_imported_rows(
+    peer: str, rights: Authorizer, query: Callable[[Store, WatchSet], Any]
+) -> Callable[..., Steps[Any]]:
     """Adapt a catalog query to read the rows imported from a peer. The caller sees either all of them or none."""
 
     def steps(store: Store, watch: WatchSet) -> Steps[Any]:
@@ -338,7 +340,7 @@ def on_frozen_view(
     that were imported from that cluster peer.
     """
     if peer:
-        query, rights = _at_peer(peer, rights, query), MANAGE
+        query, rights = _on_imported_rows(peer, rights, query), MANAGE
 
     def steps(source: Store, watch: WatchSet) -> Steps[ReplyT]:
         view = filtered_store(source, rights, form)

@@ -60,14 +60,16 @@ class Authority:
         agreed_ns: Callable[[], int],
     ) -> None:
         """Create the authority. `agreed_ns` returns the time that decides when old roots are pruned."""
-        self._agreed_ns = agreed_ns
+        self._agreed_time_ns = agreed_ns
         self._tables = tables
         self._primary = primary
         self._http = http
         defaults = NEWER_DEFAULTS if config.presented.extended_ca_defaults else {}
-        self._initial = lambda: initial_configuration(config.ca_provider, {**defaults, **config.ca_config}, env.files)
-        self._own_block = config.ca_config
-        self._vaults: deque[VaultAPI] = deque(maxlen=2)
+        self._initial_config = lambda: initial_configuration(
+            config.ca_provider, {**defaults, **config.ca_config}, env.files
+        )
+        self._local_ca_config = config.ca_config
+        self._vault_clients: deque[VaultAPI] = deque(maxlen=2)
         """The Vault clients of the current configuration and of the one being tried, so that each logs in only once."""
         self._refused_logins = RefusalsByUser(USERS_KEPT_MAX)
         self._env = env
@@ -75,14 +77,14 @@ class Authority:
         self._lock = asyncio.Lock()
         self._failure, self._retry_at = "", float("-inf")
         self._worker = env.blocking.worker("connect-ca")
-        self._in_use: tuple[CAConfiguration, Provider] | None = None
+        self._active_provider: tuple[CAConfiguration, Provider] | None = None
 
     def active(self) -> tuple[CAConfiguration, CARoot, Provider]:
         """Return the configuration, root and provider that currently sign certificates."""
         config, root = self._tables.active()
-        if self._in_use is None or self._in_use[0] is not config:
-            self._in_use = config, self._provider(config)
-        return config, root, self._in_use[1]
+        if self._active_provider is None or self._active_provider[0] is not config:
+            self._active_provider = config, self._provider_for(config)
+        return config, root, self._active_provider[1]
 
     async def wait_idle(self) -> None:
         """Wait until any change in progress has finished."""
@@ -91,7 +93,7 @@ class Authority:
 
     async def initialize(self) -> None:
         """Create the CA if there is none. A stored configuration takes precedence over the agent's."""
-        async with self._changing():
+        async with self._lock_for_change():
             if self._tables.active_root() is not None:
                 return
             # Reads also trigger this, so retries are rate-limited to keep them from filling the raft log.
@@ -104,7 +106,7 @@ class Authority:
                 self._log.warn("A snapshot was restored without its CA key file; generating a new CA key")
             try:
                 stored = self._tables.config()
-                config: CAConfiguration = await self._worker(self._initial) if stored is None else stored
+                config: CAConfiguration = await self._worker(self._initial_config) if stored is None else stored
                 await self._replace_signing_key(config)
             except (RPCError, ValueError) as error:
                 self._failure, self._retry_at = str(error), self._env.clock.monotonic() + FAILURE_KEPT_S
@@ -114,7 +116,7 @@ class Authority:
 
     async def configure(self, wanted: CAConfiguration) -> None:
         """Replace the configuration, and also the signing key if the key, key type or provider changes."""
-        async with self._changing():
+        async with self._lock_for_change():
             await self._tables.barrier()
             stored = self._tables.config()
             if stored is not None and (name := "IntermediateCertTTL") not in (stored.config or {}):
@@ -124,15 +126,15 @@ class Authority:
             if wanted.state and wanted.state != (stored.state if stored else None):
                 raise RPCError("Provider State is read-only. It must be omitted or identical to the current value")
             if await self._keeps_key(wanted):
-                await self._tables.apply(CARequest(op="set-config", config=self._prepare_cas(wanted)))
+                await self._tables.apply(CARequest(op="set-config", config=self._prepare_check_and_set(wanted)))
                 self._log.info("CA provider config updated")
             else:
                 await self._replace_signing_key(wanted)
 
     async def maintain(self) -> None:
         """Do any maintenance that is due: prune old roots, renew the intermediate, and follow the primary's root."""
-        async with self._changing():
-            await self._prune()
+        async with self._lock_for_change():
+            await self._prune_old_roots()
             config, root, provider = self.active()
             if self._primary is None and provider.root_signs_leaves:
                 return
@@ -145,35 +147,37 @@ class Authority:
         return self._env.clock.wall_ns() // NANOSECONDS_PER_SECOND
 
     @asynccontextmanager
-    async def _changing(self) -> AsyncIterator[None]:
+    async def _lock_for_change(self) -> AsyncIterator[None]:
         async with self._lock:
             try:
                 yield
             except ValueError as error:
                 raise RPCError(str(error)) from None
 
-    def _provider(self, config: CAConfiguration) -> Provider:
+    def _provider_for(self, config: CAConfiguration) -> Provider:
         settings, env = parse_settings(config), self._env
         if config.provider == "vault":
-            return VaultProvider(settings, self._vault(settings), env.uuid, self.now, is_primary=not self._primary)
+            return VaultProvider(
+                settings, self._vault_client(settings), env.uuid, self.now, is_primary=not self._primary
+            )
         return BuiltinProvider(settings, self._tables, env, self._worker)
 
-    def _vault(self, given: CASettings) -> VaultAPI:
+    def _vault_client(self, given: CASettings) -> VaultAPI:
         if self._http is None:
             raise RPCError("cannot use Vault: this server has no HTTP client")
         try:
-            settings = vault_settings(given, self._own_block, self._env.environ)
+            settings = vault_settings(given, self._local_ca_config, self._env.environ)
         except ValueError as error:
             raise RPCError(f"error configuring provider: {error}") from None
-        api = next((vault for vault in self._vaults if vault.settings == settings), None)
+        api = next((vault for vault in self._vault_clients if vault.settings == settings), None)
         if api is None:
-            self._vaults.append(api := VaultAPI(settings, self._http, self._env, self._refused_logins))
+            self._vault_clients.append(api := VaultAPI(settings, self._http, self._env, self._refused_logins))
         return api
 
-    async def _prune(self) -> None:
+    async def _prune_old_roots(self) -> None:
         """Delete roots that have been inactive for twice the leaf certificate TTL."""
         (index, roots), (_, _, provider) = self._tables.roots(), self.active()
-        before = self._agreed_ns() // NANOSECONDS_PER_SECOND - 2 * seconds(provider.settings.leaf_ttl)
+        before = self._agreed_time_ns() // NANOSECONDS_PER_SECOND - 2 * seconds(provider.settings.leaf_ttl)
         kept = tuple(
             root
             for root in roots
@@ -183,7 +187,7 @@ class Authority:
             await self._tables.apply(CARequest(op="set-roots", index=index, roots=kept))
 
     async def _keeps_key(self, wanted: CAConfiguration) -> bool:
-        provider, stored, root = self._provider(wanted), self._tables.config(), self._tables.active_root()
+        provider, stored, root = self._provider_for(wanted), self._tables.config(), self._tables.active_root()
         if stored is None or root is None or stored.provider != wanted.provider:
             return False
         before, after = decode_settings(stored), provider.settings
@@ -196,10 +200,10 @@ class Authority:
 
     async def _replace_signing_key(self, wanted: CAConfiguration) -> None:
         """Install a new signing key under the provider's root, or under the primary datacenter's."""
-        provider, config = self._provider(wanted), self._prepare_cas(wanted)
+        provider, config = self._provider_for(wanted), self._prepare_check_and_set(wanted)
         (index, known), old = self._tables.roots(), self._tables.active_root()
         if self._primary is None:
-            root, pair = await self._own_root(provider, config, old)
+            root, pair = await self._root_from_provider(provider, config, old)
         else:
             theirs = await self._primary.roots()
             config = replace(config, cluster_id=theirs.trust_domain.removesuffix(".consul"))
@@ -207,7 +211,7 @@ class Authority:
             root, pair = next(root for root in theirs.roots or () if root.active), KeyPair("")
         intermediate = ""
         if self._primary is not None or not provider.root_signs_leaves:
-            pair = await self._intermediate(provider, root, trust_domain(config.cluster_id))
+            pair = await self._create_intermediate(provider, root, trust_domain(config.cluster_id))
             intermediate = pair.certificate
         key = CAConsulProviderState(
             id=provider.settings.provider_id(is_primary=self._primary is None),
@@ -221,7 +225,7 @@ class Authority:
             done = "CA signing key renewed" if old.id == root.id else "CA rotated to new root"
             self._log.info(f"{done} under provider", provider=config.provider)
 
-    async def _own_root(
+    async def _root_from_provider(
         self, provider: Provider, config: CAConfiguration, old: CARoot | None
     ) -> tuple[CARoot, KeyPair]:
         pair = await provider.root(trust_domain(config.cluster_id))
@@ -245,7 +249,7 @@ class Authority:
             ) from None
         return replace(root, intermediate_certs=(crossed,)), pair
 
-    async def _intermediate(self, provider: Provider, root: CARoot, domain: str) -> KeyPair:
+    async def _create_intermediate(self, provider: Provider, root: CARoot, domain: str) -> KeyPair:
         async def sign(csr: str) -> str:
             signed = await (self._primary.sign(csr) if self._primary else provider.sign_intermediate(root, domain, csr))
             check_intermediate(signed, root, self.now())
@@ -258,7 +262,7 @@ class Authority:
             return replace(root, active=False, rotated_out_at=GoTime(self.now()))
         return root
 
-    def _prepare_cas(self, wanted: CAConfiguration) -> CAConfiguration:
+    def _prepare_check_and_set(self, wanted: CAConfiguration) -> CAConfiguration:
         """Prepare a configuration for a check-and-set, keeping the cluster ID and therefore the trust domain."""
         stored = self._tables.config() or CAConfiguration()
         cluster_id = stored.cluster_id or wanted.cluster_id or self._env.uuid()

@@ -35,11 +35,11 @@ class BuiltinProvider:
         self.settings = settings
         self._tables = tables
         self._clock = env.clock
-        self._uuid = env.uuid
+        self._new_uuid = env.uuid
         self._worker = worker
         self._pacer = Pacer()
         self._load_lock = asyncio.Lock()
-        self._loaded: tuple[CARoot, Signer] | None = None
+        self._cached_signer: tuple[CARoot, Signer] | None = None
 
     async def root(self, trust_domain: str) -> KeyPair:
         given = self.settings
@@ -52,16 +52,16 @@ class BuiltinProvider:
             )
         template = issuing.Template(
             serial=await self._tables.next_serial(),
-            subject=issuing.common_name(ca_name("consul", trust_domain, self._uuid(), is_root=True)),
+            subject=issuing.common_name(ca_name("consul", trust_domain, self._new_uuid(), is_root=True)),
             public_key=key.public_key(),
-            validity=self._validity(seconds(given.root_ttl)),
+            validity=self._validity_period(seconds(given.root_ttl)),
             ca=True,
             names=[x509.UniformResourceIdentifier(f"spiffe://{trust_domain}")],
         )
         return KeyPair(issuing.issue(template, key), issuing.key_pem(key))
 
     async def new_intermediate(self, trust_domain: str, sign: SignCSR) -> KeyPair:
-        key, name = await self._new_key(), ca_name("consul", trust_domain, self._uuid(), is_root=False)
+        key, name = await self._new_key(), ca_name("consul", trust_domain, self._new_uuid(), is_root=False)
         signed = await sign(issuing.signing_request(key, f"spiffe://{trust_domain}", name=name))
         return KeyPair(
             issuing.certificate_pem(_matching_certificate(key, signed, "intermediate")), issuing.key_pem(key)
@@ -69,19 +69,19 @@ class BuiltinProvider:
 
     async def can_sign(self, root: CARoot) -> bool:
         try:
-            await self._signer(root)
+            await self._load_signer(root)
         except ValueError:
             return False
         return True
 
     async def sign_leaf(self, root: CARoot, request: SigningRequest) -> str:
-        signer, serial = await self._signer(root), await self._tables.next_serial()
+        signer, serial = await self._load_signer(root), await self._tables.next_serial()
         await self._pacer.wait_turn()  # one commit can wake many signing requests together
         template = issuing.Template(
             serial=serial,
             subject=issuing.common_name(leaf_name(request.identity)),
             public_key=request.public_key,
-            validity=self._validity(seconds(self.settings.leaf_ttl)),
+            validity=self._validity_period(seconds(self.settings.leaf_ttl)),
             names=[*request.hosts, x509.UniformResourceIdentifier(request.identity.uri)],
             purposes=LEAF_PURPOSES,
             key_agreement=True,
@@ -89,12 +89,12 @@ class BuiltinProvider:
         return issuing.issue(template, *signer)
 
     async def sign_intermediate(self, root: CARoot, trust_domain: str, csr: str) -> str:
-        key, signer = intermediate_key(csr, trust_domain), await self._signer(root)
+        key, signer = intermediate_key(csr, trust_domain), await self._load_signer(root)
         template = issuing.Template(
             serial=await self._tables.next_serial(),
-            subject=issuing.common_name(ca_name("consul", trust_domain, self._uuid(), is_root=False)),
+            subject=issuing.common_name(ca_name("consul", trust_domain, self._new_uuid(), is_root=False)),
             public_key=key,
-            validity=self._validity(seconds(self.settings.intermediate_ttl)),
+            validity=self._validity_period(seconds(self.settings.intermediate_ttl)),
             ca=True,
             path_length=0,
             names=[x509.UniformResourceIdentifier(f"spiffe://{trust_domain}")],
@@ -102,30 +102,35 @@ class BuiltinProvider:
         return issuing.issue(template, *signer)
 
     async def cross_sign(self, root: CARoot, successor: str) -> str:
-        signer, serial = await self._signer(root), await self._tables.next_serial()
-        return issuing.cross_sign(issuing.load_certificate(successor), serial, self._validity(CROSS_SIGNED_S), *signer)
+        signer, serial = await self._load_signer(root), await self._tables.next_serial()
+        return issuing.cross_sign(
+            issuing.load_certificate(successor), serial, self._validity_period(CROSS_SIGNED_S), *signer
+        )
 
     async def refresh(self) -> float:
         """Return infinity, because this provider has no credentials to renew."""
         return float("inf")
 
-    async def _signer(self, root: CARoot) -> Signer:
+    async def _load_signer(self, root: CARoot) -> Signer:
         row = self._tables.key_of(root)
         if row is None:
             raise ValueError("the active root's private key is missing from the state store")
         role = "intermediate" if row.intermediate_cert else "root"
         async with self._load_lock:
-            if self._loaded is None or self._loaded[0] is not root:
+            if self._cached_signer is None or self._cached_signer[0] is not root:
                 key = await self._worker(lambda: issuing.load_key(row.private_key))
-                self._loaded = root, (key, _matching_certificate(key, row.intermediate_cert or row.root_cert, role))
-            key, certificate = self._loaded[1]
+                self._cached_signer = (
+                    root,
+                    (key, _matching_certificate(key, row.intermediate_cert or row.root_cert, role)),
+                )
+            key, certificate = self._cached_signer[1]
         check_ca(certificate, role, self._now())
         return key, certificate
 
     async def _new_key(self) -> issuing.Key:
         return await self._worker(lambda: issuing.make_key(*self.settings.key_kind))
 
-    def _validity(self, span_s: float) -> tuple[datetime, datetime]:
+    def _validity_period(self, span_s: float) -> tuple[datetime, datetime]:
         begin = self._now() - CLOCK_SKEW_S
         return datetime.fromtimestamp(begin, UTC), datetime.fromtimestamp(begin + int(span_s), UTC)
 

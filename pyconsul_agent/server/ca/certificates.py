@@ -84,14 +84,14 @@ def check_new_root(text: str, trust_domain: str) -> None:
         (x509.DirectoryName, "subject", f"CN={common}"),
     ):
         permitted, excluded = (
-            [_is_within(name, subtree) for subtree in subtrees or () if isinstance(subtree, kind)]
+            [_is_in_subtree(name, subtree) for subtree in subtrees or () if isinstance(subtree, kind)]
             for subtrees in (constraints.permitted_subtrees, constraints.excluded_subtrees)
         )
         if any(excluded) or (permitted and not any(permitted)):
             raise ValueError(f"the name constraints of the root certificate forbid the {label} {name}")
 
 
-def _is_within(name: str, subtree: x509.GeneralName) -> bool:
+def _is_in_subtree(name: str, subtree: x509.GeneralName) -> bool:
     if isinstance(subtree, x509.DirectoryName):
         return not subtree.value  # leaf subjects share no common prefix
     base: str = subtree.value.lower()
@@ -159,8 +159,8 @@ def root_row(text: str, provider: str, cluster_id: str, now: int) -> CARoot:
         serial_number=root.serial_number % 2**64,
         signing_key_id=key_id(text),
         external_trust_domain=cluster_id,
-        not_before=_instant(root.not_valid_before_utc),
-        not_after=_instant(root.not_valid_after_utc),
+        not_before=_to_go_time(root.not_valid_before_utc),
+        not_after=_to_go_time(root.not_valid_after_utc),
         root_cert=issuing.certificate_pem(root),
         active=True,
         private_key_type="rsa" if isinstance(key, rsa.RSAPublicKey) else "ec",
@@ -208,12 +208,12 @@ def issued_cert_reply(text: str, identity: Identity, root: CARoot, index: int) -
         kind_uri=identity.uri if identity.role == MESH_GATEWAY else "",
         agent=identity.name if identity.is_agent else "",
         agent_uri=identity.uri if identity.is_agent else "",
-        valid_after=_instant(leaf.not_valid_before_utc),
-        valid_before=_instant(leaf.not_valid_after_utc),
+        valid_after=_to_go_time(leaf.not_valid_before_utc),
+        valid_before=_to_go_time(leaf.not_valid_after_utc),
         create_index=index,
         modify_index=index,
     )
 
 
-def _instant(when: datetime) -> GoTime:
+def _to_go_time(when: datetime) -> GoTime:
     return GoTime(int(when.timestamp()))

@@ -53,7 +53,7 @@ class CADuty:
         self._log = core.log.named("connect")
         self._tables = CATables(core.store, core.raft)
         self._failures: dict[str, str] = {}
-        self._warned: tuple[str, int] | None = None
+        self._last_expiry_warning: tuple[str, int] | None = None
         self._primary: PrimaryCA | None = None
         if not core.config.is_primary:
             self._primary = PrimaryCA(remote, core.config.primary_datacenter, lambda: core.tokens.replication)
@@ -77,7 +77,7 @@ class CADuty:
     async def ensure(self) -> None:
         """Create the CA if it does not exist yet. Call this before a request that needs it. Raises RPCError."""
         core = self._core
-        if self._exists():
+        if self._has_active_root():
             return
         if core.raft.is_leader:
             await self.authority.initialize()
@@ -89,10 +89,10 @@ class CADuty:
 
     async def establish(self) -> None:
         """Try once to create the CA, if that needs no external service. A failure does not prevent leadership."""
-        if self._exists():
+        if self._has_active_root():
             kind = "secondary" if self._primary else "primary"
             self._log.info(
-                f"initialized {kind} datacenter CA from existing CARoot with provider", provider=self._provider()
+                f"initialized {kind} datacenter CA from existing CARoot with provider", provider=self._provider_name()
             )
         elif self._is_self_contained():
             await self._attempt()
@@ -106,20 +106,20 @@ class CADuty:
         index = 0
         while True:
             pause_s = CREDENTIALS_WAIT_MAX_S
-            if self._exists() and self._provider() != "consul":
+            if self._has_active_root() and self._provider_name() != "consul":
                 try:
                     pause_s = await self.authority.active()[2].refresh()
-                    self._report(CREDENTIALS_FAILED, None)
+                    self._log_failure_change(CREDENTIALS_FAILED, None)
                 except RPCError as error:
                     pause_s = RETRY_FIRST_S
-                    self._report(CREDENTIALS_FAILED, error)
+                    self._log_failure_change(CREDENTIALS_FAILED, error)
             change = DCSpecificRequest(allow_stale=True, min_query_index=index, max_query_time=duration(pause_s))
             index = (await self._blocking.run(change, self._configuration_index)).index
 
     def _configuration_index(self, watch: WatchSet) -> QueryMeta:
         return QueryMeta(index=connect_ca.config(self._core.store, watch)[0])
 
-    def _report(self, failed: str, error: Exception | None) -> None:
+    def _log_failure_change(self, failed: str, error: Exception | None) -> None:
         """Log a failure when it starts or its cause changes, and log the recovery. An `error` of None means success."""
         if error is None:
             if self._failures.pop(failed, None) is not None and not self._failures:
@@ -136,26 +136,28 @@ class CADuty:
         while True:
             self._warn_of_expiry()
             if await self._attempt():
-                failures, index = 0, await self._wait(index)
+                failures, index = 0, await self._wait_for_maintenance(index)
             else:
                 await sleep(
-                    backoff_s(failures, RETRY_FIRST_S, MAINTENANCE_INTERVAL_S if self._exists() else RETRY_MAX_S)
+                    backoff_s(
+                        failures, RETRY_FIRST_S, MAINTENANCE_INTERVAL_S if self._has_active_root() else RETRY_MAX_S
+                    )
                 )
                 failures += 1
 
     async def _attempt(self) -> bool:
         """Create or maintain the CA, and return whether that succeeded."""
-        exists = self._exists()
+        exists = self._has_active_root()
         try:
             if exists and (not self._is_self_contained() or len(self._core.store.tables.ca_roots) > 1):
                 await self.authority.maintain()
             elif not exists and (not self._core.config.ca_on_demand or self._tables.config() is not None):
                 await self.authority.initialize()
         except Exception as error:  # no error may stop the maintenance loop
-            self._report(MAINTENANCE_FAILED if exists else CREATION_FAILED, error)
+            self._log_failure_change(MAINTENANCE_FAILED if exists else CREATION_FAILED, error)
             return False
-        self._report(CREATION_FAILED, None)
-        self._report(MAINTENANCE_FAILED, None)
+        self._log_failure_change(CREATION_FAILED, None)
+        self._log_failure_change(MAINTENANCE_FAILED, None)
         return True
 
     def _warn_of_expiry(self) -> None:
@@ -167,17 +169,17 @@ class CADuty:
         if root is None or root.not_after.is_zero:
             return
         days = (root.not_after.unix_seconds - self._core.env.clock.wall_ns() // NANOSECONDS_PER_SECOND) // DAY_S
-        if days >= WARNED_DAYS or self._warned == (root.id, days):
+        if days >= WARNED_DAYS or self._last_expiry_warning == (root.id, days):
             return
-        self._warned = root.id, days
+        self._last_expiry_warning = root.id, days
         if days < 0:
             self._log.error("The Connect CA root has expired: rotate it with -force-without-cross-signing")
         else:
             self._log.warn("The Connect CA root expires soon: rotate it", days=days)
 
-    async def _wait(self, index: int) -> int:
+    async def _wait_for_maintenance(self, index: int) -> int:
         """Wait for the maintenance interval, or until the primary's roots pass `index`. Return their index."""
-        if self._primary is None or not self._exists():
+        if self._primary is None or not self._has_active_root():
             await sleep(MAINTENANCE_INTERVAL_S)
             return 0
         await sleep(WATCH_PAUSE_S)
@@ -187,12 +189,12 @@ class CADuty:
             self._log.warn("Cannot watch the CA roots", error=str(error))
             return 0
 
-    def _provider(self) -> str:
+    def _provider_name(self) -> str:
         stored = self._tables.config()
         return stored.provider if stored is not None else self._core.config.ca_provider
 
     def _is_self_contained(self) -> bool:
-        return self._primary is None and self._provider() == "consul"
+        return self._primary is None and self._provider_name() == "consul"
 
-    def _exists(self) -> bool:
+    def _has_active_root(self) -> bool:
         return self._tables.active_root() is not None

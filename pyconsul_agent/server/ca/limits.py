@@ -17,8 +17,8 @@ class SigningLimiter:
     """Spaces signing requests evenly. If there is no rate limit, it limits their concurrency instead."""
 
     def __init__(self) -> None:
-        self._last_at = float("-inf")
-        self._running = 0
+        self._last_slot_at = float("-inf")
+        self._running_count = 0
         self._slot_freed = asyncio.Event()
 
     @asynccontextmanager
@@ -28,25 +28,25 @@ class SigningLimiter:
             await self._pace(1 / per_second)
         elif concurrent > 0:
             await self._wait_for_slot(concurrent)
-        self._running += 1
+        self._running_count += 1
         try:
             yield
         finally:
-            self._running -= 1
+            self._running_count -= 1
             self._slot_freed.set()
 
     async def _pace(self, interval_s: float) -> None:
         now = asyncio.get_running_loop().time()
-        at = max(now, self._last_at + interval_s)
+        at = max(now, self._last_slot_at + interval_s)
         if at - now > WAIT_MAX_S:
             raise RPCError(RATE_LIMITED)
-        self._last_at = at
+        self._last_slot_at = at
         await sleep(at - now)
 
     async def _wait_for_slot(self, limit: int) -> None:
         try:
             async with timeout(WAIT_MAX_S):
-                while self._running >= limit:
+                while self._running_count >= limit:
                     self._slot_freed.clear()
                     await self._slot_freed.wait()
         except TimeoutError:

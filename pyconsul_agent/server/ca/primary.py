@@ -18,7 +18,7 @@ class PrimaryCA:
     def __init__(self, remote: RemoteCaller, datacenter: str, token: Callable[[], str]) -> None:
         self._remote = remote
         self._datacenter = datacenter
-        self._token = token
+        self._replication_token = token
 
     async def roots(self, index: int = 0, wait_s: float = 0.0) -> IndexedCARoots:
         """Fetch the primary's roots, one of which is active. With `index`, this is a blocking query."""
@@ -33,7 +33,7 @@ class PrimaryCA:
 
     async def sign(self, csr: str) -> str:
         """Have the primary sign an intermediate CSR, and return the certificate."""
-        request = CASignRequest(datacenter=self._datacenter, token=self._token(), csr=csr)
+        request = CASignRequest(datacenter=self._datacenter, token=self._replication_token(), csr=csr)
         try:
             return await self._remote(CONNECT_CA_SIGN_INTERMEDIATE, request)
         except RPCError as error:

@@ -112,14 +112,14 @@ def initial_configuration(provider: str, block: Mapping[str, Any], files: Files)
     names = {name.lower(): name for name in STORED_NAMES}
     config = dict(DEFAULT_CONFIG)
     for key, value in block.items():
-        if name := FROM_FILES.get(_folded(key)):
+        if name := FROM_FILES.get(_normalize_key(key)):
             config[name] = read_pem(str(value), bounded_reader(files))
             if not config[name].strip():
                 raise ValueError(f"{value} is empty")
-        elif _folded(key) == "authmethod" and (method := auth_method(value)):
+        elif _normalize_key(key) == "authmethod" and (method := auth_method(value)):
             config["AuthMethod"] = method.stored
         else:
-            config[names.get(_folded(key), key)] = value
+            config[names.get(_normalize_key(key), key)] = value
     return CAConfiguration(provider=provider, config=config, cluster_id=_cluster_id(block))
 
 
@@ -136,7 +136,9 @@ def vault_settings(settings: CASettings, own_block: Mapping[str, Any], environ: 
     `own_block` is this server's `connect.ca_config`, which determines the files that an auth method may read.
     """
     if method := auth_method(settings.auth_method):
-        own = auth_method(next((value for key, value in own_block.items() if _folded(key) == "authmethod"), None))
+        own = auth_method(
+            next((value for key, value in own_block.items() if _normalize_key(key) == "authmethod"), None)
+        )
         check_files(method, own.files.values() if own else ())
     filled: dict[str, Any] = {
         name: getattr(settings, name) or environ.get(variable, "") for name, variable in VAULT_VARIABLES.items()
@@ -152,10 +154,12 @@ def vault_settings(settings: CASettings, own_block: Mapping[str, Any], environ: 
 
 def configuration_warnings(provider: str, block: Mapping[str, Any]) -> list[str]:
     """Return the problems in `connect.ca_provider` and `connect.ca_config` that can be found without reading files."""
-    known = {*map(_folded, STORED_NAMES), *FROM_FILES, *NOT_FOR_VAULT, "clusterid"}
-    lines = [f"connect.ca_config.{key} is unknown and will be ignored" for key in block if _folded(key) not in known]
-    names = {_folded(name): name for name in STORED_NAMES} | FROM_FILES
-    config = {names.get(_folded(key), key): value for key, value in block.items()}
+    known = {*map(_normalize_key, STORED_NAMES), *FROM_FILES, *NOT_FOR_VAULT, "clusterid"}
+    lines = [
+        f"connect.ca_config.{key} is unknown and will be ignored" for key in block if _normalize_key(key) not in known
+    ]
+    names = {_normalize_key(name): name for name in STORED_NAMES} | FROM_FILES
+    config = {names.get(_normalize_key(key), key): value for key, value in block.items()}
     try:
         _cluster_id(block)
         parse_settings(CAConfiguration(provider=provider, config=config))
@@ -178,11 +182,11 @@ def parse_settings(config: CAConfiguration) -> CASettings:
     try:
         for key, value in (config.config or {}).items():
             # Accepting file paths here would let an API caller read any file on the server.
-            if name := FROM_FILES.get(_folded(key)):
+            if name := FROM_FILES.get(_normalize_key(key)):
                 raise ValueError(
                     f"{key} is only allowed in the agent's configuration: send the file's content as {name}"
                 )
-            if config.provider == "vault" and value and _folded(key) in NOT_FOR_VAULT:
+            if config.provider == "vault" and value and _normalize_key(key) in NOT_FOR_VAULT:
                 raise ValueError(Unsupported.VAULT_KEY.refusal(key))
         settings = decode_settings(config)
         _validate(settings)
@@ -193,7 +197,7 @@ def parse_settings(config: CAConfiguration) -> CASettings:
     return settings
 
 
-def _folded(key: str) -> str:
+def _normalize_key(key: str) -> str:
     return key.replace("_", "").lower()
 
 

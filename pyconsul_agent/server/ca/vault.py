@@ -38,7 +38,7 @@ class VaultProvider:
     ) -> None:
         self.settings = settings
         self._api = api
-        self._uuid = uuid
+        self._new_uuid = uuid
         self._now = now
         self._is_primary = is_primary
         self._root, self._intermediate = settings.root_path.strip("/"), settings.intermediate_path.strip("/")
@@ -48,7 +48,11 @@ class VaultProvider:
         if found := await self._ensure_mount(self._root, self.settings.root_ttl):
             _, chain = await self._api.read(f"{self._root}/ca_chain", absent=(NO_ISSUER, NO_MOUNT))
             return KeyPair(found, issuers=issuers_in(chain, found))
-        fields = self._names(trust_domain, is_root=True) | self._key_kind() | {"ttl": _ttl(self.settings.root_ttl)}
+        fields = (
+            self._ca_name_params(trust_domain, is_root=True)
+            | self._key_params()
+            | {"ttl": _format_ttl(self.settings.root_ttl)}
+        )
         return KeyPair(await self._api.pem(f"{self._root}/root/generate/internal", "certificate", **fields))
 
     async def new_intermediate(self, trust_domain: str, sign: SignCSR) -> KeyPair:
@@ -60,7 +64,7 @@ class VaultProvider:
                     f"IntermediatePKIPath {mount} contains a root CA, which the intermediate would overwrite"
                 )
         await self._write_role()
-        fields = self._names(trust_domain, is_root=False) | self._key_kind()
+        fields = self._ca_name_params(trust_domain, is_root=False) | self._key_params()
         signed = await sign(await self._api.pem(f"{mount}/intermediate/generate/internal", "csr", **fields))
         answer = await self._api.write(f"{mount}/intermediate/set-signed", certificate=signed)
         match answer.get("imported_issuers"):
@@ -91,7 +95,7 @@ class VaultProvider:
             uri_sans=[request.identity.uri],
             alt_names=",".join(host.value for host in request.hosts if isinstance(host, x509.DNSName)),
             ip_sans=[str(host.value) for host in request.hosts if isinstance(host, x509.IPAddress)],
-            ttl=_ttl(self._leaf_ttl(root)),
+            ttl=_format_ttl(self._leaf_ttl(root)),
         )
         if issuing.authority_key_id(leaf).hex(":") != root.signing_key_id:
             raise ValueError(
@@ -101,18 +105,20 @@ class VaultProvider:
 
     async def sign_intermediate(self, root: CARoot, trust_domain: str, csr: str) -> str:
         intermediate_key(csr, trust_domain)
-        fields = self._names(trust_domain, is_root=False) | {"ttl": _ttl(self.settings.intermediate_ttl)}
-        path = f"{await self._issuer_of(root)}/sign-intermediate"
+        fields = self._ca_name_params(trust_domain, is_root=False) | {
+            "ttl": _format_ttl(self.settings.intermediate_ttl)
+        }
+        path = f"{await self._issuer_path(root)}/sign-intermediate"
         return await self._api.pem(path, "certificate", csr=csr, max_path_length=0, **fields)
 
     async def cross_sign(self, root: CARoot, successor: str) -> str:
-        path = f"{await self._issuer_of(root)}/sign-self-issued"
+        path = f"{await self._issuer_path(root)}/sign-self-issued"
         return await self._api.pem(path, "certificate", certificate=successor)
 
     async def refresh(self) -> float:
         return await self._api.refresh()
 
-    async def _issuer_of(self, root: CARoot) -> str:
+    async def _issuer_path(self, root: CARoot) -> str:
         """Return the path that signs with `root`, which is not the default issuer after a rotation within the mount."""
         wanted = key_id(root.root_cert)
         if await self._mount_has_key(self._root, wanted):
@@ -139,7 +145,7 @@ class VaultProvider:
         """Create the mount if it is missing. Return its certificate, or an empty string if it has none."""
         status, found = await self._api.read(f"{mount}/ca/pem", absent=(NO_ISSUER, NO_MOUNT))
         if status == NO_MOUNT:
-            await self._api.write(f"sys/mounts/{mount}", type="pki", config={"max_lease_ttl": _ttl(ttl)})
+            await self._api.write(f"sys/mounts/{mount}", type="pki", config={"max_lease_ttl": _format_ttl(ttl)})
         return found
 
     async def _write_role(self) -> None:
@@ -149,7 +155,7 @@ class VaultProvider:
         """
         # Vault rejects this if its operator manages the mount, in which case the mount's own limit applies.
         tune = f"sys/mounts/{self._intermediate}/tune"
-        await self._api.write(tune, absent=(FORBIDDEN,), max_lease_ttl=_ttl(self.settings.intermediate_ttl))
+        await self._api.write(tune, absent=(FORBIDDEN,), max_lease_ttl=_format_ttl(self.settings.intermediate_ttl))
         await self._api.write(
             f"{self._intermediate}/roles/{ROLE}",
             allow_any_name=True,
@@ -162,14 +168,14 @@ class VaultProvider:
         )
         self._has_role = True
 
-    def _names(self, trust_domain: str, *, is_root: bool) -> dict[str, object]:
-        name = ca_name("vault", trust_domain, self._uuid(), is_root=is_root)
+    def _ca_name_params(self, trust_domain: str, *, is_root: bool) -> dict[str, object]:
+        name = ca_name("vault", trust_domain, self._new_uuid(), is_root=is_root)
         return {"common_name": name, "exclude_cn_from_sans": True, "uri_sans": [f"spiffe://{trust_domain}"]}
 
-    def _key_kind(self) -> dict[str, object]:
+    def _key_params(self) -> dict[str, object]:
         kind, bits = self.settings.key_kind
         return {"key_type": kind, "key_bits": bits}
 
 
-def _ttl(span: Duration) -> str:
+def _format_ttl(span: Duration) -> str:
     return f"{int(seconds(span))}s"

@@ -42,11 +42,11 @@ class VaultAPI:
         self._http = http
         self._env = env
         self._tls: AgentTLS | None = None
-        self._method = auth_method(settings.auth_method)
+        self._auth_method = auth_method(settings.auth_method)
         self._token = settings.token
         self._logged_in_at = float("-inf")
-        self._logging_in = asyncio.Lock()
-        self._refusals = refusals
+        self._login_lock = asyncio.Lock()
+        self._refused_logins = refusals
         self._failures, self._failure, self._retry_at = 0, "", float("-inf")
 
     async def read(self, path: str, *, absent: tuple[int, ...] = ()) -> tuple[int, str]:
@@ -55,12 +55,12 @@ class VaultAPI:
 
     async def data(self, path: str) -> Mapping[str, Any]:
         """Send a GET, and return the response's `data`."""
-        return _part("data", path, (await self.read(path))[1])
+        return _response_section("data", path, (await self.read(path))[1])
 
     async def write(self, path: str, *, absent: tuple[int, ...] = (), **fields: object) -> Mapping[str, Any]:
         """Send a POST, and return the response's `data`, which is empty if the status is in `absent`."""
         _, text = await self._send_request("POST", path, json.dumps(fields).encode(), absent)
-        return _part("data", path, text)
+        return _response_section("data", path, text)
 
     async def pem(self, path: str, field: str, **fields: object) -> str:
         """Send a POST, and return one PEM field of the response's `data`."""
@@ -73,13 +73,14 @@ class VaultAPI:
         """Reload the TLS files, and renew or replace the token. Return the seconds until the next refresh is due."""
         self._tls = None
         token = await self.data("auth/token/lookup-self")
-        left_s, lease_s = _seconds(token, "ttl"), _seconds(token, "creation_ttl")
+        left_s, lease_s = _duration_field(token, "ttl"), _duration_field(token, "creation_ttl")
         if token.get("renewable"):
             path = "auth/token/renew-self"
-            left_s = _seconds(
-                _part("auth", path, (await self._send_request("POST", path, b"{}", ()))[1]), "lease_duration"
+            left_s = _duration_field(
+                _response_section("auth", path, (await self._send_request("POST", path, b"{}", ()))[1]),
+                "lease_duration",
             )
-        if self._method is not None and left_s < lease_s / 2:  # the token is close to its maximum TTL
+        if self._auth_method is not None and left_s < lease_s / 2:  # the token is close to its maximum TTL
             await self._log_in(instead_of=self._token)
             left_s = lease_s
         return min(max(left_s / 3, RENEWAL_MIN_S), RENEWAL_MAX_S) if left_s else RENEWAL_MAX_S
@@ -89,18 +90,18 @@ class VaultAPI:
             await self._log_in(instead_of="")
         token = self._token
         status, answer = await self._send(method, path, body, token)
-        if status == FORBIDDEN and status not in absent and self._method is not None:
+        if status == FORBIDDEN and status not in absent and self._auth_method is not None:
             if self._env.clock.monotonic() - self._logged_in_at >= LOGIN_PAUSE_S:
                 await self._log_in(instead_of=token)
             if self._token != token:
                 status, answer = await self._send(method, path, body, self._token)
-        return status, "" if status in absent else self._text(f"{method} {path}", status, answer)
+        return status, "" if status in absent else self._response_text(f"{method} {path}", status, answer)
 
     async def _log_in(self, *, instead_of: str) -> None:
         """Log in to replace the token `instead_of`. Concurrent requests share one login."""
-        method = self._method
+        method = self._auth_method
         assert method is not None
-        async with self._logging_in:
+        async with self._login_lock:
             if self._token != instead_of:
                 return
             read = bounded_reader(self._env.files)
@@ -108,14 +109,14 @@ class VaultAPI:
                 path, body = await self._env.blocking(lambda: method.login(lambda file: read_pem(file, read)))
             except ValueError as error:
                 raise RPCError(f"Vault: {method.type} login failed: {error}") from None
-            token = await self._post_login(method.type, path, body)
+            token = await self._send_login(method.type, path, body)
             self._token, self._logged_in_at = token, self._env.clock.monotonic()
 
-    async def _post_login(self, kind: str, path: str, fields: Mapping[str, Any]) -> str:
+    async def _send_login(self, kind: str, path: str, fields: Mapping[str, Any]) -> str:
         """Log in and return the token. Raises RPCError without trying if a login just failed or might lock the role."""
         body, now = json.dumps(fields, sort_keys=True).encode(), self._env.clock.monotonic
         user = (self.settings.address.rstrip("/"), self.settings.namespace, path, str(fields.get("role_id", "")))
-        refusals = self._refusals.get_and_touch(user) or self._refusals.put(user, LoginFailures(kind))
+        refusals = self._refused_logins.get_and_touch(user) or self._refused_logins.put(user, LoginFailures(kind))
         if (wait_s := refusals.wait_s(body, now())) > 0:
             raise RPCError(f"not retrying this login for another {math.ceil(wait_s)} s; last error: {refusals.reason}")
         if now() < self._retry_at:
@@ -123,7 +124,9 @@ class VaultAPI:
         status = 0
         try:
             status, answer = await self._send("POST", path, body, "")
-            token = _part("auth", path, self._text(f"POST {path}", status, answer)).get("client_token")
+            token = _response_section("auth", path, self._response_text(f"POST {path}", status, answer)).get(
+                "client_token"
+            )
             if not isinstance(token, str) or not token:
                 raise RPCError(f"Vault: the response from {path} has no token")
         except RPCError as error:
@@ -150,9 +153,9 @@ class VaultAPI:
         except (ConfigError, NetError) as error:
             raise RPCError(f"Vault: {error}") from None
 
-    def _text(self, request: str, status: int, answer: bytes) -> str:
+    def _response_text(self, request: str, status: int, answer: bytes) -> str:
         if status not in (200, 204):
-            reason = _errors(answer).replace(self._token or "<token>", "<token>")[:ERROR_CHARS_MAX]
+            reason = _error_text(answer).replace(self._token or "<token>", "<token>")[:ERROR_CHARS_MAX]
             raise RPCError(f"Vault: {request}: status {status}: {reason}")
         return answer.decode("utf-8", "replace")
 
@@ -164,20 +167,20 @@ class VaultAPI:
         return load_outgoing_tls(self._env.files, files, given.tls_server_name)
 
 
-def _part(name: str, path: str, text: str) -> Mapping[str, Any]:
+def _response_section(name: str, path: str, text: str) -> Mapping[str, Any]:
     try:
         return dict(json.loads(text or "{}").get(name) or {})
     except (ValueError, TypeError, AttributeError, RecursionError):
         raise RPCError(f"Vault: the response from {path} is not the expected JSON") from None
 
 
-def _seconds(part: Mapping[str, Any], name: str) -> float:
+def _duration_field(part: Mapping[str, Any], name: str) -> float:
     """Return a duration field in seconds. 0 means that the token never expires."""
     found = part.get(name)
     return found if isinstance(found, int | float) and found > 0 else 0
 
 
-def _errors(answer: bytes) -> str:
+def _error_text(answer: bytes) -> str:
     """Extract the error text. Only Vault's own format is quoted, because the address may belong to another server."""
     try:
         return " ".join("; ".join(json.loads(answer)["errors"]).split())

@@ -79,7 +79,7 @@ def auth_method(given: object) -> AuthMethod | None:
     """Read the value of `AuthMethod`, from HCL or JSON; None if it is empty. Raises ValueError."""
     if not given:
         return None
-    found = {str(key).replace("_", "").lower(): value for key, value in _block(given, "AuthMethod").items()}
+    found = {str(key).replace("_", "").lower(): value for key, value in _unwrap_hcl_block(given, "AuthMethod").items()}
     if unknown := found.keys() - {"type", "mountpath", "params"}:
         raise ValueError(f"AuthMethod has an unknown key {min(unknown)}")
     kind = str(found.get("type") or "")
@@ -88,7 +88,7 @@ def auth_method(given: object) -> AuthMethod | None:
     mount = str(found.get("mountpath") or kind).strip("/")
     if not re.fullmatch(r"\w[\w./-]*", mount, re.ASCII):
         raise ValueError("AuthMethod.MountPath is not a valid path")
-    method = AuthMethod(kind, mount, _block(found.get("params") or {}, "Params of AuthMethod"))
+    method = AuthMethod(kind, mount, _unwrap_hcl_block(found.get("params") or {}, "Params of AuthMethod"))
     for name in REQUIRED_PARAMS[kind]:
         if not method.params.get(name) and name not in method.files:
             ways = [name, *(key for key, filled in FILE_PARAMETERS.get(kind, {}).items() if filled == name)]
@@ -109,7 +109,7 @@ def check_files(method: AuthMethod, permitted: Collection[str]) -> None:
             )
 
 
-def _block(value: object, name: str) -> Mapping[str, Any]:
+def _unwrap_hcl_block(value: object, name: str) -> Mapping[str, Any]:
     """Return a block's map, unwrapping the single-item list that HCL produces. Raises ValueError."""
     if isinstance(value, list | tuple) and len(value) == 1:
         value = value[0]
@@ -122,11 +122,11 @@ class LoginFailures:
     """Tracks one user's consecutive rejected logins, and how long the next attempt must wait because of them."""
 
     def __init__(self, kind: str) -> None:
-        self._locks = kind in LOCKOUT_METHODS
+        self._has_lockout = kind in LOCKOUT_METHODS
         self._count = 0
         self._last_at = float("-inf")
-        self._body = b""
-        self._accepted = b""
+        self._last_credentials = b""
+        self._accepted_credentials = b""
         """The credentials of the last login that succeeded, unless they have been refused since."""
         self.reason = ""
 
@@ -135,20 +135,20 @@ class LoginFailures:
 
         Two attempts before the lockout are reserved for corrected credentials.
         """
-        if body == self._accepted:
+        if body == self._accepted_credentials:
             return 0.0
-        is_same = body == self._body
-        if self._locks and self._count >= (2 if is_same else REFUSALS_MAX):
+        is_same = body == self._last_credentials
+        if self._has_lockout and self._count >= (2 if is_same else REFUSALS_MAX):
             return self._last_at + FORGOTTEN_S - now
         return self._last_at + REFUSED_PAUSE_S - now if is_same else 0.0
 
     def add(self, body: bytes, reason: str, now: float) -> None:
         """Record a rejected login."""
         self._count = self._count + 1 if now - self._last_at < FORGOTTEN_S else 1
-        self._last_at, self._body, self.reason = now, body, reason
-        if body == self._accepted:
-            self._accepted = b""
+        self._last_at, self._last_credentials, self.reason = now, body, reason
+        if body == self._accepted_credentials:
+            self._accepted_credentials = b""
 
     def accept(self, body: bytes) -> None:
         """Record a successful login, which resets Vault's failure count."""
-        self._count, self._body, self._accepted = 0, b"", body
+        self._count, self._last_credentials, self._accepted_credentials = 0, b"", body

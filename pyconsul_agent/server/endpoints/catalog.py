@@ -166,7 +166,7 @@ def validate_registration(request: RegisterRequest, *, reworded: bool = False) -
     return replace(request, service=service, check=None, checks=done or request.checks)
 
 
-def _check_spelling(store: Store, request: RegisterRequest) -> None:
+def _check_service_id_case(store: Store, request: RegisterRequest) -> None:
     """Raise RPCError if a check's service ID differs from its instance's ID in letter case, as later versions do."""
     for check in request.checks or ():
         if check.service_id and not (request.service and request.service.id == check.service_id):
@@ -195,28 +195,28 @@ class Catalog(StoreService):
         gate: VersionGate = REFERENCE_GATE,
     ) -> None:
         super().__init__(store, blocking)
-        self._gate = gate
+        self._version_gate = gate
         self._proposer = proposer
-        self._near = near
+        self._distance_sorter = near
         self._datacenters = datacenters
 
     @rpc_handler(methods.CATALOG_REGISTER)
     async def register(self, request: RegisterRequest, *, caller: ResolvedToken) -> Empty:
         """Register a node, together with the service and checks in the request."""
         given = (*(request.checks or ()), *((request.check,) if request.check else ()))
-        reworded = self._gate.presented.reworded_registration_errors
-        request = validate_registration(drop_unsupported_fields(request, self._gate), reworded=reworded)
+        reworded = self._version_gate.presented.reworded_registration_errors
+        request = validate_registration(drop_unsupported_fields(request, self._version_gate), reworded=reworded)
         if (meta := with_external_markers(self._store, request.node, request.node_meta)) is not request.node_meta:
             request = replace(request, node_meta=meta)
         if request.service is not None:
-            check_native_port(self._store, self._gate, request.node, request.service)
-        if caller is not UNRESTRICTED or self._gate.presented.validates_checks_without_acls:
+            check_native_port(self._store, self._version_gate, request.node, request.service)
+        if caller is not UNRESTRICTED or self._version_gate.presented.validates_checks_without_acls:
             request = authorize_registration(self._store, caller.authorizer, request, reworded=reworded)
-        if self._gate.presented.check_service_id_is_case_sensitive:
-            _check_spelling(self._store, request)
+        if self._version_gate.presented.check_service_id_is_case_sensitive:
+            _check_service_id_case(self._store, request)
         if request.service is not None:
             check_service_meta(self._store, request.node, request.service, "failed inserting service: ")
-        check_storable(self._store, self._gate, request.node, None if request.skip_node_update else meta, given)
+        check_storable(self._store, self._version_gate, request.node, None if request.skip_node_update else meta, given)
         await propose(self._proposer, CommandType.REGISTER, request)
         return Empty()
 
@@ -228,9 +228,9 @@ class Catalog(StoreService):
         if request.peer_name:
             raise RPCError(IMPORTS_ARE_READ_ONLY)
         authorize_deregistration(
-            self._store, caller.authorizer, request, reworded=self._gate.presented.reworded_registration_errors
+            self._store, caller.authorizer, request, reworded=self._version_gate.presented.reworded_registration_errors
         )
-        for check in blocking_checks(self._store, self._gate, request.node, request.service_id):
+        for check in blocking_checks(self._store, self._version_gate, request.node, request.service_id):
             first = replace(request, service_id="", check_id=check.check_id)
             await propose(self._proposer, CommandType.DEREGISTER, first)
         await propose(self._proposer, CommandType.DEREGISTER, request)
@@ -247,15 +247,15 @@ class Catalog(StoreService):
     ) -> Steps[IndexedNodes]:
         """List the nodes, sorted by name or by distance."""
         index, rows = catalog.list_nodes(store, watch, request.node_meta_filters)
-        if self._gate.presented.node_indexes:  # in these versions, service changes also advance the node index
+        if self._version_gate.presented.node_indexes:  # in these versions, service changes also advance the node index
             index = max(index, store.index(catalog.SERVICES))
-        rows = self._near.sort(request.source, rows, lambda node: node.node, caller.authorizer)
+        rows = self._distance_sorter.sort(request.source, rows, lambda node: node.node, caller.authorizer)
         return IndexedNodes(index=index, nodes=(yield from filter_rows(request.filter, Node, rows)))
 
     @rpc_handler(methods.CATALOG_LIST_SERVICES)
     def list_services(self, request: DCSpecificRequest, *, caller: ResolvedToken) -> Read[IndexedServices]:
         """List the service names with all their tags. compat: 1.10 ignores a filter here."""
-        if request.filter and self._gate.presented.filters_service_names:
+        if request.filter and self._version_gate.presented.filters_service_names:
             return self._filtered_services(request, caller.authorizer)
 
         def query(store: Store, watch: WatchSet) -> Steps[IndexedServices]:
@@ -300,7 +300,7 @@ class Catalog(StoreService):
                 rows, lambda row: replace(row, service=merge_central_config(store, watch, row.service))
             )
         joined = yield from map_in_slices(rows, partial(catalog.service_node, store))
-        joined = self._near.sort(request.source, joined, lambda row: row.node, caller.authorizer)
+        joined = self._distance_sorter.sort(request.source, joined, lambda row: row.node, caller.authorizer)
         return IndexedServiceNodes(
             index=index, service_nodes=(yield from filter_rows(request.filter, ServiceNode, joined))
         )
@@ -311,7 +311,7 @@ class Catalog(StoreService):
         if not request.node:
             raise RPCError("Must provide node")
         check_filter(request.filter, NodeService)
-        index, node, services = self._node(store, watch, request)
+        index, node, services = self._read_node_services(store, watch, request)
         if node is None:
             return IndexedNodeServices(index=index, node_services=None)
         kept = (yield from filter_rows(request.filter, NodeService, services)) or ()
@@ -327,7 +327,7 @@ class Catalog(StoreService):
         if not request.node:
             raise RPCError("Must provide node")
         check_filter(request.filter, NodeService)
-        index, node, services = self._node(store, watch, request)
+        index, node, services = self._read_node_services(store, watch, request)
         if node is None:
             return IndexedNodeServiceList(index=index)
         if request.merge_central_config:
@@ -336,12 +336,12 @@ class Catalog(StoreService):
         kept = yield from filter_rows(request.filter, NodeService, services)
         return IndexedNodeServiceList(index=index, node_services=NodeServiceList(node=node, services=kept))
 
-    def _node(
+    def _read_node_services(
         self, store: Store, watch: WatchSet, request: NodeSpecificRequest
     ) -> tuple[int, Node | None, list[NodeService]]:
         index, node, services = catalog.node_services(store, watch, request.node)
         # compat: Consul 1.10 does not wake the watcher of a deleted node. pyconsul wakes it under every version.
-        if self._gate.presented.node_indexes or (node is None and request.min_query_index):
+        if self._version_gate.presented.node_indexes or (node is None and request.min_query_index):
             own = node_index.index_of(store, node, services, request.min_query_index)
             index = max(own, index) if node is None else own or index
         # matched by ID, possibly after another node's deletion
@@ -362,9 +362,9 @@ class Catalog(StoreService):
         if not request.service_name:
             raise RPCError("Must provide service name")
         index, rows = catalog.gateway_services(store, watch, request.service_name)
-        if not self._gate.presented.gateway_service_kind:
+        if not self._version_gate.presented.gateway_service_kind:
             rows = [replace(row, service_kind="") if row.service_kind == gateway.SERVICE else row for row in rows]
-        none = () if self._gate.presented.complete_empty_answers else None
+        none = () if self._version_gate.presented.complete_empty_answers else None
         return IndexedGatewayServices(index=index, services=tuple(rows) or none)
 
 

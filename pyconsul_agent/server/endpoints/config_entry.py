@@ -75,14 +75,14 @@ class ConfigEntries(StoreService):
         """Create the endpoints. `prove` proves that this server is the leader (see `Consistency.prove`)."""
         super().__init__(store, blocking)
         self._proposer = proposer
-        self._prove = prove
-        self._gate = gate
+        self._verify_leadership = prove
+        self._version_gate = gate
         self._connect_enabled = connect_enabled
         self._mixed_cluster_lock = asyncio.Lock()
-        self._is_settled = True
+        self._is_last_write_settled = True
         """False while the last write in a mixed cluster may still commit, although it was cancelled or failed."""
 
-    def _entry(self, request: ConfigEntryRequest, caller: ResolvedToken) -> ConfigEntry:
+    def _writable_entry(self, request: ConfigEntryRequest, caller: ResolvedToken) -> ConfigEntry:
         """Return the request's entry after checking that it may be written here. Raises RPCError."""
         if request.entry is None:
             raise RPCError("the request contains no config entry")
@@ -90,7 +90,7 @@ class ConfigEntries(StoreService):
         if kind in KINDS and not KINDS[kind].written_by_users:
             raise PermissionDenied("Permission denied: only writeable by controller")
         if kind not in REFERENCE_KINDS:
-            self._require_stored(request.entry)
+            self._require_storable(request.entry)
         _, known = config_entry.get(self._store, WatchSet(), kind, entry_name(request.entry))
         authorize_replacement(caller.authorizer, request.entry, known)
         if kind == SERVICE_INTENTIONS:
@@ -106,14 +106,14 @@ class ConfigEntries(StoreService):
 
         compat: an entry identical to the stored one is not written again, and its ModifyIndex is ignored (1.10.11).
         """
-        entry = self._validate_entry(self._entry(request, caller))
+        entry = self._validate_entry(self._writable_entry(request, caller))
         op = request.op if request.op in (UPSERT, UPSERT_CAS) else UPSERT
         # A new leader may have replaced the entry without this server knowing. Skipping the write based on local state
         # alone would then acknowledge a value that is no longer stored.
-        if self._is_stored(entry) and await self._is_proven(entry):
+        if self._is_stored(entry) and await self._verify_still_stored(entry):
             return True
         logged = replace(request, entry=config_entry.to_log_form(entry), op=op)
-        if self._gate.own_refusal(""):
+        if self._version_gate.own_refusal(""):
             return await self._apply_in_mixed_cluster(entry, logged)
         return bool(await propose(self._proposer, CommandType.CONFIG_ENTRY, logged))
 
@@ -122,28 +122,28 @@ class ConfigEntries(StoreService):
         async with self._mixed_cluster_lock:
             # The previous writer may have been cancelled after proposing, and released the lock before its entry was
             # applied. Without a barrier, this entry would be validated against a state that lacks that one.
-            if not self._is_settled:
+            if not self._is_last_write_settled:
                 await self._proposer.barrier()
-                self._is_settled = True
+                self._is_last_write_settled = True
             self._reject_diverging_entry(entry)
-            self._is_settled = False
+            self._is_last_write_settled = False
             try:
                 is_stored = bool(await propose(self._proposer, CommandType.CONFIG_ENTRY, logged))
             except RPCError as error:
-                self._is_settled = not isinstance(error.__cause__, RaftError)
+                self._is_last_write_settled = not isinstance(error.__cause__, RaftError)
                 raise
-            self._is_settled = True
+            self._is_last_write_settled = True
             return is_stored
 
     def _reject_diverging_entry(self, entry: ConfigEntry) -> None:
         """Raise RPCError for an entry that Consul and pyconsul servers would apply differently."""
         if (other := mixed_servers.other_spelling(self._store.tables, entry)) and (
-            problem := self._gate.own_refusal(
+            problem := self._version_gate.own_refusal(
                 f"spelling one service name as both {quote(entry_name(entry))} and {quote(other)}"
             )
         ):
             raise RPCError(problem)
-        if isinstance(entry, ServiceSplitterConfigEntry) and self._gate.own_refusal(""):
+        if isinstance(entry, ServiceSplitterConfigEntry) and self._version_gate.own_refusal(""):
             self._require_mergeable(entry)
 
     def _require_mergeable(self, entry: ServiceSplitterConfigEntry) -> None:
@@ -152,18 +152,18 @@ class ConfigEntries(StoreService):
 
         if names := unmergeable_splitters(self._store.tables, entry):
             what = f"adding or setting headers in only one of the nested splitters {names}"
-            raise RPCError(self._gate.own_refusal(what))
+            raise RPCError(self._version_gate.own_refusal(what))
 
-    def _require_stored(self, entry: ConfigEntry) -> None:
+    def _require_storable(self, entry: ConfigEntry) -> None:
         """Raise RPCError for a kind or field that some server in this datacenter cannot store."""
         from pyconsul_agent.structs.config_effect import required_feature
 
-        if (needed := required_feature(entry)) and (problem := self._gate.refusal(*needed)):
+        if (needed := required_feature(entry)) and (problem := self._version_gate.refusal(*needed)):
             raise RPCError(problem)
 
     def _validate_entry(self, given: ConfigEntry) -> ConfigEntry:
-        self._require_stored(given)
-        entry: Any = validate_entry(given, self._gate.presented)
+        self._require_storable(given)
+        entry: Any = validate_entry(given, self._version_gate.presented)
         if isinstance(entry, ServiceResolverConfigEntry):
             # compat: Consul 1.10 accepts any filter, and 1.16 any that parses. An invalid filter then matches nothing.
             _check_subsets(entry)
@@ -175,7 +175,7 @@ class ConfigEntries(StoreService):
 
     def _with_hash(self, entry: ConfigEntry) -> ConfigEntry:
         """Add a `Hash` to the entry if the presented version has one. Changing an intention clears its entry's hash."""
-        if entry.hash or not self._gate.presented.entries_have_hash:
+        if entry.hash or not self._version_gate.presented.entries_have_hash:
             return entry
         from pyconsul_agent.wire.go.hashstructure import hash_value
 
@@ -200,17 +200,17 @@ class ConfigEntries(StoreService):
         stored, given = config_entry.without_local_fields(known), config_entry.without_local_fields(entry)
         return stored == given and gojson.encode(stored) == gojson.encode(given)  # Python finds 1 and True equal
 
-    async def _is_proven(self, entry: ConfigEntry) -> bool:
+    async def _verify_still_stored(self, entry: ConfigEntry) -> bool:
         """Prove leadership, then return whether the entry is still stored. This server may have been deposed."""
-        await self._prove()
+        await self._verify_leadership()
         return self._is_stored(entry)
 
     @rpc_handler(methods.CONFIG_ENTRY_DELETE)
     async def delete(self, request: ConfigEntryRequest, *, caller: ResolvedToken) -> ConfigEntryDeleteResponse:
         """Delete an entry by kind and name. It is not an error if it does not exist."""
-        entry = normalize_entry(self._entry(request, caller))
+        entry = normalize_entry(self._writable_entry(request, caller))
         op = DELETE_CAS if request.op == DELETE_CAS else DELETE
-        if op == DELETE_CAS and (problem := self._gate.refusal("config_delete_cas", "deleting with cas")):
+        if op == DELETE_CAS and (problem := self._version_gate.refusal("config_delete_cas", "deleting with cas")):
             raise RPCError(problem)
         result = await propose(self._proposer, CommandType.CONFIG_ENTRY, replace(request, entry=entry, op=op))
         _, left = config_entry.get(self._store, WatchSet(), entry_kind(entry), entry_name(entry))
@@ -221,7 +221,7 @@ class ConfigEntries(StoreService):
         self, request: ConfigEntryQuery, store: Store, watch: WatchSet, *, caller: ResolvedToken
     ) -> ConfigEntryResponse:
         """Read one entry. The reply has no entry if it does not exist."""
-        _refuse_unknown(request.kind)
+        _reject_unknown_kind(request.kind)
         index, entry = config_entry.get(store, watch, request.kind, request.name)
         return ConfigEntryResponse(index=index, entry=entry and self._visible_entry(entry, watch, caller))
 
@@ -231,8 +231,8 @@ class ConfigEntries(StoreService):
     ) -> IndexedConfigEntries:
         """List the entries of one kind, or of all kinds if none is given."""
         if request.kind:
-            _refuse_unknown(request.kind)
-        expression = request.filter if self._gate.presented.entry_filter else ""
+            _reject_unknown_kind(request.kind)
+        expression = request.filter if self._version_gate.presented.entry_filter else ""
         if expression and request.kind != SERVICE_DEFAULTS:
             raise RPCError(f"filtering not supported for config entry kind={request.kind}")
         index, rows = config_entry.by_kind(store, watch, request.kind)
@@ -273,7 +273,7 @@ def _check_subsets(entry: ServiceResolverConfigEntry) -> None:
             raise RPCError(f"Filter for subset {quote(name)} is not a valid expression: {error}") from None
 
 
-def _refuse_unknown(kind: str) -> None:
+def _reject_unknown_kind(kind: str) -> None:
     """Raise RPCError for an unknown kind.
 
     Newer kinds are readable under every presented version, because Consul agents request them for each sidecar.

@@ -47,7 +47,7 @@ class Coordinates(StoreService):
         self._proposer = proposer
         self._datacenters = datacenters
         self._log = log
-        self._pending: dict[tuple[str, str], Coordinate] = {}
+        self._pending_updates: dict[tuple[str, str], Coordinate] = {}
 
     @rpc_handler(methods.COORDINATE_UPDATE)
     async def update(self, request: CoordinateUpdateRequest) -> Empty:
@@ -58,13 +58,13 @@ class Coordinates(StoreService):
         if len(request.coord.vec or ()) != DIMENSIONS:
             raise RPCError("incompatible coordinate")
         key = (request.node, request.segment)
-        if key in self._pending or len(self._pending) < BATCH_ROWS * BATCHES_MAX:
-            self._pending[key] = Coordinate(node=request.node, segment=request.segment, coord=request.coord)
+        if key in self._pending_updates or len(self._pending_updates) < BATCH_ROWS * BATCHES_MAX:
+            self._pending_updates[key] = Coordinate(node=request.node, segment=request.segment, coord=request.coord)
         return Empty()
 
     async def flush(self) -> None:
         """Write the queued coordinates. Failures are only logged, because the nodes will send newer ones."""
-        rows, self._pending = list(self._pending.values()), {}
+        rows, self._pending_updates = list(self._pending_updates.values()), {}
         for at in range(0, len(rows), BATCH_ROWS):
             try:
                 await propose(self._proposer, CommandType.COORDINATES | IGNORE_UNKNOWN, rows[at : at + BATCH_ROWS])
@@ -76,7 +76,7 @@ class Coordinates(StoreService):
         """Flush periodically until cancelled."""
         while True:
             await sleep(PERIOD_S)
-            if self._pending:
+            if self._pending_updates:
                 await self.flush()
 
     @rpc_handler(methods.COORDINATE_LIST_DATACENTERS)

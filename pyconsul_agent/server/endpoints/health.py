@@ -43,12 +43,12 @@ class Health(StoreService):
 
     def __init__(self, store: Store, blocking: BlockingQueries, near: DistanceSorter) -> None:
         super().__init__(store, blocking)
-        self._near = near
+        self._distance_sorter = near
 
-    def _checks(
+    def _checks_reply(
         self, index: int, rows: list[HealthCheck], source: QuerySource, text: str, caller: ResolvedToken
     ) -> Steps[IndexedHealthChecks]:
-        rows = self._near.sort(source, rows, lambda check: check.node, caller.authorizer)
+        rows = self._distance_sorter.sort(source, rows, lambda check: check.node, caller.authorizer)
         return IndexedHealthChecks(index=index, health_checks=(yield from filter_rows(text, HealthCheck, rows)))
 
     @query_handler(methods.HEALTH_CHECKS_IN_STATE, View, cached=True)
@@ -57,7 +57,7 @@ class Health(StoreService):
     ) -> Steps[IndexedHealthChecks]:
         """List the checks that have the given status, or all checks for `any`."""
         index, rows = yield from health.checks_in_state(store, watch, request.state, request.node_meta_filters)
-        return (yield from self._checks(index, rows, request.source, request.filter, caller))
+        return (yield from self._checks_reply(index, rows, request.source, request.filter, caller))
 
     @rpc_handler(methods.HEALTH_EXTERNAL_CHECKS)
     def external_checks(self, request: NodeSpecificRequest, *, caller: ResolvedToken) -> Read[IndexedExternalChecks]:
@@ -78,7 +78,7 @@ class Health(StoreService):
     ) -> Steps[IndexedHealthChecks]:
         """List a node's checks. An unknown node is not an error."""
         index, rows = health.node_checks(store, watch, request.node)
-        return (yield from self._checks(index, rows, QuerySource(), request.filter, caller))
+        return (yield from self._checks_reply(index, rows, QuerySource(), request.filter, caller))
 
     @query_handler(methods.HEALTH_SERVICE_CHECKS, View, cached=True)
     def service_checks(
@@ -88,7 +88,7 @@ class Health(StoreService):
         if request.tag_filter:
             raise RPCError("Tag filtering is not supported")
         index, rows = yield from health.service_checks(store, watch, request.service_name, request.node_meta_filters)
-        return (yield from self._checks(index, rows, request.source, request.filter, caller))
+        return (yield from self._checks_reply(index, rows, request.source, request.filter, caller))
 
     @query_handler(methods.HEALTH_SERVICE_NODES, View, cached=True)
     def service_nodes(
@@ -109,7 +109,9 @@ class Health(StoreService):
             rows = yield from map_in_slices(
                 rows, lambda row: replace(row, service=row.service and merge_central_config(store, watch, row.service))
             )
-        rows = self._near.sort(request.source, rows, lambda row: row.node.node if row.node else "", caller.authorizer)
+        rows = self._distance_sorter.sort(
+            request.source, rows, lambda row: row.node.node if row.node else "", caller.authorizer
+        )
         return IndexedCheckServiceNodes(
             index=index, nodes=(yield from filter_rows(request.filter, CheckServiceNode, rows))
         )

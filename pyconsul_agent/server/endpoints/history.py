@@ -86,7 +86,7 @@ class History(RPCService):
         lists: bool,
     ) -> None:
         journal = keeper.journal
-        self._parts = None if journal is None else (journal, Reader(journal))
+        self._journal_and_reader = None if journal is None else (journal, Reader(journal))
         self._call_server = keeper.ask
         self._store = store
         self._proposer = proposer
@@ -94,22 +94,22 @@ class History(RPCService):
         self._log = log
         self._peers = peers
         self._last_index = last_index
-        self._applied = applied
-        self._settled = settled
+        self._applied_index = applied
+        self._is_state_settled = settled
         self._servers = servers
-        self._prove = prove
+        self._verify_leadership = prove
         self._own_id = own_id
-        self._lists = lists
+        self._key_list_policy = lists
 
     # --- reading ------------------------------------------------------------------------------------------------------
 
     @rpc_handler(methods.HISTORY_CHANGES)
     async def changes(self, request: ChangesRequest, *, caller: ResolvedToken) -> IndexedChanges:
         """Return the selected changes. The leader asks the other servers for rows or values that it lacks."""
-        reply = await self._own_changes(request, caller)
+        reply = await self._local_changes(request, caller)
         if request.allow_stale or not self._peers.others() or not self._others_may_know_more(request, reply):
             return reply
-        responses = await self._peers.read_all(request, self._applied() if reply.gone else reply.index)
+        responses = await self._peers.read_all(request, self._applied_index() if reply.gone else reply.index)
         # Servers running an older release ignore some filters.
         pages = [page for page in responses.pages if page.knows_actors]
         if reply.gone:
@@ -126,9 +126,9 @@ class History(RPCService):
         return reply
 
     def _others_may_know_more(self, request: ChangesRequest, reply: IndexedChanges) -> bool:
-        if self._parts is None:
+        if self._journal_and_reader is None:
             return not request.follows  # a blocking read cannot be delegated to another server
-        journal, changes = self._parts[0], reply.changes or ()
+        journal, changes = self._journal_and_reader[0], reply.changes or ()
         if reply.gone:
             return reply.gone != OTHER_HISTORY and request.after <= reply.index
         if request.rest and not changes and request.after <= journal.complete_after:
@@ -144,14 +144,14 @@ class History(RPCService):
         )
         return request.values and any(map(lacks_value, recent))
 
-    def _with_others(self, reason: str, silent: list[str]) -> str:
+    def _explain_missing(self, reason: str, silent: list[str]) -> str:
         return explain_missing_changes(reason, silent) if self._peers.others() and reason != OTHER_HISTORY else reason
 
-    async def _own_changes(self, request: ChangesRequest, caller: ResolvedToken) -> IndexedChanges:
+    async def _local_changes(self, request: ChangesRequest, caller: ResolvedToken) -> IndexedChanges:
         """Return the selected changes from this server's journal. A blocking request waits for the first one."""
-        if self._parts is None:
+        if self._journal_and_reader is None:
             return self._blocking.finish(IndexedChanges(gone=DISABLED, disabled=True))
-        journal, reader = self._parts
+        journal, reader = self._journal_and_reader
         if request.actor not in ("", UNKNOWN) and ":" not in request.actor and not caller.authorizer.acl_read():
             raise PermissionDenied("Permission denied: searching by token needs acl:read")
         selection = self._selection(journal, request, caller.authorizer)
@@ -168,7 +168,7 @@ class History(RPCService):
         while True:
             # A restore may start during any await of this loop. So check on every round that none is in progress, and
             # that the reader's position still belongs to this log.
-            if not self._settled():
+            if not self._is_state_settled():
                 raise RPCError(RESTORING_ERROR)
             if reason := self._not_of_this_log(journal, request):
                 return self._gone_reply(journal, reason)
@@ -189,7 +189,7 @@ class History(RPCService):
                 after, waits = max(after, through), asyncio.get_running_loop().time() < deadline
 
     def _selection(self, journal: Journal, request: ChangesRequest, rights: Authorizer) -> Selection:
-        return Selection(request, rights, journal.values, journal.oldest_ns, lists=self._lists)
+        return Selection(request, rights, journal.values, journal.oldest_ns, lists=self._key_list_policy)
 
     def _not_of_this_log(self, journal: Journal, request: ChangesRequest) -> str | None:
         """Return the reason why the request's position cannot belong to this server's log, or None if it might."""
@@ -224,7 +224,7 @@ class History(RPCService):
         )
 
     def _gone_reply(self, journal: Journal, reason: str) -> IndexedChanges:
-        if not self._settled():
+        if not self._is_state_settled():
             raise RPCError(RESTORING_ERROR)
         history = journal.terms.history_at(journal.head)
         return self._blocking.finish(IndexedChanges(index=journal.head, history=history, gone=reason))
@@ -236,11 +236,11 @@ class History(RPCService):
         """Restore a tree of keys to its state at an earlier index, in one transaction of check-and-set operations."""
         from pyconsul_agent.server.history.rollback import WRITTEN_SINCE, Plan
 
-        await self._prove()
+        await self._verify_leadership()
         # Freeze the keys before reading the journal. A client may write a key while the journal is being read. The
         # operations compare each key's index with this frozen state, so that write makes the transaction fail and is
         # not overwritten.
-        keys, index, generation = self._store.tables.kvs.frozen(), self._applied(), self._store.generation
+        keys, index, generation = self._store.tables.kvs.frozen(), self._applied_index(), self._store.generation
         rpc_request = ChangesRequest(
             token=request.token,
             follows=True,
@@ -251,19 +251,19 @@ class History(RPCService):
             values=True,
         )
         own = Plan()
-        gone = await self._collect(own, rpc_request, index)
+        gone = await self._collect_changes(own, rpc_request, index)
         plan, silent = await self._complete_plan(None if gone else own, rpc_request, index)
         # If a snapshot was restored while the journals were read, the plan describes a state that no longer exists.
-        if self._store.generation != generation or not self._settled():
+        if self._store.generation != generation or not self._is_state_settled():
             raise RPCError(RESTORING_ERROR)
         if plan is None:
-            history = "" if self._parts is None else self._parts[0].terms.history_at(index)
-            return RollbackReply(index=index, history=history, gone=self._with_others(gone, silent))
+            history = "" if self._journal_and_reader is None else self._journal_and_reader[0].terms.history_at(index)
+            return RollbackReply(index=index, history=history, gone=self._explain_missing(gone, silent))
         if plan.refusal or request.planned_at > index:
             return RollbackReply(index=index, refusal=plan.refusal or WRITTEN_SINCE)
         reply, ops = plan.steps_for(keys, self._store.expiries.rows, index, request.prefix, request.planned_at)
         if reply.missing:
-            return replace(reply, refusal=self._with_others(reply.refusal, silent))
+            return replace(reply, refusal=self._explain_missing(reply.refusal, silent))
         if request.dry_run or reply.refusal:
             return reply
         if ops:
@@ -284,7 +284,7 @@ class History(RPCService):
             if plan is not None and (plan.refusal or not plan.lacks_values):
                 break
             try:
-                other = await self._plan_of(server, asked, through)
+                other = await self._plan_from_peer(server, asked, through)
             except ConsulError:
                 silent.append(server.name)
                 continue
@@ -294,7 +294,7 @@ class History(RPCService):
                 plan.complete_from(other)
         return plan, silent
 
-    async def _plan_of(self, server: ServerInfo, asked: ChangesRequest, through: int) -> Plan | None:
+    async def _plan_from_peer(self, server: ServerInfo, asked: ChangesRequest, through: int) -> Plan | None:
         """Build a rollback plan from another server's journal.
 
         Returns None if that journal is incomplete. Raises ConsulError.
@@ -314,11 +314,11 @@ class History(RPCService):
             asked = replace(asked, after=page.index, history=page.history, rest=page.rest)
         return plan
 
-    async def _collect(self, plan: Plan, asked: ChangesRequest, through: int) -> str:
+    async def _collect_changes(self, plan: Plan, asked: ChangesRequest, through: int) -> str:
         """Add all changes under the prefix to the plan. Return the reason if some are missing, and "" otherwise."""
-        if self._parts is None:
+        if self._journal_and_reader is None:
             return DISABLED
-        journal, reader = self._parts
+        journal, reader = self._journal_and_reader
         if reason := self._not_of_this_log(journal, asked):
             return reason
         selection, after, rest = self._selection(journal, asked, MANAGE), asked.after, b""
@@ -346,7 +346,7 @@ class History(RPCService):
             await propose(
                 self._proposer, CommandType.TXN, TxnRequest(datacenter=request.datacenter), prefix=APPLY_FAILED
             )
-        index = self._applied()
+        index = self._applied_index()
         self._log.info(
             "erasing earlier values from the journal", key=request.key.decode(errors="replace"), actor=actor or UNKNOWN
         )
@@ -360,7 +360,7 @@ class History(RPCService):
             await propose(
                 self._proposer, CommandType.TXN, TxnRequest(datacenter=request.datacenter), prefix=APPLY_FAILED
             )
-        index, prefix = self._applied(), request.key.decode(errors="replace")
+        index, prefix = self._applied_index(), request.key.decode(errors="replace")
         self._log.info("erasing earlier values from the journal", prefix=prefix, actor=actor or UNKNOWN)
         return ForgetReply(index=index, pending=await self.unconfirmed_prefixes(request.token))
 
@@ -374,12 +374,12 @@ class History(RPCService):
 
     async def _unconfirmed_servers(self, token: str) -> tuple[str, ...]:
         """Wait for the servers to finish all pending erasures, and return the names of those that did not confirm."""
-        servers, request = self._servers(), JournalHeadRequest(token=token, erased_through=self._applied())
-        confirmed = await asyncio.gather(*(self._confirms(server_id, request) for server_id in servers))
+        servers, request = self._servers(), JournalHeadRequest(token=token, erased_through=self._applied_index())
+        confirmed = await asyncio.gather(*(self._confirms_erasure(server_id, request) for server_id in servers))
         pending = (name for name, has_erased in zip(servers.values(), confirmed, strict=True) if not has_erased)
         return tuple(sorted(pending))
 
-    async def _confirms(self, server_id: str, asked: JournalHeadRequest) -> bool:
+    async def _confirms_erasure(self, server_id: str, asked: JournalHeadRequest) -> bool:
         if server_id == self._own_id:
             return (await self.head(asked)).has_erased
         try:
@@ -394,13 +394,13 @@ class History(RPCService):
     @rpc_handler(methods.HISTORY_HEAD)
     async def head(self, request: JournalHeadRequest) -> JournalHead:
         """Return the position of this server's journal, after waiting for it to erase values up to `erased_through`."""
-        if self._parts is None:
+        if self._journal_and_reader is None:
             return JournalHead(has_erased=True)
-        journal, through, loop = self._parts[0], request.erased_through, asyncio.get_running_loop()
+        journal, through, loop = self._journal_and_reader[0], request.erased_through, asyncio.get_running_loop()
         deadline = loop.time() + ERASE_WAIT_S
         while not journal.has_erased(through) and loop.time() < deadline:
             await sleep(ERASE_POLL_S)
-        history = journal.terms.history_at(journal.head) if self._settled() else ""
+        history = journal.terms.history_at(journal.head) if self._is_state_settled() else ""
         return JournalHead(index=journal.head, history=history, has_erased=journal.has_erased(through))
 
 

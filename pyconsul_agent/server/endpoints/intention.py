@@ -76,9 +76,9 @@ class Intentions(StoreService):
         """Create the endpoints. `default_allow` applies to services that no intention matches."""
         super().__init__(store, blocking)
         self._default_allow = default_allow
-        self._gate = gate
+        self._version_gate = gate
         self._proposer = proposer
-        self._uuid = uuid
+        self._new_uuid = uuid
         self._wall_ns = wall_ns
         self._connect_enabled = connect_enabled
         self._may_be_on = follows_state or connect_enabled()
@@ -91,7 +91,7 @@ class Intentions(StoreService):
             for endpoint in super().endpoints()
         ]
 
-    def _refuse_disabled(self) -> None:
+    def _require_connect(self) -> None:
         if not self._connect_enabled():
             raise RPCError(CONNECT_DISABLED)
 
@@ -102,7 +102,7 @@ class Intentions(StoreService):
         self, request: IntentionQueryRequest, store: Store, watch: WatchSet, *, caller: ResolvedToken
     ) -> IndexedIntentions:
         """Read one intention by ID, or by source and destination name."""
-        self._refuse_disabled()
+        self._require_connect()
         exact = request.exact
         if exact is not None:
             # Authorize before the lookup, so that only callers who may read the intention learn whether it exists.
@@ -123,8 +123,8 @@ class Intentions(StoreService):
         self, request: IntentionListRequest, store: Store, watch: WatchSet, *, caller: ResolvedToken
     ) -> IndexedIntentions:
         """List all intentions, highest precedence first."""
-        self._refuse_disabled()
-        index, rows, has_hidden = self._visible(watch, caller.authorizer)
+        self._require_connect()
+        index, rows, has_hidden = self._visible_intentions(watch, caller.authorizer)
         moved = intention.in_config_entries(store.tables)
         kept = run_steps(filter_rows(request.filter, Intention, rows))
         return IndexedIntentions(
@@ -134,7 +134,7 @@ class Intentions(StoreService):
             results_filtered_by_acls=has_hidden,
         )
 
-    def _visible(self, watch: WatchSet, rights: Authorizer) -> tuple[int, Sequence[Intention], bool]:
+    def _visible_intentions(self, watch: WatchSet, rights: Authorizer) -> tuple[int, Sequence[Intention], bool]:
         """Return the index, the readable intentions, and whether any are hidden.
 
         They are filtered here because they are parts of rows, not whole rows.
@@ -148,7 +148,7 @@ class Intentions(StoreService):
     @query_handler(methods.INTENTION_MATCH)
     def match(self, request: IntentionQueryRequest, store: Store, watch: WatchSet) -> IndexedIntentionMatches:
         """List the intentions that apply to each of several sources or destinations."""
-        self._refuse_disabled()
+        self._require_connect()
         asked = request.match
         if asked is None:
             raise RPCError("Match must be specified on args")
@@ -165,7 +165,7 @@ class Intentions(StoreService):
     @rpc_handler(methods.INTENTION_CHECK)
     async def check(self, request: IntentionQueryRequest) -> IntentionQueryCheckResponse:
         """Return whether a source may connect to a destination. If no intention matches, the default policy applies."""
-        self._refuse_disabled()
+        self._require_connect()
         asked = request.check
         if asked is None:
             raise RPCError("Check must be specified on args")
@@ -182,7 +182,7 @@ class Intentions(StoreService):
     @rpc_handler(methods.INTENTION_APPLY)
     async def apply(self, request: IntentionRequest, *, caller: ResolvedToken) -> str:
         """Create, update or delete one intention. Returns the ID of a newly created one."""
-        self._refuse_disabled()
+        self._require_connect()
         if request.intention is None:
             raise RPCError("the request contains no intention")
         row = request.intention
@@ -195,21 +195,21 @@ class Intentions(StoreService):
             if given:
                 raise RPCError(f"{name} field is not supported on this endpoint. Use config entries instead")
         needs_jwt = any(permission.jwt for permission in row.permissions or ())
-        if needs_jwt and (problem := self._gate.refusal("later_entries", "IntentionPermission.JWT")):
+        if needs_jwt and (problem := self._version_gate.refusal("later_entries", "IntentionPermission.JWT")):
             raise RPCError(problem)
         field = newer_header_field(row.permissions or ())
-        if field and (problem := self._gate.refusal("later_mesh_fields", field)):
+        if field and (problem := self._version_gate.refusal("later_mesh_fields", field)):
             raise RPCError(problem)
         if request.op == "create":
-            if self._gate.presented.intention_rpc_needs_destination and not row.destination_name:
+            if self._version_gate.presented.intention_rpc_needs_destination and not row.destination_name:
                 raise PermissionDenied  # compat: 1.16 denies all writes of intentions without a destination
-            mutation = self._creation(row)
+            mutation = self._create_mutation(row)
         elif request.op == "update":
-            mutation = self._update(row)
+            mutation = self._update_mutation(row)
         elif request.op == "upsert":
-            mutation = self._upsert(row)
+            mutation = self._upsert_mutation(row)
         elif request.op == "delete":
-            mutation = self._deletion(row)
+            mutation = self._delete_mutation(row)
         else:
             raise RPCError(f"Invalid Intention operation: {request.op}")
         if not intention.in_config_entries(self._store.tables):  # servers before 1.9 cannot apply a mutation
@@ -252,12 +252,12 @@ class Intentions(StoreService):
     def _now(self) -> GoTime:
         return to_go_time(self._wall_ns())
 
-    def _creation(self, row: Intention) -> IntentionMutation:
+    def _create_mutation(self, row: Intention) -> IntentionMutation:
         if row.id:
             raise RPCError("ID must be empty when creating a new intention")
         now = self._now()
-        row = _validate_intention(replace(row, id=self._uuid(), created_at=now, updated_at=now))
-        return IntentionMutation(destination=ServiceName(name=row.destination_name), value=_source(row))
+        row = _validate_intention(replace(row, id=self._new_uuid(), created_at=now, updated_at=now))
+        return IntentionMutation(destination=ServiceName(name=row.destination_name), value=_to_source_intention(row))
 
     def _find_stored(self, row: Intention) -> Intention | None:
         try:
@@ -265,28 +265,28 @@ class Intentions(StoreService):
         except RPCError as error:
             raise RPCError(f"Intention lookup failed: {error}") from None
 
-    def _update(self, row: Intention) -> IntentionMutation:
+    def _update_mutation(self, row: Intention) -> IntentionMutation:
         known = self._find_stored(row)
         if known is None:
             raise RPCError(f"Cannot modify non-existent intention: '{row.id}'")
         if row.destination_name != known.destination_name:
-            names_partition = self._gate.presented.intention_errors_name_partition
+            names_partition = self._version_gate.presented.intention_errors_name_partition
             fields = "Destination partition/namespace/name" if names_partition else "DestinationNS or DestinationName"
             raise RPCError(f"Cannot modify {fields} for an intention once it exists.")
         # The state machine keeps the stored creation time.
         now = self._now()
         row = _validate_intention(replace(row, created_at=now, updated_at=now))
-        return IntentionMutation(id=row.id, value=_source(row))
+        return IntentionMutation(id=row.id, value=_to_source_intention(row))
 
-    def _upsert(self, row: Intention) -> IntentionMutation:
+    def _upsert_mutation(self, row: Intention) -> IntentionMutation:
         if row.id:
             raise RPCError("ID must be empty when writing an intention by source and destination")
-        value = replace(_source(row), legacy_create_time=GoTime(), legacy_update_time=GoTime())
+        value = replace(_to_source_intention(row), legacy_create_time=GoTime(), legacy_update_time=GoTime())
         return IntentionMutation(
             destination=ServiceName(name=row.destination_name), source=ServiceName(name=row.source_name), value=value
         )
 
-    def _deletion(self, row: Intention) -> IntentionMutation:
+    def _delete_mutation(self, row: Intention) -> IntentionMutation:
         if not row.id:
             return IntentionMutation(
                 destination=ServiceName(name=row.destination_name), source=ServiceName(name=row.source_name)
@@ -322,7 +322,7 @@ def _validate_intention(row: Intention) -> Intention:
     return row
 
 
-def _source(row: Intention) -> SourceIntention:
+def _to_source_intention(row: Intention) -> SourceIntention:
     """Convert an intention to a source in its destination's config entry."""
     legacy = bool(row.id)
     return SourceIntention(

@@ -45,14 +45,14 @@ class Internal(StoreService):
         error_omits_segment: bool = False,
     ) -> None:
         super().__init__(store, blocking)
-        self._user_event = user_event
+        self._fire_user_event = user_event
         self._error_omits_segment = error_omits_segment
 
     @rpc_handler(methods.INTERNAL_EVENT_FIRE)
     async def event_fire(self, request: EventFireRequest) -> EventFireResponse:
         """Gossip a user event that an agent has built."""
         try:
-            self._user_event(EVENT_PREFIX + request.name, request.payload or b"")
+            self._fire_user_event(EVENT_PREFIX + request.name, request.payload or b"")
         except ValueError as error:
             if self._error_omits_segment:
                 raise RPCError(f"error broadcasting event: {error}") from error

@@ -45,16 +45,16 @@ class KeptValuesSetting(RPCService):
         self._blocking = blocking
         self._config = config or NO_JOURNAL
         self._log = log
-        self._unconfirmed = unconfirmed
+        self._unconfirmed_servers = unconfirmed
         self._change_lock = asyncio.Lock()
 
-    def _current(self) -> Setting:
+    def _current_setting(self) -> Setting:
         return (KEPT_VALUES.get(self._store.tables) or Setting()).effective(self._config)
 
     @rpc_handler(methods.HISTORY_KEPT)
     async def get_kept_prefixes(self, request: DCSpecificRequest) -> KeptPrefixes:
         """Return the key prefixes whose values this server's journal records, and the source of that setting."""
-        current, index = self._current(), self._store.index(SYSTEM_METADATA)
+        current, index = self._current_setting(), self._store.index(SYSTEM_METADATA)
         return self._blocking.finish(KeptPrefixes(index=index, prefixes=current.prefixes, source=current.source))
 
     @rpc_handler(methods.HISTORY_KEEP)
@@ -69,7 +69,7 @@ class KeptValuesSetting(RPCService):
         # The barrier covers that case. The lock covers two requests that pass the barrier before either has proposed.
         async with self._change_lock:
             await self._proposer.barrier()
-            before, after = self._current(), wanted.effective(self._config)
+            before, after = self._current_setting(), wanted.effective(self._config)
             dropped = tuple(prefix for prefix in before.prefixes if not prefix.startswith(after.prefixes))
             if dropped and not request.erase:
                 return KeptPrefixes(prefixes=before.prefixes, source=before.source, would_erase=dropped)
@@ -80,7 +80,7 @@ class KeptValuesSetting(RPCService):
             prefixes=str(shown),
             actor=current_actor() or UNKNOWN,
         )
-        pending = await self._unconfirmed(request.token)
+        pending = await self._unconfirmed_servers(request.token)
         return KeptPrefixes(prefixes=after.prefixes, source=after.source, pending=pending)
 
 

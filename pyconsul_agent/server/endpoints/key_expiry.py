@@ -50,7 +50,7 @@ class ExpiringKeys(RPCService):
         self._clock = clock
         self._write = write
         self._servers = servers
-        self._lists = lists
+        self._key_list_policy = lists
         """Whether listing keys requires `key:list` (`acl.enable_key_list_policy`)."""
 
     @rpc_handler(KVS_APPLY_EXPIRING)
@@ -68,7 +68,7 @@ class ExpiringKeys(RPCService):
     async def expiries(self, request: KeyExpiryRequest, *, caller: ResolvedToken) -> IndexedKeyExpiries:
         """Return the timers of the selected keys that the caller may read."""
         timers, rights = self._store.expiries, caller.authorizer
-        may_see = rights.key_list if request.recurse and self._lists else rights.key_read
+        may_see = rights.key_list if request.recurse and self._key_list_policy else rights.key_read
 
         def describe(keys: Sequence[bytes]) -> list[KeyExpiry]:
             now, wall_ns, found = self._clock.monotonic(), self._clock.wall_ns(), []

@@ -43,19 +43,19 @@ class Keyrings(RPCService):
         elsewhere: Callable[[str, str, bytes], Awaitable[bytes]],
         names_permissions: bool = False,
     ) -> None:
-        self._names_permissions = names_permissions
+        self._explains_denials = names_permissions
         self._lan = lan
         self._wan = wan
         self._datacenter = datacenter
         self._datacenters = datacenters
-        self._elsewhere = elsewhere
+        self._forward_to_datacenter = elsewhere
 
     @rpc_handler(methods.INTERNAL_KEYRING_OPERATION)
     async def operate(self, request: KeyringRequest, *, caller: ResolvedToken) -> KeyringResponses:
         """Run the operation in every pool that it applies to. Errors from members are reported in the responses."""
         reads = request.operation == "list"
         if not (caller.authorizer.keyring_read() if reads else caller.authorizer.keyring_write()):
-            if self._names_permissions:
+            if self._explains_denials:
                 raise PermissionDenied(lacks="keyring:read" if reads else "keyring:write")
             raise RPCError("Reading keyring denied by ACLs" if reads else "Modifying keyring denied due to ACLs")
         if request.local_only and request.operation != "list":
@@ -94,4 +94,6 @@ class Keyrings(RPCService):
 
     async def _call_datacenter(self, datacenter: str, request: KeyringRequest) -> KeyringResponses:
         method = methods.INTERNAL_KEYRING_OPERATION
-        return msgpack.decode(method.reply, await self._elsewhere(datacenter, method.name, msgpack.encode(request)))
+        return msgpack.decode(
+            method.reply, await self._forward_to_datacenter(datacenter, method.name, msgpack.encode(request))
+        )

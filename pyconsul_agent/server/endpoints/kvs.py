@@ -65,7 +65,7 @@ class KeyValues(StoreService):
         self._proposer = proposer
         self._now = now
         self._ready = ready
-        self._proposed = proposed
+        self._proposed_requests = proposed
 
     @rpc_handler(KVS_APPLY)
     async def apply(self, request: KVSRequest) -> bool:
@@ -79,7 +79,9 @@ class KeyValues(StoreService):
         check_entry(request.op, request.dir_ent)
         if request.op == "lock" and await self._must_refuse_lock(request.dir_ent):
             return False  # refused without a log entry
-        result = await propose(self._proposer, CommandType.KVS, request, prefix=APPLY_FAILED, proposed=self._proposed)
+        result = await propose(
+            self._proposer, CommandType.KVS, request, prefix=APPLY_FAILED, proposed=self._proposed_requests
+        )
         return result is True
 
     async def _must_refuse_lock(self, entry: DirEntry) -> bool:

@@ -75,7 +75,7 @@ class NodeOperations(RPCService):
         self._store = store
         self._catalog = catalog
         self._lan = lan
-        self._uuid = uuid
+        self._new_uuid = uuid
         self._pending: dict[str, PendingOperation] = {}
 
     @rpc_handler(methods.ORDER_GIVE)
@@ -107,7 +107,7 @@ class NodeOperations(RPCService):
             return OrderOutcome(problem=problem)
         if len(self._pending) >= PENDING_MAX:
             return OrderOutcome(problem=f"More than {PENDING_MAX} node operations are in progress. Try again.")
-        pending = PendingOperation(node, replace(order, id=self._uuid()))
+        pending = PendingOperation(node, replace(order, id=self._new_uuid()))
         self._pending[pending.order.id] = pending
         try:
             return await self._apply_through_agent(member, pending, caller)

@@ -75,9 +75,9 @@ class AutopilotOperator(StoreService):
     @rpc_handler(methods.OPERATOR_AUTOPILOT_STATE)
     async def state(self, request: DCSpecificRequest) -> AutopilotState:
         """Return autopilot's full state. Routed like `server_health`."""
-        return self._with_meta(state_reply(self._server_states()))
+        return self._with_node_meta(state_reply(self._server_states()))
 
-    def _with_meta(self, state: AutopilotState) -> AutopilotState:
+    def _with_node_meta(self, state: AutopilotState) -> AutopilotState:
         """Add each server's node metadata from the catalog."""
         meta = {str(node.id): node.meta for node in list_nodes(self._store, WatchSet())[1]}
         servers = {
@@ -102,13 +102,13 @@ class RaftOperator(RPCService):
         self._membership = membership
         self._members = members
         self._server_states = server_states
-        self._presented = presented
+        self._presented_version = presented
 
     @rpc_handler(methods.OPERATOR_RAFT_GET_CONFIGURATION)
     async def get_configuration(self, request: DCSpecificRequest) -> RaftConfigurationResponse:
         """List the servers with their names. The index is 0, because raft 1.3 does not report it."""
         tags = {member.tags.get("id", ""): member for member in self._members.members()}
-        server_states = self._server_states() if self._presented.raft_last_index else {}
+        server_states = self._server_states() if self._presented_version.raft_last_index else {}
         servers = []
         for server in self._servers():
             member = tags.get(server.id)
@@ -134,7 +134,7 @@ class RaftOperator(RPCService):
         """Remove the server with that address."""
         for server in self._servers():
             if server.address == request.address:
-                return await self._remove(server)
+                return await self._remove_server(server)
         raise RPCError(f'address "{request.address}" was not found in the Raft configuration')
 
     @rpc_handler(methods.OPERATOR_RAFT_REMOVE_PEER_BY_ID)
@@ -142,7 +142,7 @@ class RaftOperator(RPCService):
         """Remove the server with that ID."""
         for server in self._servers():
             if server.id == request.id:
-                return await self._remove(server)
+                return await self._remove_server(server)
         raise RPCError(f'id "{request.id}" was not found in the Raft configuration')
 
     @rpc_handler(methods.OPERATOR_RAFT_TRANSFER_LEADER)
@@ -159,7 +159,7 @@ class RaftOperator(RPCService):
             raise RPCError(str(error)) from error
         return Empty()
 
-    async def _remove(self, server: Server) -> Empty:
+    async def _remove_server(self, server: Server) -> Empty:
         try:
             await self._membership.remove_server(server.id)
         except RaftError as error:

@@ -149,14 +149,14 @@ class PreparedQueries(StoreService):
         gate: VersionGate = REFERENCE_GATE,
     ) -> None:
         super().__init__(store, blocking)
-        self._gate = gate
+        self._version_gate = gate
         self._tokens = tokens
         self._proposer = proposer
-        self._near = near
+        self._distance_sorter = near
         self._datacenter = datacenter
-        self._draw = draw
-        self._uuid = uuid
-        self._others = others
+        self._random = draw
+        self._new_uuid = uuid
+        self._other_datacenters = others
         self._remote = remote
         self._log = log
 
@@ -167,7 +167,7 @@ class PreparedQueries(StoreService):
         if request.op == "create":
             if query.id:
                 raise RPCError("ID must be empty when creating a new prepared query")
-            query = replace(query, id=self._uuid())
+            query = replace(query, id=self._new_uuid())
         elif request.op in ("update", "delete"):
             try:
                 existing = self._lookup(WatchSet(), query.id)[1]
@@ -182,7 +182,7 @@ class PreparedQueries(StoreService):
         if request.op != "delete":
             self._authorize_write(caller.authorizer, query)
             if query.service.failover.targets and (
-                problem := self._gate.refusal("failover_targets", "Failover.Targets")
+                problem := self._version_gate.refusal("failover_targets", "Failover.Targets")
             ):
                 raise RPCError(problem)
             check_query(query)
@@ -225,8 +225,10 @@ class PreparedQueries(StoreService):
     async def execute(self, request: PreparedQueryExecuteRequest) -> PreparedQueryExecuteResponse:
         """Return the matching instances, shuffled or sorted by distance. Fail over if there are none locally."""
         found = self._resolve(request)
-        rights = await self._rights(found, request)
-        rows = self._sorted(await self._instances(found, rights, connect=request.connect), found, request, rights)
+        rights = await self._execution_rights(found, request)
+        rows = self._sort_instances(
+            await self._instances(found, rights, connect=request.connect), found, request, rights
+        )
         rows = rows[: request.limit] if request.limit > 0 else rows
         reply = self._blocking.finish(self._reply(found, rows))
         return reply if rows else await self._failover(found, request, reply, rights)
@@ -234,7 +236,7 @@ class PreparedQueries(StoreService):
     @rpc_handler(methods.PREPARED_QUERY_EXECUTE_REMOTE)
     async def execute_remote(self, request: PreparedQueryExecuteRemoteRequest) -> PreparedQueryExecuteResponse:
         """Execute a query sent by another datacenter. The results are shuffled, and there is no further failover."""
-        rights = await self._rights(request.query, request)
+        rights = await self._execution_rights(request.query, request)
         rows = await self._instances(request.query, rights, connect=request.connect)
         rows = rows[: request.limit] if request.limit > 0 else rows
         return self._blocking.finish(self._reply(request.query, rows))
@@ -281,14 +283,14 @@ class PreparedQueries(StoreService):
 
         read = on_frozen_view(self._store, rights, query, peer=peer)(WatchSet())
         rows = list((read if isinstance(read, IndexedCheckServiceNodes) else await run_paced(read)).nodes or ())
-        self._draw.shuffle(rows)
+        self._random.shuffle(rows)
         return rows
 
-    async def _rights(self, found: PreparedQuery, request: QueryOptions) -> Authorizer:
+    async def _execution_rights(self, found: PreparedQuery, request: QueryOptions) -> Authorizer:
         """Return the permissions to run a query with: its stored token's if it has one, and otherwise the caller's."""
         return (await self._tokens.resolve(found.token or request.token)).authorizer
 
-    def _sorted(
+    def _sort_instances(
         self, rows: Rows, found: PreparedQuery, request: PreparedQueryExecuteRequest, rights: Authorizer
     ) -> Rows:
         source = request.source
@@ -297,8 +299,8 @@ class PreparedQueries(StoreService):
         if node == AGENT:
             node = request.agent.node
         elif node == NEAR_CLIENT_IP:
-            node = self._node_at(source.ip, rights)
-        rows = self._near.sort(replace(source, node=node, datacenter=datacenter), rows, _node_name, rights)
+            node = self._node_name_at(source.ip, rights)
+        rows = self._distance_sorter.sort(replace(source, node=node, datacenter=datacenter), rows, _node_name, rights)
         if node and datacenter == self._datacenter:
             for position, row in enumerate(rows[:NEAREST_SOUGHT_MAX]):
                 if _node_name(row) == node:
@@ -306,7 +308,7 @@ class PreparedQueries(StoreService):
                     break
         return rows
 
-    def _node_at(self, address: str, rights: Authorizer) -> str:
+    def _node_name_at(self, address: str, rights: Authorizer) -> str:
         """Return the name of the node with that address, or an empty string if there is none."""
         rows = filtered_store(self._store, rights).tables.nodes.scan() if address else ()
         return next((row.node for row in rows if row.address == address), "")
@@ -327,7 +329,7 @@ class PreparedQueries(StoreService):
         with instances.
         """
         tried, is_incomplete = 0, False
-        for target in failover_targets(found.service.failover, self._others()):
+        for target in failover_targets(found.service.failover, self._other_datacenters()):
             tried += 1
             if target.peer:
                 reply = await self._execute_at_peer(found, request, rights, target.peer)

@@ -74,13 +74,13 @@ class Sessions(StoreService):
     ) -> None:
         """Create the endpoints. `introduce` registers a node not yet reconciled. `prove` is `Consistency.prove`."""
         super().__init__(store, blocking)
-        self._prove = prove
+        self._verify_leadership = prove
         self._proposer = proposer
         self._timers = timers
         self._now = now
-        self._uuid = uuid
+        self._new_uuid = uuid
         self._ttl_min_s = ttl_min_s
-        self._introduce = introduce
+        self._ensure_node_registered = introduce
 
     @rpc_handler(methods.SESSION_APPLY)
     async def apply(self, request: SessionRequest, *, caller: ResolvedToken) -> str:
@@ -95,8 +95,8 @@ class Sessions(StoreService):
             _authorize_write(caller, known)
         if request.op == "create":
             session = replace(session, id=self._fresh_id())
-            if self._introduce is not None:
-                await self._introduce(session.node)
+            if self._ensure_node_registered is not None:
+                await self._ensure_node_registered(session.node)
         result = await propose(
             self._proposer, CommandType.SESSION, replace(request, session=session), prefix=APPLY_FAILED
         )
@@ -114,13 +114,13 @@ class Sessions(StoreService):
             raise RPCError(f"{APPLY_FAILED}{error}") from error
         # Another leader may have created the session and acknowledged it before this server applied the entry. Without
         # catching up first, a destroy would report success and leave the session and its locks in place.
-        if known is None and self._prove is not None:
-            await self._prove()
+        if known is None and self._verify_leadership is not None:
+            await self._verify_leadership()
         return known or find_session(self._store, session_id)
 
     def _fresh_id(self) -> str:
         for _ in range(ID_TRIES_MAX):
-            session_id = self._uuid()
+            session_id = self._new_uuid()
             if sessions.get(self._store, WatchSet(), session_id)[1] is None:
                 return session_id
         raise RPCError("failed to generate a unique session ID")

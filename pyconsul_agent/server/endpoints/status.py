@@ -20,7 +20,7 @@ class Status(RPCService):
     def __init__(self, leadership: Leadership, membership: Membership, position: Callable[[], RaftStats]) -> None:
         self._leadership = leadership
         self._membership = membership
-        self._position = position
+        self._raft_stats = position
 
     @rpc_handler(STATUS_PING)
     async def ping(self, request: Empty) -> Empty:
@@ -41,4 +41,4 @@ class Status(RPCService):
     @rpc_handler(STATUS_RAFT_STATS)
     async def raft_stats(self, request: Empty) -> RaftStats:
         """Return this server's raft statistics for the leader's autopilot."""
-        return self._position()
+        return self._raft_stats()

@@ -81,14 +81,14 @@ class Txn(RPCService):
 
         `ready` returns whether earlier leaders' commits are applied. `prove` waits for that.
         """
-        self._prove = prove
+        self._verify_leadership = prove
         self._store = store
         self._proposer = proposer
         self._blocking = blocking
         self._now = now
         self._ready = ready
-        self._gate = gate
-        self._proposed = proposed
+        self._version_gate = gate
+        self._proposed_requests = proposed
 
     @rpc_handler(methods.TXN_APPLY)
     async def apply(self, request: TxnRequest, *, caller: ResolvedToken) -> TxnResponse:
@@ -100,21 +100,21 @@ class Txn(RPCService):
         # A lock holder's session may have its destroy proposed but not applied. A transaction proposed now would follow
         # that entry and take the lock without the lock delay. So wait for earlier entries to be applied, and validate
         # again against the resulting state.
-        if not errors and self._is_doubtful(asked):
+        if not errors and self._needs_dry_run(asked):
             await self._proposer.barrier()
             asked = self._validate_ops(request.ops or (), caller)
-            errors = asked.errors or (asked.placed(self._dry_run(asked)) if self._is_doubtful(asked) else ())
+            errors = asked.errors or (asked.placed(self._dry_run(asked)) if self._needs_dry_run(asked) else ())
         if errors:
             return TxnResponse(results=None, errors=errors)
         body = replace(request, ops=tuple(asked.ops))
         # Catalog rows have fields that change in encoding, such as floats, so every server must decode those.
-        proposed = self._proposed if all(op == TxnOp(kv=op.kv) for op in asked.ops) else None
+        proposed = self._proposed_requests if all(op == TxnOp(kv=op.kv) for op in asked.ops) else None
         result = await propose(self._proposer, CommandType.TXN, body, prefix="raft apply failed: ", proposed=proposed)
         if not isinstance(result, transactions.Outcome):
             raise RPCError(f"unexpected return type {type(result).__name__}")
         return await asked.reply(TxnResponse, result)
 
-    def _is_doubtful(self, asked: _ValidatedOps) -> bool:
+    def _needs_dry_run(self, asked: _ValidatedOps) -> bool:
         """Return whether the operations must succeed on the current state before they may enter the log.
 
         This applies to a lock that another session holds: the end of that session, which starts the lock delay, may
@@ -137,8 +137,8 @@ class Txn(RPCService):
 
         Read access must not allow a caller to append to the log.
         """
-        if self._prove is not None:
-            await self._prove()
+        if self._verify_leadership is not None:
+            await self._verify_leadership()
         asked = self._validate_ops(request.ops or (), caller)
         if asked.errors:
             return TxnResponse(results=None, errors=asked.errors)
@@ -151,7 +151,11 @@ class Txn(RPCService):
         if asked.errors:
             refusal = TxnReadResponse(results=None, errors=asked.errors)
             # compat: later versions omit the index and leader metadata if the state was not read.
-            return refusal if self._gate.presented.rejected_txn_read_has_no_meta else self._blocking.finish(refusal)
+            return (
+                refusal
+                if self._version_gate.presented.rejected_txn_read_has_no_meta
+                else self._blocking.finish(refusal)
+            )
         return self._blocking.finish(await asked.reply(TxnReadResponse, self._dry_run(asked)))
 
     def _dry_run(self, asked: _ValidatedOps) -> transactions.Outcome:
@@ -163,7 +167,7 @@ class Txn(RPCService):
             txn.abort()
 
     def _validate_ops(self, ops: Sequence[TxnOp], caller: ResolvedToken, *, read: bool = False) -> _ValidatedOps:
-        reworded = self._gate.presented.reworded_registration_errors
+        reworded = self._version_gate.presented.reworded_registration_errors
         judge = None if caller is UNRESTRICTED else TxnAuthorizer(self._store, caller.authorizer, reworded=reworded)
         done, places, errors = [], [], []
         for position, op in enumerate(ops):
@@ -173,16 +177,16 @@ class Txn(RPCService):
                     judge.authorize(op)
                     if judge.hides(op):
                         continue
-                self._refuse_delayed(op)
+                self._check_lock_delay(op)
             except RPCError as error:
-                shown = explain_denial(error, caller) if self._gate.presented.names_permissions else error
+                shown = explain_denial(error, caller) if self._version_gate.presented.names_permissions else error
                 errors.append(TxnError(op_index=position, what=truncate_message(str(shown))))
             else:
                 done.append(op)
                 places.append(position)
         return _ValidatedOps(done, places, tuple(errors))
 
-    def _refuse_delayed(self, op: TxnOp) -> None:
+    def _check_lock_delay(self, op: TxnOp) -> None:
         if op.kv is None or op.kv.verb != "lock":
             return
         if self._store.lock_delays.remaining_s(op.kv.dir_ent.key, self._now()) > 0:
@@ -194,21 +198,21 @@ class Txn(RPCService):
         if op.kv is not None:
             check_entry(op.kv.verb, op.kv.dir_ent)
             is_get_or_empty = op.kv.verb == transactions.GET_OR_EMPTY
-            too_new = is_get_or_empty and not self._gate.presented.get_or_empty
+            too_new = is_get_or_empty and not self._version_gate.presented.get_or_empty
             if too_new or (read and op.kv.verb in _KV_WRITES):
                 raise RPCError(f'unknown KV verb "{op.kv.verb}"')
             if (
                 is_get_or_empty
                 and not read
-                and (problem := self._gate.refusal("get_or_empty", "get-or-empty combined with writes"))
+                and (problem := self._version_gate.refusal("get_or_empty", "get-or-empty combined with writes"))
             ):
                 raise RPCError(problem)
             return op
         if peer_of_op(op):
             raise RPCError(IMPORTS_ARE_READ_ONLY)
         if op.check is not None and op.check.verb in ("set", "cas"):
-            check_storable(self._store, self._gate, op.check.check.node, None, (op.check.check,))
-        op = drop_unsupported_fields(op, self._gate)
+            check_storable(self._store, self._version_gate, op.check.check.node, None, (op.check.check,))
+        op = drop_unsupported_fields(op, self._version_gate)
         if read and _is_write(op):
             raise RPCError("cannot write in a read-only transaction")  # otherwise the write would appear to succeed
         if op.node is not None and op.node.verb != "get":
@@ -222,13 +226,15 @@ class Txn(RPCService):
         elif op.node is not None and not read and op.node.node.id and node_id_problem(op.node.node.id):
             raise RPCError(f'node "{op.node.node.node}" doesn\'t exist')  # Consul would find it by a prefix of its ID
         elif op.service is not None and op.service.verb != "get":
-            service = validate_service(op.service.service, reworded=self._gate.presented.reworded_registration_errors)
+            service = validate_service(
+                op.service.service, reworded=self._version_gate.presented.reworded_registration_errors
+            )
             if op.service.verb not in DELETE_VERBS:
-                check_native_port(self._store, self._gate, op.service.node, service)
+                check_native_port(self._store, self._version_gate, op.service.node, service)
                 check_service_meta(self._store, op.service.node, service)
-            elif blocking := blocking_checks(self._store, self._gate, op.service.node, service.id):
+            elif blocking := blocking_checks(self._store, self._version_gate, op.service.node, service.id):
                 what = f'deleting an instance whose check "{blocking[0].check_id}" spells the service ID differently'
-                raise RPCError(self._gate.own_refusal(what))
+                raise RPCError(self._version_gate.own_refusal(what))
             return replace(op, service=replace(op.service, service=service))
         elif op.check is not None and op.check.verb != "get":
             # compat: only the ID is filled in here, not the type

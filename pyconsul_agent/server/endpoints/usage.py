@@ -33,7 +33,7 @@ class UsageOperator(StoreService):
     ) -> None:
         super().__init__(store, blocking)
         self._datacenter = datacenter
-        self._others = others
+        self._other_datacenters = others
         self._remote = remote
 
     @rpc_handler(OPERATOR_USAGE)
@@ -44,7 +44,7 @@ class UsageOperator(StoreService):
         """
         reply = await self._blocking.run(request, self._count)
         usage = dict(reply.usage or {})
-        for name in self._others() if request.all_datacenters else ():
+        for name in self._other_datacenters() if request.all_datacenters else ():
             rpc_request = replace(request, datacenter=name, all_datacenters=False, min_query_index=0)
             try:
                 usage.update((await self._remote(OPERATOR_USAGE, rpc_request)).usage or {})

@@ -29,13 +29,13 @@ class ManualIPs(RPCService):
     def __init__(self, store: Store, proposer: Proposer, gate: VersionGate) -> None:
         self._store = store
         self._proposer = proposer
-        self._gate = gate
+        self._version_gate = gate
 
     @rpc_handler(INTERNAL_ASSIGN_MANUAL_IPS)
     async def assign(self, request: ManualIPsRequest, *, caller: ResolvedToken) -> ManualIPsResponse:
         """Replace the manual addresses of a service. Raises RPCError."""
-        _validate(request.addresses or ())
-        if problem := self._gate.refusal("manual_ips", "a manual virtual IP"):
+        _validate_addresses(request.addresses or ())
+        if problem := self._version_gate.refusal("manual_ips", "a manual virtual IP"):
             raise RPCError(problem)
         if not enabled_at(self._store.tables, VIRTUAL_IPS):
             raise RPCError(
@@ -53,7 +53,7 @@ class ManualIPs(RPCService):
         return replace(reply, unassigned_from=seen or None)
 
 
-def _validate(addresses: tuple[str, ...]) -> None:
+def _validate_addresses(addresses: tuple[str, ...]) -> None:
     if len(addresses) > ADDRESSES_MAX:
         raise RPCError(f"cannot associate more than {ADDRESSES_MAX} manual virtual IPs with the same service")
     for address in addresses:

@@ -49,7 +49,7 @@ UNKNOWN = GrantReply(refusal="the cluster does not know this machine: empty its 
 
 def is_server_proof(trust: Trust, request: AdmitRequest) -> bool:
     """Return whether the request contains the proof that only a server of this cluster can derive."""
-    return _equal(server_proof(trust, request.fingerprint), request.agent_token)
+    return _constant_time_equal(server_proof(trust, request.fingerprint), request.agent_token)
 
 
 class Admission(RPCService):
@@ -86,7 +86,7 @@ class Admission(RPCService):
         if isinstance(decision, GrantReply) and decision != RETIRED:
             return decision
         departed = self._name_holder(request) if isinstance(decision, Machine) else None
-        if departed is not None and await self._is_living(departed, request):
+        if departed is not None and await self._is_holder_running(departed, request):
             refusal = f"the name {departed.name} is taken by a running machine: choose another with -node"
             return GrantReply(refusal=refusal)
         with acting_as("enrollment"):
@@ -96,7 +96,7 @@ class Admission(RPCService):
                 if isinstance(decision := self._decide(request), GrantReply):
                     return decision
                 displaced = self._name_holder(request)
-                if displaced is not None and (displaced != departed or self._is_alive(displaced, request)):
+                if displaced is not None and (displaced != departed or self._is_alive_in_gossip(displaced, request)):
                     raise LivenessUnknown(f"{UNDECIDED}: {displaced.name} has just enrolled or returned")
                 await self._write(trust, decision)
         return GrantReply()
@@ -106,7 +106,7 @@ class Admission(RPCService):
         holder = self._rows.machine(request.name)
         return holder if holder is not None and holder.fingerprint != request.fingerprint else None
 
-    def _is_alive(self, holder: Machine, request: AdmitRequest) -> bool:
+    def _is_alive_in_gossip(self, holder: Machine, request: AdmitRequest) -> bool:
         """Return whether gossip reports the machine that currently has a name as alive.
 
         A request without a join token comes from a machine that enrolled before a restore. The requester may itself be
@@ -116,9 +116,9 @@ class Admission(RPCService):
             return self._presence.is_alive(holder)
         return self._presence.is_alive(holder) and self._presence.generation(holder) >= self._rows.trust().restored
 
-    async def _is_living(self, holder: Machine, request: AdmitRequest) -> bool:
+    async def _is_holder_running(self, holder: Machine, request: AdmitRequest) -> bool:
         if not request.secret:
-            return self._is_alive(holder, request)
+            return self._is_alive_in_gossip(holder, request)
         if await self._presence.is_living(holder):
             return True
         # Two machines may start with the same name. The first has enrolled but not joined gossip yet, so it looks
@@ -177,7 +177,7 @@ class Admission(RPCService):
         if holder.role == CLIENT and request.promotes:
             return self._admit_by_token(request, trust, None)
         if holder.role == CLIENT and trust.removal != SERVER and is_server_proof(trust, request):
-            return _row(request, SERVER)  # a restore has undone this machine's promotion to server
+            return _machine_row(request, SERVER)  # a restore has undone this machine's promotion to server
         if request.signs_nonce and not holder.signs_nonce:
             return replace(holder, signs_nonce=True)
         return GrantReply()
@@ -190,19 +190,21 @@ class Admission(RPCService):
         if vouchers.parse_unverified(request.voucher).retire_after_s:
             if voucher is None or not self._is_lost_by_restore(request, trust, voucher, holder):
                 return RETIRED
-            return replace(_row(request, CLIENT), join_token=voucher.join_token, retire_after_s=voucher.retire_after_s)
+            return replace(
+                _machine_row(request, CLIENT), join_token=voucher.join_token, retire_after_s=voucher.retire_after_s
+            )
         if voucher is not None and voucher.generation < trust.horizon:
             return REMOVED  # it was enrolled before the horizon, so only a removal can have deleted its row
         is_server = is_server_proof(trust, request)
         # A 0.3.0 client has no voucher. Its agent token proves enrollment only as long as the trust record still lists
         # every removed key.
-        has_token = not trust.horizon and _equal(
+        has_token = not trust.horizon and _constant_time_equal(
             token_secret(trust.seeds[-1], request.fingerprint), request.agent_token
         )
         is_proven = trust.removal != SERVER and (is_server or has_token or voucher is not None)
         if not is_proven or holder or self._machine_with_key(request) is not None:
             return UNKNOWN
-        return _row(request, SERVER if is_server or request.fingerprint in trust.servers else CLIENT)
+        return _machine_row(request, SERVER if is_server or request.fingerprint in trust.servers else CLIENT)
 
     def _is_lost_by_restore(
         self, request: AdmitRequest, trust: Trust, voucher: vouchers.Voucher, holder: Machine | None
@@ -224,7 +226,7 @@ class Admission(RPCService):
             )
         if refusal := self._refusal(token, request, trust, holder):
             return GrantReply(refusal=refusal)
-        return replace(_row(request, token.role), join_token=token.id, retire_after_s=token.retire_after_s)
+        return replace(_machine_row(request, token.role), join_token=token.id, retire_after_s=token.retire_after_s)
 
     def _refusal(
         self, token: StoredJoinToken, request: AdmitRequest, trust: Trust, holder: Machine | None
@@ -264,9 +266,9 @@ class Admission(RPCService):
         )
 
 
-def _row(request: AdmitRequest, role: str) -> Machine:
+def _machine_row(request: AdmitRequest, role: str) -> Machine:
     return Machine(name=request.name, role=role, fingerprint=request.fingerprint, signs_nonce=request.signs_nonce)
 
 
-def _equal(expected: str, shown: str) -> bool:
+def _constant_time_equal(expected: str, shown: str) -> bool:
     return compare_digest(expected.encode(), shown.encode("utf-8", "replace"))

@@ -61,18 +61,18 @@ class BackupCopies:
         self._env = env
         self._agreed_time = agreed_time
         self._bucket = destination.bucket
-        self._prunes = destination.prunes
+        self._deletes_expired = destination.prunes
         self._owner = owner
-        self._regular = regular
-        self._before_restore = before_restore
+        self._regular_series = regular
+        self._pre_restore_series = before_restore
         self._is_intact = is_intact
         self._log = log.named("backup")
         self._worker = env.blocking.worker("backup-copies")
         self._overdue_s = min(max(regular.retention.interval_s, OVERDUE_S_MIN), OVERDUE_S_MAX)
-        self._saves = Notifier()
+        self._save_notifier = Notifier()
         self._waiting_since: float | None = None
         self._failure = ""
-        self._unverified: set[str] = set()
+        self._unverified_uploads: set[str] = set()
         """The names of the backups whose upload has started but has not been verified by reading it back."""
         self._has_verified = False
 
@@ -89,16 +89,16 @@ class BackupCopies:
         """Request an upload round, because there is a local backup that may not be in the bucket yet."""
         if self._waiting_since is None:
             self._waiting_since = self._env.clock.monotonic()
-        self._saves.notify()
+        self._save_notifier.notify()
 
     async def run(self) -> None:
         """Upload backups whenever requested, retrying after failures, until cancelled."""
         copied = failures = 0
         while True:
-            await self._saves.after(copied)
+            await self._save_notifier.after(copied)
             # Take the version before the round. A backup saved after the round lists the directory is missed by it, and
             # must trigger another round.
-            requested = self._saves.version
+            requested = self._save_notifier.version
             try:
                 await self._sync_bucket()
             except (NetError, OSError) as error:
@@ -110,20 +110,20 @@ class BackupCopies:
                 failures += 1
             else:
                 copied, failures, self._failure = requested, 0, ""
-                is_current = copied == self._saves.version
+                is_current = copied == self._save_notifier.version
                 self._waiting_since = None if is_current else self._env.clock.monotonic()
 
     async def _sync_bucket(self) -> None:
         """Upload the backups that are missing from the bucket, and only then delete expired copies."""
         now = self._agreed_time.estimate_s()
-        both = (self._regular, self._before_restore)
+        both = (self._regular_series, self._pre_restore_series)
         local = [await self._worker(partial(self._local_sizes, series.folder, now)) for series in both]
         wanted = [name for sizes in local for name in sizes]
-        self._unverified.intersection_update(wanted)
+        self._unverified_uploads.intersection_update(wanted)
         stored = await self._bucket.sizes(self._owner, wanted)
         for series, sizes in zip(both, local, strict=True):
             stored |= await self._copy_missing(series, sizes, stored, now)
-        if expired := [name for series in both for name in self._expired(series, list(stored), now)]:
+        if expired := [name for series in both for name in self._expired_names(series, list(stored), now)]:
             await self._bucket.delete(expired)
 
     async def _copy_missing(
@@ -131,13 +131,13 @@ class BackupCopies:
     ) -> dict[str, int]:
         """Upload a series' missing backups, newest first. Return the sizes of the new copies."""
         folder, copied = series.folder, {}
-        expired = self._expired(series, list({**stored, **local}), now)
+        expired = self._expired_names(series, list({**stored, **local}), now)
         times = oldest_first(folder.times_in(local), now)
         for time in reversed(times):
             name, path = folder.name_at(time), folder.path_at(time)
-            is_newest = series is self._regular and time == times[-1]
+            is_newest = series is self._regular_series and time == times[-1]
             # The previous run of this agent may have stopped between an upload and its verification.
-            is_doubtful = name in self._unverified or (is_newest and not self._has_verified)
+            is_doubtful = name in self._unverified_uploads or (is_newest and not self._has_verified)
             if name in expired or (stored.get(name) == local[name] and not is_doubtful):
                 continue
             if not await self._is_intact(path):  # a damaged file must not overwrite a good copy
@@ -145,16 +145,16 @@ class BackupCopies:
                     raise OSError(errno.EIO, "the file is damaged or unreadable: check the disk", path)
                 self._log.warn("not copying a backup that failed verification", path=path)
                 continue
-            self._unverified.add(name)
+            self._unverified_uploads.add(name)
             await self._bucket.copy(path, local[name], exists=name in stored)
-            self._unverified.remove(name)
+            self._unverified_uploads.remove(name)
             self._has_verified |= is_newest
             copied[name] = local[name]
             self._log.info("backup copied and verified", url=self._bucket.url_of(name))
         return copied
 
-    def _expired(self, series: Series, names: Sequence[str], now: int) -> list[str]:
-        if not self._prunes:
+    def _expired_names(self, series: Series, names: Sequence[str], now: int) -> list[str]:
+        if not self._deletes_expired:
             return []
         folder = series.folder
         return [folder.name_at(time) for time in series.retention.expired(folder.times_in(names), now)]

@@ -30,13 +30,13 @@ class BackupFolder:
     def __init__(self, files: Files, path: str, ending: str, *, reserve_bytes: int = RESERVE_BYTES_MAX) -> None:
         self._files = files
         self._path = path
-        self._ending = f"-{ending}"
+        self._name_suffix = f"-{ending}"
         self._reserve_bytes = reserve_bytes
-        self._unverified = f"{path}/.{ending.rpartition('.')[0]}.unverified"
+        self._unverified_path = f"{path}/.{ending.rpartition('.')[0]}.unverified"
 
     def name_at(self, time: int) -> str:
         """Return the file name for a backup taken at `time`."""
-        return datetime.fromtimestamp(time, UTC).strftime(TIME_FORMAT) + self._ending
+        return datetime.fromtimestamp(time, UTC).strftime(TIME_FORMAT) + self._name_suffix
 
     def path_at(self, time: int) -> str:
         """Return the path for a backup taken at `time`."""
@@ -47,7 +47,7 @@ class BackupFolder:
         found = []
         for name in names:
             try:
-                time = int(datetime.strptime(name, TIME_FORMAT + self._ending).replace(tzinfo=UTC).timestamp())
+                time = int(datetime.strptime(name, TIME_FORMAT + self._name_suffix).replace(tzinfo=UTC).timestamp())
             except ValueError:
                 continue
             if self.name_at(time) == name:
@@ -78,19 +78,19 @@ class BackupFolder:
         """
         for piece in backup:
             self._require_space(size)
-            self._files.append(self._unverified, piece)
+            self._files.append(self._unverified_path, piece)
             yield
-        self._files.append(self._unverified, b"", sync=True)
+        self._files.append(self._unverified_path, b"", sync=True)
         reader = ArchiveReader(lambda state: None)
-        yield from map(reader.feed, archive_in(read_chunks(self._files, self._unverified)))
+        yield from map(reader.feed, archive_in(read_chunks(self._files, self._unverified_path)))
         reader.finish()
-        self._files.rename(self._unverified, self.path_at(time))
+        self._files.rename(self._unverified_path, self.path_at(time))
         self._files.sync_dir(self._path)
 
     def discard(self) -> None:
         """Remove the unverified file of an interrupted or failed save."""
-        if self._files.exists(self._unverified):
-            self._files.remove(self._unverified)
+        if self._files.exists(self._unverified_path):
+            self._files.remove(self._unverified_path)
 
     def prune(self, now: int, retention: Retention, state_bytes: int) -> list[str]:
         """Delete expired backups, and more if the next one would not fit. Return the paths of those deleted early."""

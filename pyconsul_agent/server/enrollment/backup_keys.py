@@ -49,19 +49,19 @@ class BackupKeys:
         self._identity_store = identity_store
         self._cluster = identity_store.trust.cluster
         self._rows = EnrollmentRows(store, raft, lambda: identity_store.trust)
-        self._newest = self._read_record()
+        self._newest_key = self._read_record()
         self._stored_key = CachedReader(metadata_tables.BACKUP_KEY, store)
-        self._derived: tuple[str, BackupKey] = "", BackupKey()
+        self._derived_key: tuple[str, BackupKey] = "", BackupKey()
 
     def current(self) -> BackupKey | None:
         """Return the key for the next backup, or None while this server is too far behind to know it."""
         in_state = self._key_in_state()
         # While raft is not settled, the state may come from a restore that is later undone. Its key must not be
         # adopted.
-        if in_state.version >= self._newest.version and self._raft.settled:
-            self._newest = in_state
-        if self._newest.version:
-            return self._newest
+        if in_state.version >= self._newest_key.version and self._raft.settled:
+            self._newest_key = in_state
+        if self._newest_key.version:
+            return self._newest_key
         own = self._identity_store
         has_caught_up = self._raft.settled and self._rows.trust().generation >= own.trust.generation
         if own.identity.founding or has_caught_up:
@@ -81,14 +81,14 @@ class BackupKeys:
             keys = backup.merged_keys(map(bytes.fromhex, key.private_keys), earlier)
             key = replace(key, version=1, private_keys=tuple(private_key.hex() for private_key in keys))
         if key.version > self._key_in_state().version:
-            await self._publish(key)
+            await self._publish_key(key)
 
     async def replace_by(self, public_key: bytes) -> BackupKey:
         """Switch backups to a public key whose private key the servers do not have. Must run on the leader."""
         # A restored cluster skips generations, so its keys outrank those that a surviving server has stored.
-        version = max(self._newest.version + 1, self._rows.trust().generation)
+        version = max(self._newest_key.version + 1, self._rows.trust().generation)
         key = BackupKey(cluster=self._cluster, version=version, public_key=public_key.hex())
-        await self._publish(key)
+        await self._publish_key(key)
         self._log.info("the backup key was replaced, and servers no longer hold the private key")
         return key
 
@@ -112,11 +112,11 @@ class BackupKeys:
 
         The first leader to run a newer release stores this key.
         """
-        if self._derived[0] != seed:
+        if self._derived_key[0] != seed:
             key = hmac.digest(seed.encode(), b"backup", "sha256")
             public_key = backup.public_key_of(key).hex()
-            self._derived = seed, BackupKey(cluster=self._cluster, public_key=public_key, private_keys=(key.hex(),))
-        return self._derived[1]
+            self._derived_key = seed, BackupKey(cluster=self._cluster, public_key=public_key, private_keys=(key.hex(),))
+        return self._derived_key[1]
 
     def _key_in_state(self) -> BackupKey:
         return self._of_this_cluster(self._stored_key.get())
@@ -125,9 +125,9 @@ class BackupKeys:
         """Return the key, or version 0 if there is none or it belongs to another cluster."""
         return key if key is not None and key.cluster == self._cluster else BackupKey()
 
-    async def _publish(self, key: BackupKey) -> None:
+    async def _publish_key(self, key: BackupKey) -> None:
         await metadata_tables.BACKUP_KEY.put(self._raft, key)
-        self._newest = key
+        self._newest_key = key
 
     def _path(self, name: str) -> str:
         return f"{self._data_dir}/{name}"

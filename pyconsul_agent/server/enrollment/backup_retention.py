@@ -28,9 +28,9 @@ class Retention(Record, kw_only=True):
         if self.retain is not None:
             kept = self._newest(ordered, self.retain)
         else:
-            kept = self._newest(ordered, NEWEST_KEPT) | _periodic([time for time in ordered if time <= now])
+            kept = self._newest(ordered, NEWEST_KEPT) | _periodic_backups([time for time in ordered if time <= now])
             # Either the clock was ahead when these were saved, or it is behind now and they are the good ones.
-            kept |= _periodic([time for time in ordered if time > now])
+            kept |= _periodic_backups([time for time in ordered if time > now])
         return [time for time in ordered if time not in kept]
 
     def _newest(self, ordered: list[int], count: int) -> set[int]:
@@ -54,7 +54,7 @@ def oldest_first(times: Iterable[int], now: int) -> list[int]:
     return sorted(times, key=lambda time: (time <= now, time))
 
 
-def _periodic(times: list[int]) -> set[int]:
+def _periodic_backups(times: list[int]) -> set[int]:
     """Return the last backup of each recent hour, and of each recent day and week before the newest backup's."""
     hours = _last_of_each(HOUR_S, times)[-HOURS_KEPT:]
     days = _last_of_each(DAY_S, times)[:-1][-DAYS_KEPT:]

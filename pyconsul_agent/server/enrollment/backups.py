@@ -60,7 +60,7 @@ class Backups:
         self._writer = BackupWriter(env, core.raft, core.agreed_time, core.log, self._folder, retention)
         self._started_at = self._now()
         self._saved_at: float | None = None
-        self._generation = 0
+        self._saved_generation = 0
         """The generation of the trust record in the newest backup."""
         self._failure = ""
         self._copies: BackupCopies | None = None
@@ -129,7 +129,7 @@ class Backups:
             failures += 1
 
     async def _run_backup(self) -> None:
-        if not self._generation:
+        if not self._saved_generation:
             await self._resume_schedule()
         due = self._started_at + FIRST_AFTER_S
         await sleep(max(due - self._now(), 0))
@@ -152,7 +152,7 @@ class Backups:
         A new backup is then due, because machines can only rejoin a restored cluster if the backup contains their CA.
         """
         trust = self._identity_store.trust
-        return trust.generation > self._generation and not trust.stage
+        return trust.generation > self._saved_generation and not trust.stage
 
     def _public_key(self) -> bytes:
         if (key := self.keys.current()) is None:
@@ -170,7 +170,7 @@ class Backups:
                 self._request_copy()
             else:
                 self._log.warn("the newest backup cannot be verified", path=path)
-        self._generation = generation
+        self._saved_generation = generation
 
     async def _is_intact(self, path: str) -> bool:
         env = self._core.env
@@ -207,5 +207,5 @@ class Backups:
         # must still count as outdated.
         started_at, generation = self._now(), self._rows.trust().generation
         await self._writer.save(self._public_key())
-        self._saved_at, self._generation, self._failure = started_at, generation, ""
+        self._saved_at, self._saved_generation, self._failure = started_at, generation, ""
         self._request_copy()

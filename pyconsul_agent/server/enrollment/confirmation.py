@@ -32,7 +32,7 @@ class TakeoverConfirmation(RPCService):
     ) -> None:
         self._machines = roll
         self._identity_store = identity_store
-        self._earlier = earlier
+        self._earlier_cluster = earlier
         self._progress = progress
         self._log = log
         self._newer_generations: dict[str, int] = {}
@@ -70,7 +70,7 @@ class TakeoverConfirmation(RPCService):
             return await self._progress(request)
         if not own.trust.restored:
             raise RPCError("this cluster was neither restored nor recovered: run this on the server that was")
-        await self._earlier().refuse_if_alive()
+        await self._earlier_cluster().refuse_if_alive()
         async with self._machines.lock_for_change() as trust:
             terms = replace(trust.takeover, began=own.now, confirmed=own.now)
             await self._machines.publish(replace(trust, takeover=terms))

@@ -38,7 +38,7 @@ class Issuer(RPCService):
         self._rows = rows
         self._machines = roll
         self._now = now
-        self._servers = servers
+        self._server_addresses = servers
 
     @rpc_handler(enrollment.ISSUE)
     async def issue(self, request: OperatorRequest) -> Credentials:
@@ -70,7 +70,7 @@ class Issuer(RPCService):
             authority=trust.authorities[0].certificate,
             certificate=certificates.sign(trust, CLIENT if is_agent else HTTPS, key, ends),
             ends=ends,
-            servers=self._servers(),
+            servers=self._server_addresses(),
             gossip_key=base64.b64encode(bytes.fromhex(trust.gossip_keys[0])).decode() if is_agent else "",
             agent_token=grants.token_secret(seed, fingerprint) if is_agent else "",
             dns_token=grants.token_secret(seed, grants.DNS) if is_agent else "",

@@ -108,10 +108,10 @@ class GrantService:
         self._identity_store = identity_store
         self._rows = rows
         self._remote = remote
-        self._others = others
+        self._fallback_dispatcher = others
         self._lifetime_s = lifetime_s
         self._https_names = https_names
-        self._earlier = earlier
+        self._earlier_cluster = earlier
         self._recover = recover
         self._note_generation = note_generation
         self._nonces = BoundedCache[Address, str](NONCES_MAX)
@@ -120,7 +120,7 @@ class GrantService:
     async def serve(self, method_name: str, body: bytes, peer: Address) -> bytes:
         """Serve a call. Raises RPCError."""
         if method_name not in (GREET.name, GRANT.name, RECOVER.name):
-            return await self._others.serve(method_name, body, peer)
+            return await self._fallback_dispatcher.serve(method_name, body, peer)
         if self._identity_store.identity.is_trial:
             raise RPCError(TRIAL)
         if method_name == GREET.name:
@@ -157,7 +157,7 @@ class GrantService:
         return request
 
     def _greeting(self, peer: Address) -> Greeting:
-        trust, earlier = self._identity_store.trust, self._earlier()
+        trust, earlier = self._identity_store.trust, self._earlier_cluster()
         return Greeting(
             succession=trust.succession,
             now=self._identity_store.now,
@@ -184,7 +184,9 @@ class GrantService:
         own, fingerprint = self._identity_store, certificates.fingerprint(key)
         if fingerprint in own.trust.removed:
             if request.objects and signs_nonce:
-                self._earlier().note_removed_rival(request.name if NODE_NAME.fullmatch(request.name) else "a server")
+                self._earlier_cluster().note_removed_rival(
+                    request.name if NODE_NAME.fullmatch(request.name) else "a server"
+                )
             return REMOVED
         if not signs_nonce and self._must_sign_nonce(request.name, fingerprint):
             return GrantReply(refusal=REPLAYABLE)
@@ -199,19 +201,19 @@ class GrantService:
         )
         # A request with a join token goes to the leader even if the key is known. An earlier attempt may have been
         # interrupted after the row was written, but before the rest of the enrollment was.
-        if request.secret or not self._is_known(admission):
+        if request.secret or not self._is_enrolled(admission):
             admitted = await self._admit(admission)
             if admitted.refusal:
                 return admitted
         elif signs_nonce:
             await self._mark_signs_nonce(admission)
-        if not self._is_known(admission):
+        if not self._is_enrolled(admission):
             raise RPCError(NOT_CAUGHT_UP_ERROR)
         if self._is_of_earlier_cluster(request, fingerprint):
             if request.objects:
-                self._earlier().note_objection(request.name)
+                self._earlier_cluster().note_objection(request.name)
                 return GrantReply()
-            await self._earlier().admit()
+            await self._earlier_cluster().admit()
         if self._raft.is_leader and self._raft.has_caught_up:
             self._note_generation(request.name, request.generation)
         return await self._grant(request, key)
@@ -231,7 +233,7 @@ class GrantService:
             return REMOVED
         # The machine may already have received a newer generation from a server that is ahead of this one. A grant from
         # here would then contain outdated secrets, so make it try again.
-        if not (role := self._role(request.name, fingerprint)) or own.trust.generation < request.generation:
+        if not (role := self._role_of_key(request.name, fingerprint)) or own.trust.generation < request.generation:
             raise RPCError(NOT_CAUGHT_UP_ERROR)
         if request.wait_ms > 0 and own.trust.generation == request.generation:
             return GrantReply()
@@ -252,7 +254,7 @@ class GrantService:
         Gossip reveals a rollback. Forging one requires the current gossip key, which is most of a client's grant
         anyway. A server's grant contains the CA's key, so servers get no exception. They renew without this exchange.
         """
-        machine = self._row_of(name, fingerprint)
+        machine = self._machine_by_key(name, fingerprint)
         if machine is None or not machine.signs_nonce:
             return False
         member = self._lan.member(machine.name)
@@ -260,7 +262,7 @@ class GrantService:
             return True
         return supports(member, Capability.SIGNED_NONCES) or GENERATION_TAG not in member.tags
 
-    def _row_of(self, name: str, fingerprint: str) -> Machine | None:
+    def _machine_by_key(self, name: str, fingerprint: str) -> Machine | None:
         """Return the row of the machine with this key.
 
         The name cannot be relied on: it is not signed, and a server receives its credentials under any name.
@@ -275,7 +277,7 @@ class GrantService:
 
         Failures are ignored, because a renewal must work without a leader. The machine's next request tries again.
         """
-        machine = self._row_of(admission.name, admission.fingerprint)
+        machine = self._machine_by_key(admission.name, admission.fingerprint)
         if machine is not None and not machine.signs_nonce and self._raft.leader_address:
             with suppress(RPCError, RaftError, TimeoutError):
                 async with timeout(MARKING_S_MAX):
@@ -287,22 +289,22 @@ class GrantService:
         # The leader's reply can arrive before this follower has applied the new row. Continuing immediately would treat
         # the machine that was just admitted as unknown.
         for _ in range(REPLICATION_LOOKS):
-            if reply.refusal or self._is_known(admission):
+            if reply.refusal or self._is_enrolled(admission):
                 break
             await sleep(REPLICATION_LOOK_S)
         return reply
 
-    def _is_known(self, admission: AdmitRequest) -> bool:
+    def _is_enrolled(self, admission: AdmitRequest) -> bool:
         """Return whether this server's state has the machine in the requested role.
 
         A stale state still lists a newly promoted server as a client.
         """
-        role = self._role(admission.name, admission.fingerprint)
+        role = self._role_of_key(admission.name, admission.fingerprint)
         if role == CLIENT:
             return not (admission.promotes or is_server_proof(self._identity_store.trust, admission))
         return role == SERVER
 
-    def _role(self, name: str, fingerprint: str) -> str:
+    def _role_of_key(self, name: str, fingerprint: str) -> str:
         """Return the role of an enrolled key, or "" if it is unknown.
 
         Servers are recognized from the identity file, so that they can find each other without a quorum.

@@ -52,7 +52,7 @@ class MachineList:
         self._identity_store = identity_store
         self._lock = asyncio.Lock()
         self._reconciled_version = (-1, -1)
-        self._published = Trust()
+        self._published_trust = Trust()
         """The last trust record that this server committed.
 
         The identity file follows a moment later. If a snapshot is restored in between, neither the state nor the file
@@ -85,7 +85,7 @@ class MachineList:
         await self._tokens.make_true(trust, self._rows.machines())
         following = replace(trust, generation=max(trust.generation, self._rows.trust().generation) + 1)
         await self._rows.put(following)
-        self._published = following
+        self._published_trust = following
 
     async def count_departure(self, name: str = "") -> None:
         """Record that a machine's row was just deleted or replaced. Must be called within `lock_for_change`.
@@ -156,8 +156,8 @@ class MachineList:
             for prepared in own.identity.join_tokens if own.identity.founding else ():
                 await rows.put(prepared)
         # The identity file is updated shortly after a generation is published. If a snapshot is restored in between,
-        # neither the file nor the state has that generation, and only `_published` preserves its removals.
-        newest = max(own.trust, self._published, key=lambda each: each.generation)
+        # neither the file nor the state has that generation, and only `_published_trust` preserves its removals.
+        newest = max(own.trust, self._published_trust, key=lambda each: each.generation)
         ephemeral_tokens = self._roster.ephemeral_tokens(newest)
         await self._undo_restore(newest, ephemeral_tokens)
         if rows.trust().generation < newest.generation:  # a new cluster, or a restored state

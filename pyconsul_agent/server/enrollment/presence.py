@@ -76,23 +76,23 @@ class PresenceTracker:
 
     def absent_s(self, machine: Machine) -> float:
         """Return a lower bound on how long the machine has been gone."""
-        return 0.0 if self.is_alive(machine) else self._sighting(machine).absent_s
+        return 0.0 if self.is_alive(machine) else self._observation_of(machine).absent_s
 
     def may_be_arriving(self, machine: Machine) -> bool:
         """Return whether this server has never seen the machine, and has not waited long for it yet."""
-        sighting = self._sighting(machine)
+        sighting = self._observation_of(machine)
         return not sighting.last_contact and sighting.absent_s < ARRIVAL_S
 
     def last_contact(self, machine: Machine) -> int:
         """Return when the machine was last alive in gossip; 0 if that is unknown."""
         if self.is_alive(machine):
             return self._clock.wall_ns() // 10**9
-        return self._sighting(machine).last_contact or machine.last_contact
+        return self._observation_of(machine).last_contact or machine.last_contact
 
     def release(self, machine: Machine) -> str:
         """Return the release of pyconsul that the machine last ran; empty if that is unknown."""
         member = self._lan.member(machine.name)
-        return announced_release(member.tags) if member else self._sighting(machine).release or machine.release
+        return announced_release(member.tags) if member else self._observation_of(machine).release or machine.release
 
     async def is_living(self, machine: Machine) -> bool:
         """Return whether the machine is running. Raises RPCError if gossip reports it alive but it does not respond.
@@ -133,5 +133,5 @@ class PresenceTracker:
         member = self._lan.member(name)
         return member if member is not None and member.status is MemberStatus.ALIVE else None
 
-    def _sighting(self, machine: Machine) -> MachineObservation:
+    def _observation_of(self, machine: Machine) -> MachineObservation:
         return self._sightings.get(machine.fingerprint) or MachineObservation()

@@ -59,7 +59,7 @@ class Retirement(RPCService):
         self._presence = presence
         self._rotation = rotation
         self._is_ready = is_ready
-        self._known_key = ("", 0.0)
+        self._exposed_gossip_key = ("", 0.0)
         """The digest of the gossip key that a retired machine knows, and when this server noticed that."""
 
     @rpc_handler(enrollment.RETIRE)
@@ -165,9 +165,9 @@ class Retirement(RPCService):
         trust, now = self._rows.trust(), self._env.clock.monotonic()
         if not trust.generation or (digest := stages.gossip_key_digest(trust)) != self._rows.departures().gossip_key:
             return
-        if digest != self._known_key[0]:
-            self._known_key = digest, now
-        if trust.stage or now - self._known_key[1] < GOSSIP_KEY_KEPT_S or self._would_cut_off_a_member():
+        if digest != self._exposed_gossip_key[0]:
+            self._exposed_gossip_key = digest, now
+        if trust.stage or now - self._exposed_gossip_key[1] < GOSSIP_KEY_KEPT_S or self._would_cut_off_a_member():
             return
         async with self._machines.lock_for_change() as current:
             # A removal or rotation may have begun while this waited for the lock. The next round evaluates that state.

@@ -50,12 +50,12 @@ class Roster:
         self._rows = rows
         self._env = env
         self._log = log
-        self._throttled = ThrottledLog(env.clock.monotonic)
+        self._throttled_log = ThrottledLog(env.clock.monotonic)
         self._path = f"{data_dir}/{ROSTER_FILE}"
         self._current = self._stored = self._load(data_dir)
         self._version = (-1, -1)
-        self._store_due = 0.0
-        self._keys: tuple[object, frozenset[str]] = None, frozenset()
+        self._next_save_at = 0.0
+        self._cached_fingerprints: tuple[object, frozenset[str]] = None, frozenset()
 
     def _load(self, data_dir: str) -> StoredRoster:
         try:
@@ -80,10 +80,13 @@ class Roster:
     def fingerprints(self) -> frozenset[str]:
         """Return the fingerprints of the enrolled machines, even while the state is being restored or loaded."""
         version = self._rows.version, self._version
-        if self._keys[0] != version:
+        if self._cached_fingerprints[0] != version:
             stated = () if self.is_ahead else self._rows.machines()
-            self._keys = version, frozenset(machine.fingerprint for machine in (*self._current.machines, *stated))
-        return self._keys[1]
+            self._cached_fingerprints = (
+                version,
+                frozenset(machine.fingerprint for machine in (*self._current.machines, *stated)),
+            )
+        return self._cached_fingerprints[1]
 
     def update(self) -> None:
         """Refresh the roster from the state, unless the state is older."""
@@ -133,13 +136,13 @@ class Roster:
     async def store(self) -> None:
         """Write the roster to disk if it has changed. A failure is logged, and the next call tries again."""
         current, now = self._current, self._env.clock.monotonic()
-        if current is self._stored or now < self._store_due:
+        if current is self._stored or now < self._next_save_at:
             return
-        self._store_due = now + STORE_S_PER_MACHINE * len(current.machines)
+        self._next_save_at = now + STORE_S_PER_MACHINE * len(current.machines)
         try:
             await self._env.blocking(lambda: self._env.files.write_atomic(self._path, gojson.encode(current)))
         except OSError as error:
-            self._throttled.emit(
+            self._throttled_log.emit(
                 self._log.warn, f"cannot write {ROSTER_FILE}, trying again", error=format_os_error(error)
             )
         else:

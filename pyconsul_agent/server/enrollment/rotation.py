@@ -75,7 +75,7 @@ class Rotation(RPCService):
         self._is_ready = is_ready
         self._seen = (0, 0, 0.0, 0)
         """The current term and generation, when they were first seen, and when the CA is due for replacement."""
-        self._authority_starts = 0
+        self._ca_valid_from = 0
 
     def lifetimes(self) -> Iterator[Lifetime]:
         """Yield the time until the CA is replaced automatically, for the finding that announces it."""
@@ -166,9 +166,9 @@ class Rotation(RPCService):
         trust, now = self._rows.trust(), self._env.clock.monotonic()
         if self._seen[:2] != (self._raft.term, trust.generation):
             self._seen = self._raft.term, trust.generation, now, stages.rotation_due(trust)
-            self._authority_starts = certificates.start_of(trust.authorities[0].certificate)
+            self._ca_valid_from = certificates.start_of(trust.authorities[0].certificate)
         since, due = self._seen[2:]
-        if self._identity_store.now < self._authority_starts:
+        if self._identity_store.now < self._ca_valid_from:
             await self._backdate_authorities()
             return
         if trust.stage:
@@ -188,7 +188,7 @@ class Rotation(RPCService):
             # An operator may have started another removal during the awaits above. Publishing the stage after `trust`
             # would overwrite it, so leave the decision to the next call.
             if current.generation == trust.generation:
-                await self._publish_following(trust)
+                await self._publish_next_stage(trust)
 
     async def prune_unenrolled(self) -> None:
         """Forget members that are gone and not enrolled. A machine that missed a removal can reintroduce a name."""
@@ -209,7 +209,7 @@ class Rotation(RPCService):
             await self._machines.publish(grants.with_valid_cas(trust, self._identity_store.now))
         self._log.warn("backdated the CA certificate, which was not valid yet according to this server's clock")
 
-    async def _publish_following(self, trust: Trust) -> None:
+    async def _publish_next_stage(self, trust: Trust) -> None:
         now, token_bytes = self._agreed_time.estimate_s(), self._env.token_bytes
         if trust.stage:
             following = stages.next_stage(trust, now, token_bytes)
@@ -262,7 +262,7 @@ class Rotation(RPCService):
         member = self._lan.member(name)
         return member is not None and member.status is MemberStatus.ALIVE
 
-    def _is_current(self, machine: Machine, trust: Trust) -> bool:
+    def _has_current_trust(self, machine: Machine, trust: Trust) -> bool:
         if machine.ends:
             return machine.ends > self._identity_store.now and machine.holds == stages.secrets_digest(
                 trust, machine.role
@@ -276,7 +276,7 @@ class Rotation(RPCService):
                 name=machine.name,
                 role=machine.role,
                 is_alive=self._is_alive(machine.name),
-                is_current=self._is_current(machine, trust),
+                is_current=self._has_current_trust(machine, trust),
                 ends=machine.ends,
                 release=self._presence.release(machine),
                 last_contact=self._presence.last_contact(machine),

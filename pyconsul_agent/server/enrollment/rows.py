@@ -26,7 +26,7 @@ class EnrollmentRows:
         self._own_trust = own_trust
         self._store = store
         self._proposer = proposer
-        self._trust: tuple[SystemMetadataEntry | None, Trust] = None, Trust()
+        self._cached_trust: tuple[SystemMetadataEntry | None, Trust] = None, Trust()
         self._machines = CachedReader(MACHINES, store)
 
     @property
@@ -41,11 +41,11 @@ class EnrollmentRows:
         ID and a higher generation. If the record is in a newer format, only `format` is read.
         """
         entry = TRUST.entry(self._store.tables)
-        if entry is not self._trust[0]:
-            self._trust = entry, Trust() if entry is None else self._usable(entry)
-        return self._trust[1]
+        if entry is not self._cached_trust[0]:
+            self._cached_trust = entry, Trust() if entry is None else self._usable_trust(entry)
+        return self._cached_trust[1]
 
-    def _usable(self, entry: SystemMetadataEntry) -> Trust:
+    def _usable_trust(self, entry: SystemMetadataEntry) -> Trust:
         try:
             found, own = TRUST.codec.decode(entry.value), self._own_trust()
         except NewerFormat as error:
@@ -79,16 +79,16 @@ class EnrollmentRows:
 
     async def put(self, row: Row) -> None:
         """Create or replace a row. Raises RPCError."""
-        table, row_id = _location(row)
+        table, row_id = _table_and_id(row)
         await table.put(self._proposer, row, row_id)
 
     async def delete(self, row: Row) -> None:
         """Delete a row. Raises RPCError."""
-        table, row_id = _location(row)
+        table, row_id = _table_and_id(row)
         await table.delete(self._proposer, row_id)
 
 
-def _location(row: Row) -> tuple[MetadataTable[Any], str]:
+def _table_and_id(row: Row) -> tuple[MetadataTable[Any], str]:
     """Return a row's table and its ID there."""
     if isinstance(row, Trust):
         return TRUST, ""

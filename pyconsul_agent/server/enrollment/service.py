@@ -71,10 +71,10 @@ class EnrollmentService:
         self._identity_store = identity_store
         self._lifetime_s = lifetime_s
         self._https_names = https_names
-        self._keys_changed = keys_changed
-        self._earlier = earlier
+        self._on_keys_changed = keys_changed
+        self._earlier_cluster = earlier
         self._recover = recover
-        self._throttled = ThrottledLog(env.clock.monotonic)
+        self._throttled_log = ThrottledLog(env.clock.monotonic)
         self._admin_token = ""
         self._rows = rows = EnrollmentRows(core.store, core.raft, lambda: identity_store.trust)
         self._roster = Roster(rows, env, core.config.data_dir, self._log)
@@ -105,7 +105,7 @@ class EnrollmentService:
         )
         self._issuer = Issuer(rows, self._machines, now=core.agreed_time.estimate_s, servers=self._gossip_addresses)
         self._backups = backups
-        self._backup_key = BackupKeyEndpoints(backups.keys, self._machines, is_ready)
+        self._backup_key_endpoints = BackupKeyEndpoints(backups.keys, self._machines, is_ready)
         self.confirmation = TakeoverConfirmation(
             self._machines, identity_store, earlier, self._rotation.progress, self._log
         )
@@ -140,7 +140,7 @@ class EnrollmentService:
             self._rotation,
             self._retirement,
             self._issuer,
-            self._backup_key,
+            self._backup_key_endpoints,
             self.confirmation,
         )
         endpoints = [rpc_endpoint for family in families for rpc_endpoint in family.endpoints()]
@@ -190,7 +190,7 @@ class EnrollmentService:
             others,
             lifetime_s=self._lifetime_s,
             https_names=self._https_names,
-            earlier=self._earlier,
+            earlier=self._earlier_cluster,
             recover=self._recover,
             note_generation=self.confirmation.note_generation,
         )
@@ -251,7 +251,9 @@ class EnrollmentService:
             if own.identity.is_recovering and stated.generation >= own.trust.generation:
                 own.set_identity(replace(own.identity, is_recovering=False))
             if stated.format > FORMAT:
-                self._throttled.emit(self._log.error, NewerFormat("the cluster's trust record", stated.format).reason)
+                self._throttled_log.emit(
+                    self._log.error, NewerFormat("the cluster's trust record", stated.format).reason
+                )
             if not own.identity.founding:
                 await self._write_admin_token()
             # A restore may have replaced the state without being committed yet. If the roster copied that state and the
@@ -261,7 +263,7 @@ class EnrollmentService:
                 await self._roster.store()
             if keys is not self._roster.fingerprints():
                 keys = self._roster.fingerprints()
-                self._keys_changed()
+                self._on_keys_changed()
             self._presence.observe()
             await sleep(POLL_INTERVAL_S)
 
@@ -298,7 +300,7 @@ class EnrollmentService:
         except RPCError as error:
             problem = str(error)
         if problem:
-            self._throttled.emit(self._log.warn, "this server is not among the enrolled machines", error=problem)
+            self._throttled_log.emit(self._log.warn, "this server is not among the enrolled machines", error=problem)
 
     async def _write_admin_token(self) -> None:
         secret, env = admin_secret(self._identity_store.trust), self._core.env
@@ -308,7 +310,7 @@ class EnrollmentService:
         try:
             await env.blocking(lambda: env.files.write_atomic(path, f"{secret}\n".encode()))
         except OSError as error:
-            self._throttled.emit(
+            self._throttled_log.emit(
                 self._log.error, f"cannot write {ADMIN_FILE}, trying again", error=format_os_error(error)
             )
         else:

@@ -34,23 +34,23 @@ class CommitProbe:
         self._now = clock.monotonic
         self._log = log
         self._has_disk = has_disk
-        self._barriers = TaskOwner(log)
+        self._barrier_tasks = TaskOwner(log)
         self.stopwatch = Stopwatch()
         """Measures commit latency during the current leadership term."""
         self._term = 0
         self._awaited_index = 0
-        self._pending_at = 0.0
+        self._last_seen_pending_at = 0.0
         """The time of the last sample that found the awaited entry still unapplied."""
         self._applied_index = 0
         self._committed_at = 0.0
-        self._elections: deque[float] = deque(maxlen=ELECTIONS_KEPT)
+        self._election_times: deque[float] = deque(maxlen=ELECTIONS_KEPT)
 
     def recent_elections(self) -> int:
         """Return the number of leader changes within `ELECTIONS_WINDOW_S`, or 0 if the current leader is stable."""
         now = self._now()
-        if not self._elections or now - self._elections[-1] >= ELECTIONS_CALM_S:
+        if not self._election_times or now - self._election_times[-1] >= ELECTIONS_CALM_S:
             return 0
-        return sum(now - elected_at < ELECTIONS_WINDOW_S for elected_at in self._elections)
+        return sum(now - elected_at < ELECTIONS_WINDOW_S for elected_at in self._election_times)
 
     async def run(self) -> None:
         """Sample commit progress periodically, until cancelled."""
@@ -61,12 +61,12 @@ class CommitProbe:
                     self._sample()
                 await sleep(SAMPLE_INTERVAL_S)
         finally:
-            await self._barriers.close()
+            await self._barrier_tasks.close()
 
     def _note_election(self) -> None:
         if self._raft.leader_id and self._raft.term != self._term:
             if self._term:
-                self._elections.append(self._now())
+                self._election_times.append(self._now())
             self._term = self._raft.term
             self.stopwatch = Stopwatch()
 
@@ -77,22 +77,24 @@ class CommitProbe:
             self._applied_index, self._committed_at = raft.applied_index, now
         if stopwatch.is_running:
             if raft.applied_index < self._awaited_index:
-                self._pending_at = now
+                self._last_seen_pending_at = now
                 return
-            stopwatch.stop(self._pending_at)  # a lower bound, so that the sampling interval never counts as slowness
+            stopwatch.stop(
+                self._last_seen_pending_at
+            )  # a lower bound, so that the sampling interval never counts as slowness
         if raft.applied_index < raft.last_index:
             self._await_entry(raft.last_index, now)
         elif self._has_disk and (stopwatch.was_slow or now - self._committed_at >= IDLE_S):
-            if not self._barriers:
+            if not self._barrier_tasks:
                 self._await_entry(raft.last_index + 1, now)
-                self._barriers.start(self._commit_barrier(), "commit probe")
+                self._barrier_tasks.start(self._commit_barrier(), "commit probe")
         elif has_committed:
             # Entries were appended and committed between two samples.
             stopwatch.start(now)
             stopwatch.stop(now)
 
     def _await_entry(self, index: int, now: float) -> None:
-        self._awaited_index, self._pending_at = index, now
+        self._awaited_index, self._last_seen_pending_at = index, now
         self.stopwatch.start(now)
 
     async def _commit_barrier(self) -> None:

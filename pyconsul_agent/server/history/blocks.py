@@ -31,9 +31,9 @@ BLOCK_ROWS = 32
 """The maximum number of rows per block. It is small because reading one row requires unpacking its whole block."""
 SEALED_BYTES_MAX = 64 * 1024 * 1024
 
-_FRAME = struct.Struct(">II")
-_HEAD = struct.Struct(">QB?")
-FRAME_BYTES = _FRAME.size
+_FRAME_HEADER = struct.Struct(">II")
+_BLOCK_HEADER = struct.Struct(">QB?")
+FRAME_BYTES = _FRAME_HEADER.size
 
 
 class Block(NamedTuple):
@@ -47,7 +47,7 @@ class Block(NamedTuple):
     @property
     def size(self) -> int:
         """The number of bytes that the block takes in its file."""
-        return _FRAME.size + _HEAD.size + len(self.packed)
+        return _FRAME_HEADER.size + _BLOCK_HEADER.size + len(self.packed)
 
     def rows(self) -> Sequence[Row]:
         """Unpack the rows, in the current format. Raises DecodeError."""
@@ -83,37 +83,39 @@ def encode_write(rows: Sequence[Row], size: int, through: int) -> list[tuple[Blo
     large = split_rows(rows) if size > 2 * BLOCK_BYTES else (rows,)
     *first, last = [run[at : at + BLOCK_ROWS] for run in large for at in range(0, len(run), BLOCK_ROWS)] or [rows]
     return [
-        *((_block(run, run[-1][INDEX], closes=False), run) for run in first),
-        (_block(last, through, closes=True), last),
+        *((_build_block(run, run[-1][INDEX], closes=False), run) for run in first),
+        (_build_block(last, through, closes=True), last),
     ]
 
 
-def _block(rows: Sequence[Row], last: int, *, closes: bool) -> Block:
+def _build_block(rows: Sequence[Row], last: int, *, closes: bool) -> Block:
     packed = msgpack.packb(rows, unicode_errors="surrogateescape")
     return Block(last, sum(set(map(itemgetter(FORM), rows))), closes, packed)
 
 
 def encode(blocks: Iterable[Block]) -> bytes:
     """Return the bytes of these blocks as they are stored in a file."""
-    return b"".join(_framed(_HEAD.pack(block.last, block.forms, block.closes) + block.packed) for block in blocks)
+    return b"".join(
+        _framed(_BLOCK_HEADER.pack(block.last, block.forms, block.closes) + block.packed) for block in blocks
+    )
 
 
 def _framed(body: bytes) -> bytes:
-    return _FRAME.pack(len(body), zlib.crc32(body)) + body
+    return _FRAME_HEADER.pack(len(body), zlib.crc32(body)) + body
 
 
 def readable_blocks(data: bytes) -> list[Block]:
     """Return the blocks in `data` up to the first one that is incomplete or damaged."""
     blocks: list[Block] = []
     at, view = 0, memoryview(data)
-    while at + _FRAME.size <= len(data):
-        length, checksum = _FRAME.unpack_from(data, at)
-        body = view[at + _FRAME.size : at + _FRAME.size + length]
-        if len(body) != length or length < _HEAD.size or zlib.crc32(body) != checksum:
+    while at + _FRAME_HEADER.size <= len(data):
+        length, checksum = _FRAME_HEADER.unpack_from(data, at)
+        body = view[at + _FRAME_HEADER.size : at + _FRAME_HEADER.size + length]
+        if len(body) != length or length < _BLOCK_HEADER.size or zlib.crc32(body) != checksum:
             break
-        last, forms, closes = _HEAD.unpack_from(body)
-        blocks.append(Block(last, forms, closes, bytes(body[_HEAD.size :])))
-        at += _FRAME.size + length
+        last, forms, closes = _BLOCK_HEADER.unpack_from(body)
+        blocks.append(Block(last, forms, closes, bytes(body[_BLOCK_HEADER.size :])))
+        at += _FRAME_HEADER.size + length
     return blocks
 
 
@@ -128,7 +130,7 @@ def decode(data: bytes) -> list[Block]:
 def scrub_segment(data: bytes, keeps: KeepPredicate | None) -> bytes:
     """Rewrite a segment with only the values that `keeps` allows, and drop its unreadable tail. Raises DecodeError."""
     return encode(
-        _block(without_values(_unpacked(block.packed), keeps), block.last, closes=block.closes)
+        _build_block(without_values(_unpacked(block.packed), keeps), block.last, closes=block.closes)
         for block in decode(data)
     )
 
@@ -140,9 +142,9 @@ def encode_checksummed(value: object) -> bytes:
 
 def checksummed_size(frame: bytes) -> int:
     """Return the size of a sealed value, given its first `FRAME_BYTES`. Raises DecodeError."""
-    if len(frame) < _FRAME.size or (length := int(_FRAME.unpack_from(frame)[0])) > SEALED_BYTES_MAX:
+    if len(frame) < _FRAME_HEADER.size or (length := int(_FRAME_HEADER.unpack_from(frame)[0])) > SEALED_BYTES_MAX:
         raise DecodeError("the block's frame is damaged")
-    return _FRAME.size + length
+    return _FRAME_HEADER.size + length
 
 
 def decode_checksummed(data: bytes) -> Any:
@@ -150,7 +152,7 @@ def decode_checksummed(data: bytes) -> Any:
 
     Lists are returned as tuples. Raises DecodeError.
     """
-    body = data[_FRAME.size :]
-    if data[: _FRAME.size] != _FRAME.pack(len(body), zlib.crc32(body)):
+    body = data[_FRAME_HEADER.size :]
+    if data[: _FRAME_HEADER.size] != _FRAME_HEADER.pack(len(body), zlib.crc32(body)):
         raise DecodeError("the block's checksum does not match")
     return _unpacked(body)

@@ -23,22 +23,24 @@ ACL_TYPES = {
 """The type of ACL object in each table."""
 
 _OMITTED_FIELDS = frozenset({"SecretID", "Hash", "CreateIndex", "ModifyIndex", "CreateTime"})
-_TOLD_ELSEWHERE = frozenset({"Status", "Output", "ID", "AccessorID", "CheckID"})
-_ONLY_NAMED = frozenset({"Proxy", "Connect", "Definition", "Config"})
+_RECORDED_SEPARATELY = frozenset({"Status", "Output", "ID", "AccessorID", "CheckID"})
+_REDACTED_FIELDS = frozenset({"Proxy", "Connect", "Definition", "Config"})
 """Fields that may contain credentials. Their values are never recorded."""
-_LINKS = frozenset({"Policies", "Roles"})
+_LINK_FIELDS = frozenset({"Policies", "Roles"})
 
 
 def diff_registration(old: Any, new: Any) -> bytes:
     """Return the diff of a node, a service instance or a check."""
     changed = _changed_fields(old, new, _OMITTED_FIELDS | {"Status", "Output"})
-    return _json_array([_field(*field) for field in changed])
+    return _json_array([_field_diff_json(*field) for field in changed])
 
 
 def diff_acl(old: Any, new: Any) -> bytes:
     """Return the diff of an ACL object. Either `old` or `new` may be None."""
-    changed = _changed_fields(old, new, _OMITTED_FIELDS | _TOLD_ELSEWHERE)
-    return _json_array([_field(name, _by_name(name, was), _by_name(name, now)) for name, was, now in changed])
+    changed = _changed_fields(old, new, _OMITTED_FIELDS | _RECORDED_SEPARATELY)
+    return _json_array(
+        [_field_diff_json(name, _links_to_names(name, was), _links_to_names(name, now)) for name, was, now in changed]
+    )
 
 
 def diff_config_entry(old: Any, new: Any) -> bytes:
@@ -50,9 +52,14 @@ def diff_config_entry(old: Any, new: Any) -> bytes:
     skipped = _OMITTED_FIELDS
     if entry_kind(new or old) == "service-intentions":
         skipped |= {"Sources"}
-        was, now = _sources(old), _sources(new)
-        differing = [name for name in sorted(was | now) if _comparable(was.get(name)) != _comparable(now.get(name))]
-        found = [_field(f"Sources.{name}", _action(was.get(name)), _action(now.get(name))) for name in differing]
+        was, now = _intention_sources(old), _intention_sources(new)
+        differing = [
+            name for name in sorted(was | now) if _comparable_source(was.get(name)) != _comparable_source(now.get(name))
+        ]
+        found = [
+            _field_diff_json(f"Sources.{name}", _source_action(was.get(name)), _source_action(now.get(name)))
+            for name in differing
+        ]
     if old is not None and new is not None:
         found += [_name_only_json(name) for name, _, _ in _changed_fields(old, new, skipped)]
     return _json_array(found)
@@ -90,27 +97,27 @@ def _changed_fields(old: Any, new: Any, skipped: frozenset[str]) -> list[tuple[s
     return found
 
 
-def _by_name(field: str, value: Any) -> Any:
-    return [link.name or link.id for link in value] if field in _LINKS and value else value
+def _links_to_names(field: str, value: Any) -> Any:
+    return [link.name or link.id for link in value] if field in _LINK_FIELDS and value else value
 
 
-def _sources(entry: Any) -> dict[str, Any]:
+def _intention_sources(entry: Any) -> dict[str, Any]:
     sources = () if entry is None else entry.sources or ()
     return {
         f"{source.peer}/{source.name}" if getattr(source, "peer", "") else source.name: source for source in sources
     }
 
 
-def _comparable(source: Any) -> object:
+def _comparable_source(source: Any) -> object:
     return None if source is None else (source.action, source.permissions or None, source.description)
 
 
-def _action(source: Any) -> str | None:
+def _source_action(source: Any) -> str | None:
     return None if source is None else source.action or "permissions"
 
 
-def _field(name: str, old: Any, new: Any) -> bytes:
-    if name in _ONLY_NAMED:
+def _field_diff_json(name: str, old: Any, new: Any) -> bytes:
+    if name in _REDACTED_FIELDS:
         return _name_only_json(name)
     shown = gojson.encode(Ordered(Name=name, Old=old, New=new)).rstrip()
     return shown if len(shown) <= FIELD_BYTES_MAX else _name_only_json(name)

@@ -52,7 +52,7 @@ PREFIXES_FILE, TERMS_FILE, FLOORS_FILE, GAPS_FILE = "prefixes", "terms", "floors
 SETTING_FILE = "setting"
 INDEX_SUFFIX = ".index"
 FORMAT = 2
-_NAME = patterns.pattern(r"(\d{20})-(\d{1,19})\.v([12])")
+_SEGMENT_NAME = patterns.pattern(r"(\d{20})-(\d{1,19})\.v([12])")
 
 
 class Segment(MutableRecord, eq=False):
@@ -241,7 +241,7 @@ class JournalFiles:
     def _list_segments(self) -> list[Segment]:
         names = self._files.list_dir(self._path) if self._files.is_dir(self._path) else []
         segments = []
-        for found in filter(None, map(_NAME.fullmatch, names)):
+        for found in filter(None, map(_SEGMENT_NAME.fullmatch, names)):
             after, size = int(found[1]), self._files.size(f"{self._path}/{found[0]}")
             segments.append(Segment(after, int(found[2]), after, size, has_rows=True, format=int(found[3])))
         first = min((segment.after for segment in segments if segment.format > 1), default=None)
@@ -352,7 +352,9 @@ class JournalFiles:
         noted = _parse_prefixes(await self._run_in_worker(partial(self._read_if_there, PREFIXES_FILE)))
         if noted is None or not all(prefix.startswith(prefixes) for prefix in noted):
             for segment in segments:
-                await self._run_in_worker(partial(self._scrub, segment, lambda index, key: key.startswith(prefixes)))
+                await self._run_in_worker(
+                    partial(self._scrub_values, segment, lambda index, key: key.startswith(prefixes))
+                )
         await self._run_in_worker(
             partial(self._write_metadata, PREFIXES_FILE, b"".join(prefix.hex().encode() + b"\n" for prefix in prefixes))
         )
@@ -360,7 +362,7 @@ class JournalFiles:
     async def erase(self, segment: Segment, forgotten: Mapping[bytes, int]) -> None:
         """Erase values from a segment. `forgotten` maps each key to the last index to erase."""
         await self._run_in_worker(
-            partial(self._scrub, segment, lambda index, key: index > forgotten.get(key, 0), [*forgotten])
+            partial(self._scrub_values, segment, lambda index, key: index > forgotten.get(key, 0), [*forgotten])
         )
 
     async def erase_prefixes(self, segment: Segment, forgotten: Mapping[bytes, int]) -> None:
@@ -369,15 +371,15 @@ class JournalFiles:
         def keeps(index: int, key: bytes) -> bool:
             return not is_forgotten(forgotten, index, key)
 
-        await self._run_in_worker(partial(self._scrub, segment, keeps, [*forgotten]))
+        await self._run_in_worker(partial(self._scrub_values, segment, keeps, [*forgotten]))
 
     async def erase_keys(self, segment: Segment, through: int) -> None:
         """Erase the values of all keys up to this index."""
-        await self._run_in_worker(partial(self._scrub, segment, lambda index, key: index > through))
+        await self._run_in_worker(partial(self._scrub_values, segment, lambda index, key: index > through))
 
     async def erase_all(self, segment: Segment) -> None:
         """Erase every value in a segment."""
-        await self._run_in_worker(partial(self._scrub, segment, None))
+        await self._run_in_worker(partial(self._scrub_values, segment, None))
 
     async def value_owners(self, segment: Segment) -> dict[ValueOwner, int]:
         """Return the keys and prefixes with the most value bytes in a closed segment. A damaged one has none."""
@@ -395,7 +397,9 @@ class JournalFiles:
 
     async def erase_owner(self, segment: Segment, owner: ValueOwner) -> None:
         """Erase the values of one key or prefix from a segment."""
-        await self._run_in_worker(partial(self._scrub, segment, lambda index, key: not owner.covers(key), [owner.name]))
+        await self._run_in_worker(
+            partial(self._scrub_values, segment, lambda index, key: not owner.covers(key), [owner.name])
+        )
         segment.value_owners = without_owner(segment.value_owners or {}, owner)
 
     async def is_older(self, segment: Segment, time_ns: int) -> bool:
@@ -412,7 +416,7 @@ class JournalFiles:
             segment.newest_ns = await self._run_in_worker(newest_ns)
         return segment.newest_ns < time_ns
 
-    def _scrub(self, segment: Segment, keeps: KeepPredicate | None, only_with: Sequence[bytes] = (b"",)) -> None:
+    def _scrub_values(self, segment: Segment, keeps: KeepPredicate | None, only_with: Sequence[bytes] = (b"",)) -> None:
         """Rewrite a segment with only the values that `keeps` allows. Skip it if it contains none of `only_with`."""
         if (before := self._read_if_there(segment.name)) is None:
             segment.value_bytes = 0
@@ -436,15 +440,15 @@ class JournalFiles:
             return
         self._indexes[segment], segment.size = index, len(data)
         if not grows:
-            self._index(segment)
+            self._index_segment(segment)
 
     # --- indexes and reading ------------------------------------------------------------------------------------------
 
     async def index(self, segment: Segment) -> bool:
         """Write the index file of a closed segment. Returns False if the segment is damaged."""
-        return await self._run_in_worker(partial(self._index, segment))
+        return await self._run_in_worker(partial(self._index_segment, segment))
 
-    def _index(self, segment: Segment) -> bool:
+    def _index_segment(self, segment: Segment) -> bool:
         try:
             size = self._files.size(self._file(segment))
             index = self._indexes.get(segment)
@@ -479,7 +483,7 @@ class JournalFiles:
             size = 0
             for segment, end in zip(segments, ends, strict=True):
                 try:
-                    read = self._find(segment, min(end, segment.last_block), wanted, after, through)
+                    read = self._find_blocks(segment, min(end, segment.last_block), wanted, after, through)
                 # Other errors, such as running out of file descriptors, may be temporary and do not mean damage.
                 except (FileNotFoundError, DecodeError):
                     return [*found, FoundBlocks(segment, end, None)]
@@ -490,7 +494,7 @@ class JournalFiles:
 
         return await self._run_in_worker(find)
 
-    def _find(self, segment: Segment, end: int, wanted: BlockFilter, after: int, through: int) -> list[Block]:
+    def _find_blocks(self, segment: Segment, end: int, wanted: BlockFilter, after: int, through: int) -> list[Block]:
         """Return the wanted blocks of a segment, or all its blocks if it has no usable index. Raises DecodeError."""
         parts = None
         if (index := self._indexes.get(segment)) is not None and index.lasts and index.lasts[-1] >= end:

@@ -70,7 +70,7 @@ REASON_WRITE_FAILED = "the server could not write its journal"
 REASON_DEFECT = "the server could not record a commit"
 REASON_BEFORE_START = "the changes were removed from the journal before the server's last start"
 
-_INDEX = itemgetter(INDEX)
+_ROW_INDEX = itemgetter(INDEX)
 
 
 class Journal:
@@ -105,8 +105,8 @@ class Journal:
         self._folder = folder
         self.applied = applied
         self._wall_ns = wall_ns
-        self._agreed = agreed
-        self._dating_ns = wall_ns if agreed is None else agreed.estimate_ns
+        self._agreed_time = agreed
+        self._estimated_time_ns = wall_ns if agreed is None else agreed.estimate_ns
         self._last_run_ns = wall_ns()
         """A timestamp from this server's previous run."""
         self._log = log
@@ -115,10 +115,10 @@ class Journal:
         self.known = 0
         """Entries up to this index are already in the journal, and are skipped when raft replays them."""
         self._tail: list[Row] = []
-        self._tail_after = 0
+        self._tail_base_index = 0
         self._written_index = 0
         """The index up to which the segments are complete."""
-        self._claimed_index = 0
+        self._writing_index = 0
         """What `_written_index` will be when the write in progress completes."""
         self._unwritten_gaps: list[int] = []
         self._saved_gaps: set[int] = set()
@@ -128,7 +128,7 @@ class Journal:
         self._tail_sizes: list[tuple[int, int]] = []
         """Index and bytes of each write whose rows are still in the tail."""
         self.segments = Segments(config, folder)
-        self._resets = 0
+        self._reset_count = 0
         self._write_due = asyncio.Event()
         self._timer: asyncio.TimerHandle | None = None
         self._sync = self._unreadable = self._scrubbed = self._running = False
@@ -151,7 +151,7 @@ class Journal:
         if self.segments.live:
             first, last = self.segments.live[0], self.segments.live[-1]
             self.since, self._since_ns = first.after, first.began_ns
-            self.known = self._written_index = self._tail_after = last.through
+            self.known = self._written_index = self._tail_base_index = last.through
             self._last_run_ns = last.began_ns
             for segment, following in pairwise(self.segments.live):
                 if segment.ends_at_gap:
@@ -191,7 +191,7 @@ class Journal:
         elif before + size > WRITE_AFTER_BYTES and not self.trouble:
             self._write_due.set()
         elif not before:
-            self._write_in(WRITE_AFTER_S)
+            self._schedule_write(WRITE_AFTER_S)
 
     def change_setting(self, index: int, text: str) -> None:
         """Apply the cluster's kept-prefix setting to changes after `index`, and erase values outside those prefixes."""
@@ -224,13 +224,13 @@ class Journal:
 
         Start over instead if the log went back, which happens when a restore was never committed.
         """
-        # Include `_claimed_index`. A write in progress may be about to mark the segment complete up to an index that
+        # Include `_writing_index`. A write in progress may be about to mark the segment complete up to an index that
         # `_written_index` does not show yet, and a gap cannot be placed inside that range.
-        reached = max(self.known, self._claimed_index, self._tail[-1][INDEX] if self._tail else 0)
+        reached = max(self.known, self._writing_index, self._tail[-1][INDEX] if self._tail else 0)
         if index <= reached or not self.has_rows() or len(self._unwritten_gaps) >= UNWRITTEN_GAPS_MAX:
             self.begin_anew(index, REPLACED)
             return
-        self.known, self._gap, self._gap_ns = index, index, self._dating_ns()
+        self.known, self._gap, self._gap_ns = index, index, self._estimated_time_ns()
         self._unwritten_gaps.append(index)
         # Another server may have committed `kv forget` while this one was behind. The snapshot skips that entry, and
         # does not say which key it named, so all earlier values must be erased.
@@ -286,14 +286,14 @@ class Journal:
         return self._wall_ns() - int(self._config.max_age_s * NANOSECONDS_PER_SECOND)
 
     @property
-    def _expired_ns(self) -> int:
+    def _expiry_cutoff_ns(self) -> int:
         """The time before which changes may be deleted.
 
         It uses the agreed time, so a fast clock deletes nothing early.
         """
-        if self._agreed is None:
+        if self._agreed_time is None:
             return self.oldest_ns
-        return self._agreed.now_ns_after(self._last_run_ns) - int(self._config.max_age_s * NANOSECONDS_PER_SECOND)
+        return self._agreed_time.now_ns_after(self._last_run_ns) - int(self._config.max_age_s * NANOSECONDS_PER_SECOND)
 
     @property
     def coverage_s(self) -> float:
@@ -309,7 +309,7 @@ class Journal:
     def tail_after(self) -> int:
         """The index after which changes are read from memory instead of from disk."""
         near = min(self._tail[-NEAR_ROWS][INDEX], self._written_index) if len(self._tail) > NEAR_ROWS else 0
-        return max(self._tail_after, self.since, near)
+        return max(self._tail_base_index, self.since, near)
 
     def has_erased(self, index: int) -> bool:
         """Return whether all erasures requested by entries up to `index` have been applied to the files."""
@@ -321,7 +321,7 @@ class Journal:
     def tail(self, after: int, through: int) -> list[Row]:
         """Return the in-memory rows in (`after`, `through`]. `after` must be at least `tail_after`."""
         rows = self._tail
-        return rows[bisect_right(rows, after, key=_INDEX) : bisect_right(rows, through, key=_INDEX)]
+        return rows[bisect_right(rows, after, key=_ROW_INDEX) : bisect_right(rows, through, key=_ROW_INDEX)]
 
     async def read(self, wanted: BlockFilter, after: int, through: int, *, newest: bool) -> list[FoundBlocks]:
         """Return the wanted blocks of the first (or last) segments between two indexes. Raises OSError.
@@ -342,7 +342,7 @@ class Journal:
         """Drop an unreadable segment and all segments before it."""
         if segment in self.segments.live:
             self._log.warn("a journal segment is damaged; dropping it and all earlier segments", file=segment.name)
-            self._drop(self.segments.live.index(segment) + 1, DAMAGED)
+            self._drop_oldest_segments(self.segments.live.index(segment) + 1, DAMAGED)
             self.write_now()
 
     # --- forgetting ---------------------------------------------------------------------------------------------------
@@ -358,13 +358,13 @@ class Journal:
             say("starting a new journal", index=index, reason=why)
         self.segments.dropped += self.segments.live
         self.segments.live, self.segments.open, self._tail, self._tail_sizes = [], None, [], []
-        self.since = self.known = self._written_index = self._claimed_index = self._tail_after = index
+        self.since = self.known = self._written_index = self._writing_index = self._tail_base_index = index
         self._gap, self._unwritten_gaps = 0, []
         self.why, self._since_ns, self._unwritten_bytes = why, self._wall_ns(), 0
-        self._resets += 1
+        self._reset_count += 1
         self.write_now(sync=True)
 
-    def _drop(self, count: int, why: str) -> None:
+    def _drop_oldest_segments(self, count: int, why: str) -> None:
         """Drop the oldest `count` segments."""
         dropped, self.segments.live = self.segments.live[:count], self.segments.live[count:]
         self.segments.dropped += dropped
@@ -377,18 +377,18 @@ class Journal:
         sizes = self._tail_sizes
         total = sum(size for _, size in sizes)
         while sizes and (total > TAIL_BYTES or sizes[0][0] <= self.since):
-            self._tail_after, size = sizes.pop(0)
+            self._tail_base_index, size = sizes.pop(0)
             total -= size
-        del self._tail[: bisect_right(self._tail, self._tail_after, key=_INDEX)]
+        del self._tail[: bisect_right(self._tail, self._tail_base_index, key=_ROW_INDEX)]
 
     def _enforce_limits(self) -> None:
         """Drop the oldest segments that exceed `max_bytes` or `max_age`."""
         if count := self.segments.count_over_limit():
-            self._drop(count, REASON_FULL)
-        oldest_ns = self._expired_ns
+            self._drop_oldest_segments(count, REASON_FULL)
+        oldest_ns = self._expiry_cutoff_ns
         # Check both ends of a segment. If the clock was set back while it was open, its end looks older than it is.
         while len(self.segments.live) > 1 and max(segment.began_ns for segment in self.segments.live[:2]) <= oldest_ns:
-            self._drop(1, REASON_TOO_OLD)
+            self._drop_oldest_segments(1, REASON_TOO_OLD)
 
     # --- writing ------------------------------------------------------------------------------------------------------
 
@@ -397,7 +397,7 @@ class Journal:
         self._sync |= sync
         self._write_due.set()
 
-    def _write_in(self, delay_s: float) -> None:
+    def _schedule_write(self, delay_s: float) -> None:
         if self._timer is not None:
             self._timer.cancel()
         self._timer = asyncio.get_running_loop().call_later(delay_s, self._write_due.set) if self._running else None
@@ -415,7 +415,7 @@ class Journal:
                 await self._write()
             except OSError as error:
                 self._write_failed(error)
-            self._write_in(
+            self._schedule_write(
                 WRITE_AFTER_S if self._unwritten_bytes or self.trouble else min(IDLE_S, self._config.max_age_s / PARTS)
             )
 
@@ -441,23 +441,23 @@ class Journal:
             self._unreadable = False
         await self.segments.remove_dropped()
         if not self._scrubbed:
-            await self._save_marks()
+            await self._save_metadata()
             await self._folder.keep_only(list(self.segments.live), self.values.prefixes)
             self._scrubbed = True
-        await self._save_marks()
-        if self._unwritten_bytes or self._sync or self._is_complete(self.segments.open):
+        await self._save_metadata()
+        if self._unwritten_bytes or self._sync or self._should_close_segment(self.segments.open):
             await self._append()
         if self.segments.open is None and not self.segments.dropped:
             await self._append()  # the new segment's start time records when the previous one ended
         await self._index_next_segment()
-        await self.segments.keep_value_limit(self._expired_ns)
+        await self.segments.keep_value_limit(self._expiry_cutoff_ns)
         self._enforce_limits()
         await self.segments.remove_dropped()
         if self.trouble:
             self.trouble = ""
             self._log.info("the journal is writable again")
 
-    async def _save_marks(self) -> None:
+    async def _save_metadata(self) -> None:
         """Save the settings, terms and floors, and erase forgotten values.
 
         This must finish before any later row is written. Suppose that the rows were written first and the server then
@@ -495,27 +495,29 @@ class Journal:
         if len(waiting) > 1:
             self._write_due.set()
 
-    def _is_complete(self, segment: Segment | None, more_bytes: int = 0) -> bool:
+    def _should_close_segment(self, segment: Segment | None, more_bytes: int = 0) -> bool:
         """Return whether a segment is large or old enough to be closed."""
         if segment is None or not (segment.has_rows or more_bytes):
             return False
-        span_s = abs(self._dating_ns() - segment.began_ns) / NANOSECONDS_PER_SECOND  # the clock may have been set back
+        span_s = (
+            abs(self._estimated_time_ns() - segment.began_ns) / NANOSECONDS_PER_SECOND
+        )  # the clock may have been set back
         is_full = segment.size >= SEGMENT_BYTES or segment.value_bytes >= self._config.value_bytes_max // PARTS
         is_full |= segment.size - segment.value_bytes >= self._config.max_bytes // PARTS
         return is_full or span_s >= self._config.max_age_s / PARTS
 
     async def _append(self) -> None:
         """Write the rows that no segment has yet, up to the next gap."""
-        await self._save_marks()
+        await self._save_metadata()
         # A gap must be on disk before the segment that ends at it. Another snapshot or a request to forget may arrive
         # during each await, so repeat until both are saved. There is no await from then until the rows are taken.
         while not self._saved_gaps.issuperset(self._unwritten_gaps):
             gaps = [*(segment.through for segment in self.segments.live if segment.ends_at_gap), *self._unwritten_gaps]
             await self._folder.save_gaps(gaps)
             self._saved_gaps = set(gaps)
-            await self._save_marks()
+            await self._save_metadata()
         gap = self._unwritten_gaps[0] if self._unwritten_gaps else 0
-        through, resets = gap or self.head, self._resets
+        through, resets = gap or self.head, self._reset_count
         rows = self.tail(self._written_index, through)
         size = sum(map(row_size, rows)) if gap else self._unwritten_bytes
         if (segment := self.segments.open) is None:
@@ -524,18 +526,18 @@ class Journal:
             if self.segments.dropped:
                 return
             # Do not use the entries' timestamps: a leader with a wrong clock would make earlier segments expire.
-            began_ns = self._dating_ns() if self.segments.live else self.since_ns
+            began_ns = self._estimated_time_ns() if self.segments.live else self.since_ns
             segment = self.segments.open = Segment(self._written_index, max(began_ns, 0), self._written_index)
             self.segments.live.append(segment)
-        ends = bool(gap) or self._is_complete(segment, size)
+        ends = bool(gap) or self._should_close_segment(segment, size)
         # Clear the flag before the write. A snapshot taken during the write sets it again for rows that this write does
         # not include, and clearing it afterwards would leave those rows unsynced.
         sync, self._sync = self._sync or ends, False
-        self._claimed_index = through
+        self._writing_index = through
         await self._folder.append(segment, rows, size, through - 1 if gap else through, sync=sync)
         # During the write, the journal may have started over, or a reader may have found this segment damaged and
         # dropped it. The counters below then describe other rows, and must not be advanced.
-        if resets != self._resets or segment is not self.segments.open:
+        if resets != self._reset_count or segment is not self.segments.open:
             return
         segment.has_rows |= bool(rows)
         segment.through = self._written_index = through

@@ -58,7 +58,7 @@ class JournalLifecycle:
         self._raft = raft
         self._log = log
         self._tasks = TaskOwner(log)
-        self._led_from: int | None = None
+        self._first_leader_index: int | None = None
         self._attempts_left = 0
         self._is_restoring = False
         self._path = f"{config.data_dir}/{FOLDER}" if config.data_dir else ""
@@ -97,7 +97,7 @@ class JournalLifecycle:
     async def start_raft(self, has_peers: Callable[[], bool]) -> None:
         """Load the journal and start raft. Only raft raises StorageError. For `has_peers`, see `RaftNode.start`."""
         if (journal := self.journal) is None:
-            await self._erase()
+            await self._erase_files()
             await self._raft.start(has_peers)
             return
         await journal.load()
@@ -105,7 +105,7 @@ class JournalLifecycle:
         # Do not await between starting raft and starting the journal. Raft's tasks could otherwise load a snapshot or
         # apply entries first, and the journal would miss a gap or the start of a term.
         self._raft.on_jump(lambda index, at_start: self._on_index_jump(journal, index, at_start))
-        self._raft.on_empty(self._applied_empty)
+        self._raft.on_empty(self._on_empty_entry)
         journal.start(self._raft.last_index)
 
     async def stop_raft(self) -> None:
@@ -147,20 +147,20 @@ class JournalLifecycle:
         # A new leader may accept writes before its first commit, which then covers both its no-op and those writes.
         # They are not replayed entries, and their values must be kept. So use the index of the no-op if that is lower.
         caught_up_at = self._raft.caught_up_at
-        return min(caught_up_at, self._led_from or caught_up_at) if caught_up_at else None
+        return min(caught_up_at, self._first_leader_index or caught_up_at) if caught_up_at else None
 
-    def _applied_empty(self, entry: LogEntry) -> None:
-        if self._led_from is None and self._raft.is_leader and entry.term == self._raft.term:
-            self._led_from = entry.index
+    def _on_empty_entry(self, entry: LogEntry) -> None:
+        if self._first_leader_index is None and self._raft.is_leader and entry.term == self._raft.term:
+            self._first_leader_index = entry.index
         self._recorder.applied_empty(entry)
 
     def _on_index_jump(self, journal: Journal, index: int, at_start: bool) -> None:
         self._recorder.jumped(index, at_start, missed_entries=not (self._is_restoring and self._raft.is_leader))
         is_asking, self._attempts_left = self._attempts_left > 0, ASKS_MAX
         if not is_asking:
-            self._tasks.start(self._learn_history(journal), "journal history lookup")
+            self._tasks.start(self._fetch_term_start(journal), "journal history lookup")
 
-    async def _learn_history(self, journal: Journal) -> None:
+    async def _fetch_term_start(self, journal: Journal) -> None:
         """Ask the leader how the current term began, which a snapshot does not record.
 
         If the leader never responds, the history stays unknown until the next election.
@@ -177,7 +177,7 @@ class JournalLifecycle:
             self._attempts_left -= 1
         self._attempts_left = 0
 
-    async def _erase(self) -> None:
+    async def _erase_files(self) -> None:
         """Remove the files of a disabled journal, because they may contain values."""
         files = self._env.files
         if self._path and files.is_dir(self._path):

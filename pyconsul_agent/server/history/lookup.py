@@ -134,13 +134,13 @@ class GrowingIndex(SegmentIndex):
 
     def __init__(self) -> None:
         super().__init__()
-        self._blocks: dict[bytes, tuple[int, ...] | list[int]] = {}
-        self._ordered: list[bytes] = []
-        self._unordered: list[bytes] = []
+        self._blocks_by_subject: dict[bytes, tuple[int, ...] | list[int]] = {}
+        self._ordered_subjects: list[bytes] = []
+        self._unordered_subjects: list[bytes] = []
 
     def add(self, block: Block, rows: Sequence[Row]) -> None:
         """Index the segment's next block."""
-        number, known = len(self.lasts), self._blocks
+        number, known = len(self.lasts), self._blocks_by_subject
         subjects = index_keys(rows)
         new = subjects.difference(known)
         for subject in subjects - new:
@@ -149,30 +149,32 @@ class GrowingIndex(SegmentIndex):
             else:
                 known[subject] = [*numbers, number]
         known.update(dict.fromkeys(new, (number,)))  # most keys occur only once, and can share this tuple
-        self._unordered += new
+        self._unordered_subjects += new
         self.offsets.append(self.offsets[-1] + block.size)
         self.lasts.append(block.last)
         self.value_bytes += value_bytes_of(rows)
 
-    def _subjects(self) -> list[bytes]:
-        if self._unordered:
-            self._ordered += self._unordered
-            self._ordered.sort()
-            self._unordered = []
-        return self._ordered
+    def _sorted_subjects(self) -> list[bytes]:
+        if self._unordered_subjects:
+            self._ordered_subjects += self._unordered_subjects
+            self._ordered_subjects.sort()
+            self._unordered_subjects = []
+        return self._ordered_subjects
 
     def blocks_with(self, condition: Condition) -> set[int]:
-        subjects = self._subjects()
+        subjects = self._sorted_subjects()
         found: set[int] = set()
         for low, high in condition:
-            found.update(*map(self._blocks.get, subjects[bisect_left(subjects, low) : bisect_left(subjects, high)]))  # type: ignore[arg-type]
+            found.update(
+                *map(self._blocks_by_subject.get, subjects[bisect_left(subjects, low) : bisect_left(subjects, high)])
+            )  # type: ignore[arg-type]
         return found
 
     def encode(self, file_size: int) -> bytes:
         """Return the contents of the index file. `file_size` is the size of the segment's file."""
-        subjects = self._subjects()
+        subjects = self._sorted_subjects()
         pieces = [subjects[at : at + PAGE_SUBJECTS] for at in range(0, len(subjects), PAGE_SUBJECTS)]
-        pages = [blocks.encode_checksummed((piece, [*map(self._blocks.get, piece)])) for piece in pieces]
+        pages = [blocks.encode_checksummed((piece, [*map(self._blocks_by_subject.get, piece)])) for piece in pieces]
         firsts, ends = [piece[0] for piece in pieces], [*accumulate(map(len, pages), initial=0)]
         head = (file_size, self.offsets.tolist(), self.lasts.tolist(), self.value_bytes, firsts, ends)
         return b"".join((blocks.encode_checksummed(head), *pages))
@@ -184,17 +186,17 @@ class StoredIndex(SegmentIndex):
     def __init__(self, read: Parts) -> None:
         """Read the head of the index. Raises DecodeError or OSError."""
         self._read = read
-        self._start = blocks.checksummed_size(read([(0, blocks.FRAME_BYTES)])[0])
-        head = blocks.decode_checksummed(read([(0, self._start)])[0])
+        self._pages_offset = blocks.checksummed_size(read([(0, blocks.FRAME_BYTES)])[0])
+        head = blocks.decode_checksummed(read([(0, self._pages_offset)])[0])
         file_size, offsets, lasts, value_bytes, firsts, ends = head[:6]
         super().__init__(offsets, lasts, value_bytes)
         self.file_size: int = file_size
-        self._firsts: Sequence[bytes] = firsts
-        self._ends = array("Q", ends)
-        self.size = self._start + self._ends[-1]
+        self._page_first_subjects: Sequence[bytes] = firsts
+        self._page_ends = array("Q", ends)
+        self.size = self._pages_offset + self._page_ends[-1]
 
     def blocks_with(self, condition: Condition) -> set[int]:
-        firsts, start, ends = self._firsts, self._start, self._ends
+        firsts, start, ends = self._page_first_subjects, self._pages_offset, self._page_ends
         spans = [range(max(bisect_right(firsts, low) - 1, 0), bisect_left(firsts, high)) for low, high in condition]
         numbers = sorted(set().union(*spans))
         data = self._read([(start + ends[number], start + ends[number + 1]) for number in numbers]) if numbers else ()

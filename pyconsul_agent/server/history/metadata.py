@@ -17,8 +17,8 @@ from pyconsul_agent.server.history.rows import value_bytes_of
 
 TERMS_MAX = 1024
 UNKNOWN = (-1, -1)
-_HISTORY = patterns.pattern(r"([0-9a-f]{1,16})\.([0-9a-f]{1,16})\.([0-9a-f]{1,16})")
-_START = itemgetter(0)
+_HISTORY_ID_PATTERN = patterns.pattern(r"([0-9a-f]{1,16})\.([0-9a-f]{1,16})\.([0-9a-f]{1,16})")
+_START_INDEX = itemgetter(0)
 
 Term = tuple[int, int, int]
 """The index, raft term and time (nanoseconds) of the empty entry that a leader appends when elected or after a restore.
@@ -32,7 +32,7 @@ def format_history_id(term: Term) -> str:
 
 def parse_history_id(history: str) -> Term | None:
     """Parse the result of `format_history_id`. Returns None for any other text."""
-    match = _HISTORY.fullmatch(history)
+    match = _HISTORY_ID_PATTERN.fullmatch(history)
     return None if match is None else (int(match[1], 16), int(match[2], 16), int(match[3], 16))
 
 
@@ -50,7 +50,7 @@ class Terms:
     def record_start(self, term: Term) -> None:
         """Record the start of a term. Recording it again, as happens when raft replays its log, has no effect."""
         if term not in self.all:
-            self.all = [*self.all[: bisect_left(self.all, term[0], key=_START)], term][-TERMS_MAX:]
+            self.all = [*self.all[: bisect_left(self.all, term[0], key=_START_INDEX)], term][-TERMS_MAX:]
             self.is_saved = False
 
     def unknown_from(self, index: int) -> None:
@@ -65,7 +65,7 @@ class Terms:
 
     def history_at(self, index: int) -> str:
         """Return the history ID of the term that `index` belongs to, or "" if it is unknown."""
-        at = bisect_right(self.all, index, key=_START)
+        at = bisect_right(self.all, index, key=_START_INDEX)
         return format_history_id(self.all[at - 1]) if at else ""
 
     def has(self, history: str, index: int) -> bool:
@@ -75,12 +75,12 @@ class Terms:
         """
         if (term := parse_history_id(history)) is None:
             return False
-        at = bisect_left(self.all, term[0], key=_START)
+        at = bisect_left(self.all, term[0], key=_START_INDEX)
         return self.all[at : at + 1] == [term] and all(index < later[0] for later in self.all[at + 1 : at + 2])
 
     def had_term(self, index: int, raft_term: int, time_ns: int) -> bool:
         """Return whether this log was in `raft_term` at `index`, and that term began no later than `time_ns`."""
-        at = bisect_right(self.all, index, key=_START)
+        at = bisect_right(self.all, index, key=_START_INDEX)
         return at > 0 and self.all[at - 1][1] == raft_term and self.all[at - 1][2] <= time_ns
 
 

@@ -32,20 +32,20 @@ TURN_BYTES = BLOCK_BYTES // 4
 """How many bytes of packed rows are processed before yielding to the event loop."""
 
 
-def _limit_of(request: ChangesRequest) -> int:
+def _page_limit(request: ChangesRequest) -> int:
     return min(request.limit, LIMIT_MAX) if request.limit > 0 else LIMIT_DEFAULT
 
 
-def _bytes_of(change: Change) -> int:
+def _change_size(change: Change) -> int:
     values = len(change.value or b"") + len(change.previous_value or b"")
     return len(change.key) + values + len(change.output) + len(change.fields)
 
 
 def within_limits(request: ChangesRequest, changes: Sequence[Change]) -> tuple[Sequence[Change], bool]:
     """Return the first (or newest) changes that fit on a page, by the rules of `Page`, and whether they fill it."""
-    limit, size = _limit_of(request), 0
+    limit, size = _page_limit(request), 0
     for count, change in enumerate(reversed(changes) if request.newest else changes, 1):
-        size += _bytes_of(change)
+        size += _change_size(change)
         if count >= limit or size >= PAGE_BYTES:
             if request.newest:
                 return changes[-count:], True
@@ -68,7 +68,7 @@ class Page:
         self.rest = b""
         self.is_closed = False
         self.behind = request.rest
-        self._limit = _limit_of(request)
+        self._limit = _page_limit(request)
         self._bytes = 0
 
     @property
@@ -78,7 +78,7 @@ class Page:
 
     def _add(self, change: Change) -> None:
         self.changes.append(change)
-        self._bytes += _bytes_of(change)
+        self._bytes += _change_size(change)
 
     def add_changes(self, rows: Sequence[Row], after: int, through: int) -> None:
         """Add the matching changes with an index in (`after`, `through`], oldest first."""
@@ -185,7 +185,9 @@ class Reader:
                 blocks, end = read or [], min(end, high)
                 try:
                     if page.behind:
-                        del blocks[: bisect_left(blocks, True, key=lambda each: _goes_beyond(each, high, page.behind))]
+                        del blocks[
+                            : bisect_left(blocks, True, key=lambda each: _extends_past_key(each, high, page.behind))
+                        ]
                     for block in reversed(blocks) if newest else blocks:
                         if block.last > low and block.forms & page.selection.forms and not page.is_closed:
                             take(block.rows(), low, end)
@@ -200,7 +202,7 @@ class Reader:
         return reached
 
 
-def _goes_beyond(block: Block, index: int, key: bytes) -> bool:
+def _extends_past_key(block: Block, index: int, key: bytes) -> bool:
     """Return whether a block extends past `key` among the keys that commit `index` deleted. Raises DecodeError."""
     if block.last != index:
         return block.last > index

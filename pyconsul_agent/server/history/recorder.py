@@ -38,7 +38,7 @@ SECONDS_MAX = 2**33
 """Entry timestamps beyond this (the year 2242) are treated as missing."""
 
 
-def _time_of(entry: LogEntry) -> int:
+def _appended_at_ns(entry: LogEntry) -> int:
     """Return when the leader appended an entry, in nanoseconds, or 0 if the entry has no valid timestamp."""
     at = entry.appended_at
     return at.unix_seconds * NANOSECONDS_PER_SECOND + at.nanoseconds if 0 < at.unix_seconds < SECONDS_MAX else 0
@@ -66,13 +66,13 @@ class JournalRecorder:
         self._wall_ns = wall_ns
         self._log = log
         self._store = store
-        self._met_at = met_at
+        self._caught_up_index = met_at
         self._entry, self._actor = LogEntry(), ""
         self._is_replaying = True
         """Whether the current entry may predate this server's start."""
         self._recorded_prefixes: tuple[bytes, ...] = ()
         """The prefixes whose values are kept for the current entry."""
-        self._is_aged = self._lacks_term = False
+        self._is_entry_expired = self._lacks_term = False
 
     def applying(self, entry: LogEntry, actor: str, forgets: bytes) -> None:
         """Note the entry that the following commits belong to, and carry out its request to forget values, if any."""
@@ -81,17 +81,17 @@ class JournalRecorder:
             self._prepare_replayed(entry.index)
         if forgets:
             self._journal.forget(forgets, entry.index)
-            self._add_row(forget_row(entry.index, self._time_ns(), forgets, actor, is_prefix=False))
+            self._add_row(forget_row(entry.index, self._entry_time_ns(), forgets, actor, is_prefix=False))
         if actor.startswith((RESTORE_NOTE, FORGET_TREE_NOTE)):
             self._apply_note(entry.index, actor)
 
     def _apply_note(self, index: int, note: str) -> None:
         if note.startswith(RESTORE_NOTE):
-            self._add_row(restore_row(index, self._time_ns(), note))
+            self._add_row(restore_row(index, self._entry_time_ns(), note))
             return
         actor, prefix = read_forget_tree_note(note)
         self._journal.forget_prefix(prefix, index)
-        self._add_row(forget_row(index, self._time_ns(), prefix, actor, is_prefix=True))
+        self._add_row(forget_row(index, self._entry_time_ns(), prefix, actor, is_prefix=True))
 
     def _add_row(self, row: Row) -> None:
         if row[INDEX] > self._journal.known:
@@ -107,12 +107,12 @@ class JournalRecorder:
         The raft log still contains values that no journal kept, or that every journal has forgotten. Replaying it must
         not bring them back.
         """
-        if (met_at := self._met_at()) is not None:
+        if (met_at := self._caught_up_index()) is not None:
             self._journal.values.start_recording_after(met_at)
             self._is_replaying = index <= max([met_at, *self._journal.values.floors.values()])
-        self._is_aged = self._is_replaying and self._time_ns() < self._journal.oldest_ns
-        self._recorded_prefixes = () if self._is_aged else self._journal.values.recorded_at(index)
-        if self._is_aged and index > self._journal.known and not self._journal.has_rows():
+        self._is_entry_expired = self._is_replaying and self._entry_time_ns() < self._journal.oldest_ns
+        self._recorded_prefixes = () if self._is_entry_expired else self._journal.values.recorded_at(index)
+        if self._is_entry_expired and index > self._journal.known and not self._journal.has_rows():
             self._journal.begin_anew(index, REASON_TOO_OLD)
 
     def applied_empty(self, entry: LogEntry) -> None:
@@ -122,9 +122,9 @@ class JournalRecorder:
         """
         is_noop = entry.type == EntryType.NOOP
         if is_noop or self._lacks_term:
-            self._lacks_term = is_noop and not _time_of(entry)
+            self._lacks_term = is_noop and not _appended_at_ns(entry)
             self._journal.terms.record_start(
-                (entry.index, *(UNKNOWN if self._lacks_term else (entry.term, _time_of(entry))))
+                (entry.index, *(UNKNOWN if self._lacks_term else (entry.term, _appended_at_ns(entry))))
             )
             self._journal.write_now()
 
@@ -135,7 +135,7 @@ class JournalRecorder:
             if old is not None and key.startswith(REPORTS):
                 return
             kept = key.startswith(self._recorded_prefixes)
-            row = key_set_row(self._time_ns(), old, new, kept, self._actor)
+            row = key_set_row(self._entry_time_ns(), old, new, kept, self._actor)
             if key in self._store.expiries.rows:
                 row = with_temporary(row, (key,))
             self._journal.add((row,), row_size(row) if kept else ROW_BYTES + len(key), self._entry.index)
@@ -146,10 +146,10 @@ class JournalRecorder:
         if row is not None and row.modify_index == index > self._journal.values.changed_at:
             self._apply_setting(index, row.value)
         if index > self._journal.known:
-            room = 0 if self._is_aged else min(COMMIT_VALUE_BYTES_MAX, self._config.value_bytes_max // 2)
+            room = 0 if self._is_entry_expired else min(COMMIT_VALUE_BYTES_MAX, self._config.value_bytes_max // 2)
             try:
                 commit = CommitRowBuilder(
-                    index, self._time_ns(), self._recorded_prefixes, room, self._actor, self._store.tables
+                    index, self._entry_time_ns(), self._recorded_prefixes, room, self._actor, self._store.tables
                 )
                 rows = commit.derive(replaced, cleared, self._store.expiries.rows)
             # An exception here would reach the state machine, and stop every server again at each replay.
@@ -182,5 +182,5 @@ class JournalRecorder:
             # The log may have gone back. Its next setting must not be mistaken for a replayed one.
             self._journal.values.changed_at = min(self._journal.values.changed_at, index)
 
-    def _time_ns(self) -> int:
-        return _time_of(self._entry) or self._wall_ns()
+    def _entry_time_ns(self) -> int:
+        return _appended_at_ns(self._entry) or self._wall_ns()

@@ -30,8 +30,8 @@ class Plan:
 
     def __init__(self) -> None:
         self.refusal = ""
-        self._first: dict[bytes, Change] = {}
-        self._last: dict[bytes, int] = {}
+        self._first_changes: dict[bytes, Change] = {}
+        self._last_indexes: dict[bytes, int] = {}
         """The index of each key's newest change."""
         self._bytes = 0
 
@@ -43,9 +43,9 @@ class Plan:
         for change in changes:
             if change.key.startswith(REPORTS):
                 continue
-            self._last[change.key] = change.index
-            if change.key not in self._first:
-                self._first[change.key] = Change(
+            self._last_indexes[change.key] = change.index
+            if change.key not in self._first_changes:
+                self._first_changes[change.key] = Change(
                     is_new=change.is_new,
                     # In rows that 0.4.0 wrote, only the actor shows that a key had an expiry.
                     was_temporary=change.was_temporary or change.actor == EXPIRY_ACTOR,
@@ -55,7 +55,7 @@ class Plan:
                     previous_value=change.previous_value,
                 )
                 self._bytes += len(change.key) + len(change.previous_value or b"")
-        if len(self._first) > KEYS_MAX:
+        if len(self._first_changes) > KEYS_MAX:
             self.refusal = TOO_MANY
         elif self._bytes > BYTES_MAX:
             self.refusal = TOO_LARGE
@@ -65,13 +65,17 @@ class Plan:
     @property
     def lacks_values(self) -> bool:
         """Whether the earlier value of some key is unknown."""
-        return any(not (first.is_new or first.previous_index) for first in self._first.values())
+        return any(not (first.is_new or first.previous_index) for first in self._first_changes.values())
 
     def complete_from(self, other: Plan) -> None:
         """Fill in missing earlier values from another server's plan for the same changes."""
-        for key, first in other._first.items():
-            if key in self._first and (first.is_new or first.previous_index) and not self._first[key].previous_index:
-                self._first[key] = first
+        for key, first in other._first_changes.items():
+            if (
+                key in self._first_changes
+                and (first.is_new or first.previous_index)
+                and not self._first_changes[key].previous_index
+            ):
+                self._first_changes[key] = first
                 self._bytes += len(first.previous_value or b"")
         if self._bytes > BYTES_MAX or other.refusal:
             self.refusal = other.refusal or TOO_LARGE
@@ -85,30 +89,32 @@ class Plan:
         transaction fails and that write is preserved. `planned_at` is the index of an earlier dry run, or 0.
         """
         programs = self._runtime_keys(keys)
-        skipped = {state.root: state.reason for state in programs.values() if not state.is_named_by(_text(prefix))}
+        skipped = {
+            state.root: state.reason for state in programs.values() if not state.is_named_by(_decode_key(prefix))
+        }
         rewound = {state.root: state.reason for state in programs.values() if state.root not in skipped}
-        changed = sorted(key for key in self._first if key not in programs or programs[key].root in rewound)
-        if planned_at and any(self._last[key] > planned_at for key in changed):
+        changed = sorted(key for key in self._first_changes if key not in programs or programs[key].root in rewound)
+        if planned_at and any(self._last_indexes[key] > planned_at for key in changed):
             return RollbackReply(index=index, refusal=WRITTEN_SINCE), ()
         steps, ops, locked, missing = [], [], [], []
         for key in changed:
-            first, now = self._first[key], keys.get(key)
+            first, now = self._first_changes[key], keys.get(key)
             value, flags = first.previous_value or b"", first.previous_flags
             is_same = first.previous_index and now is not None and (now.value or b"", now.flags) == (value, flags)
             if is_same or (first.is_new and now is None):
                 continue
             if now is not None and now.session:
                 locked.append(key)
-            elif reason := _runtime_use(key, first, now, expires=key in expiring):
-                skipped[_text(key)] = reason
+            elif reason := _runtime_state_reason(key, first, now, expires=key in expiring):
+                skipped[_decode_key(key)] = reason
             elif now is not None and first.is_new:
                 steps.append(RollbackStep(key=key, action="delete"))
-                ops.append(_op("delete-cas", DirEntry(key=key, modify_index=now.modify_index)))
+                ops.append(_kv_txn_op("delete-cas", DirEntry(key=key, modify_index=now.modify_index)))
             elif first.previous_index:
                 steps.append(RollbackStep(key=key, action="update" if now else "create", flags=flags, value=value))
                 locks, present = (now.lock_index, now.modify_index) if now else (0, 0)
                 entry = DirEntry(key=key, value=value or None, flags=flags, lock_index=locks, modify_index=present)
-                ops.append(_op("cas", entry))
+                ops.append(_kv_txn_op("cas", entry))
             else:
                 missing.append(key)
         reply = RollbackReply(
@@ -116,8 +122,8 @@ class Plan:
             steps=tuple(steps),
             locked=tuple(locked),
             missing=tuple(missing),
-            skipped=_listed(skipped),
-            rewound=_listed(rewound),
+            skipped=_to_runtime_keys(skipped),
+            rewound=_to_runtime_keys(rewound),
             refusal=NOT_KEPT if missing else "",
         )
         return reply, tuple(ops)
@@ -126,37 +132,37 @@ class Plan:
         """Return the changed keys that belong to a program's state, now or at the target index."""
 
         def present(key: str) -> bytes | None:
-            entry = keys.get(_raw(key))
+            entry = keys.get(_encode_key(key))
             return None if entry is None else entry.value or b""
 
         def earlier(key: str) -> bytes | None:
-            first = self._first.get(_raw(key))
+            first = self._first_changes.get(_encode_key(key))
             return None if first is None or first.is_new else first.previous_value or b""
 
         finder = ProgramFinder(present, earlier)
-        return {key: state for key in self._first if (state := finder.state_of(_text(key)))}
+        return {key: state for key in self._first_changes if (state := finder.state_of(_decode_key(key)))}
 
 
-def _runtime_use(key: bytes, first: Change, now: DirEntry | None, *, expires: bool) -> str | None:
+def _runtime_state_reason(key: bytes, first: Change, now: DirEntry | None, *, expires: bool) -> str | None:
     """Return why the version that a rollback would delete or restore is runtime state, or None if it is a setting."""
     if first.is_new and now is not None:
-        return runtime_use(_text(key), now.flags, expires=expires)
+        return runtime_use(_decode_key(key), now.flags, expires=expires)
     if first.was_temporary or (first.previous_session and now is None):
         return WAS_TEMPORARY
-    return runtime_use(_text(key), first.previous_flags)
+    return runtime_use(_decode_key(key), first.previous_flags)
 
 
-def _listed(reasons: dict[str, str]) -> tuple[RuntimeKeys, ...]:
-    return tuple(RuntimeKeys(key=_raw(key), reason=reason) for key, reason in sorted(reasons.items()))
+def _to_runtime_keys(reasons: dict[str, str]) -> tuple[RuntimeKeys, ...]:
+    return tuple(RuntimeKeys(key=_encode_key(key), reason=reason) for key, reason in sorted(reasons.items()))
 
 
-def _text(key: bytes) -> str:
+def _decode_key(key: bytes) -> str:
     return key.decode("utf-8", "surrogateescape")
 
 
-def _raw(key: str) -> bytes:
+def _encode_key(key: str) -> bytes:
     return key.encode("utf-8", "surrogateescape")
 
 
-def _op(verb: str, entry: DirEntry) -> TxnOp:
+def _kv_txn_op(verb: str, entry: DirEntry) -> TxnOp:
     return TxnOp(kv=TxnKVOp(verb=verb, dir_ent=entry))

@@ -122,15 +122,15 @@ class NamedRow(NamedTuple):
 View = TypeVar("View", KeySetRow, KeysDeletedRow, CatalogRow, NamedRow)
 
 
-def _viewer(layout: type[View]) -> Callable[[Row], View]:
+def _make_row_view(layout: type[View]) -> Callable[[Row], View]:
     """Return a function that views a row as `layout`. Unlike `_make`, it costs no Python call and checks no length."""
     return cast("Callable[[Row], View]", partial(tuple.__new__, layout))
 
 
-as_key_set = _viewer(KeySetRow)
-as_keys_deleted = _viewer(KeysDeletedRow)
-as_catalog = _viewer(CatalogRow)
-as_named = _viewer(NamedRow)
+as_key_set = _make_row_view(KeySetRow)
+as_keys_deleted = _make_row_view(KeysDeletedRow)
+as_catalog = _make_row_view(CatalogRow)
+as_named = _make_row_view(NamedRow)
 
 KEY = KeySetRow._fields.index("key")
 """The position of the key in a KEY_SET row, for loops that scan many rows and use few of them."""

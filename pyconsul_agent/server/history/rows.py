@@ -59,18 +59,18 @@ SNAPSHOT_ID_CHARACTERS = 64
 RESTORE_NOTE = "restore:"
 FORGET_TREE_NOTE = "forget-tree:"
 
-_TABLES = {"kvs": KEY_SET, "nodes": NODE, "services": SERVICE, "checks": CHECK, "config-entries": CONFIG}
-_TABLES |= dict.fromkeys(fields.ACL_TYPES, ACL)
-_FIRST_LENGTHS = {KEY_SET: 8, KEYS_DELETED: 5, NODE: 12, SERVICE: 12, CHECK: 12}
+_FORM_BY_TABLE = {"kvs": KEY_SET, "nodes": NODE, "services": SERVICE, "checks": CHECK, "config-entries": CONFIG}
+_FORM_BY_TABLE |= dict.fromkeys(fields.ACL_TYPES, ACL)
+_V1_ROW_LENGTHS = {KEY_SET: 8, KEYS_DELETED: 5, NODE: 12, SERVICE: 12, CHECK: 12}
 _ALL_BUT_OUTPUT = attrgetter("status", "node", "name", "notes", "service_id", "service_tags", "definition")
-_SERVICE_NAME = 2
-"""The position of the service name in the tuple that `_names` returns."""
+_SERVICE_NAME_POSITION = 2
+"""The position of the service name in the tuple that `_catalog_names` returns."""
 _NO_VERSION: Version = (0, 0, b"")
-_VALUE = KeySetRow._fields.index("value")
-_VERSIONS = KeysDeletedRow._fields.index("previous")
-_ENTRY = NamedRow._fields.index("entry")
-_CATALOG_TEXTS = slice(CatalogRow._fields.index("node"), CatalogRow._fields.index("node_services"))
-_NAMED_TEXTS = slice(NamedRow._fields.index("type"), _ENTRY)
+_VALUE_COLUMN = KeySetRow._fields.index("value")
+_VERSIONS_COLUMN = KeysDeletedRow._fields.index("previous")
+_ENTRY_COLUMN = NamedRow._fields.index("entry")
+_CATALOG_TEXT_COLUMNS = slice(CatalogRow._fields.index("node"), CatalogRow._fields.index("node_services"))
+_NAMED_TEXT_COLUMNS = slice(NamedRow._fields.index("type"), _ENTRY_COLUMN)
 
 
 class CommitRowBuilder:
@@ -85,7 +85,7 @@ class CommitRowBuilder:
         self.size = 0
         """The total size of the rows according to `row_size`, summed while each row is still in the CPU cache."""
         self._index, self._time_ns = index, time_ns
-        self._prefixes = prefixes
+        self._kept_prefixes = prefixes
         self._value_bytes_left = value_bytes_max
 
     def derive(
@@ -95,18 +95,18 @@ class CommitRowBuilder:
         before: dict[tuple[str, bytes], ReplacedRow] = {}
         for write in replaced:
             table, key, _ = write
-            if table.name in _TABLES:
+            if table.name in _FORM_BY_TABLE:
                 before.setdefault((table.name, key), write)
         trees = [(keys, rows) for table, keys, rows, _ in cleared if table.name == "kvs"]
         keys, rows = _merge_deleted_trees(trees, copy=bool(before))
         deleted: list[DirEntry] = []
         for table, key, old in before.values():
-            form, new = _TABLES[table.name], table.rows.get(key)
+            form, new = _FORM_BY_TABLE[table.name], table.rows.get(key)
             if form & CATALOG:
                 self._add_catalog(form, old, new)
                 continue
             if form != KEY_SET:
-                self._add_named(form, table, old, new)
+                self._add_config_or_acl(form, table, old, new)
                 continue
             # The transaction deleted a tree that contained this key, and also wrote the key. Report only the net
             # change, from the version that existed before the transaction.
@@ -128,7 +128,7 @@ class CommitRowBuilder:
     def _add_key_set(self, old: DirEntry | None, new: DirEntry, expiring: Container[bytes]) -> None:
         if old is not None and new.key.startswith(REPORTS):
             return
-        kept = self._value_bytes_left > 0 and new.key.startswith(self._prefixes)
+        kept = self._value_bytes_left > 0 and new.key.startswith(self._kept_prefixes)
         row = key_set_row(self._time_ns, old, new, kept, self._actor)
         size = self._add(with_temporary(row, (new.key,)) if new.key in expiring else row)
         self._value_bytes_left -= size if kept else 0
@@ -139,15 +139,15 @@ class CommitRowBuilder:
         return size
 
     def _add_keys_deleted(self, keys: Sequence[bytes], rows: Sequence[DirEntry], expiring: Container[bytes]) -> None:
-        versions = self._versions(rows) if self._prefixes else ()
+        versions = self._previous_versions(rows) if self._kept_prefixes else ()
         temporary = [row.key for row in rows if row.session or row.key in expiring]
         self._add(with_temporary((self._index, self._time_ns, KEYS_DELETED, keys, versions, self._actor), temporary))
 
-    def _versions(self, rows: Sequence[DirEntry]) -> Columns:
+    def _previous_versions(self, rows: Sequence[DirEntry]) -> Columns:
         """Return the previous versions of deleted keys: all that are kept, or none if they exceed the budget."""
         if self._value_bytes_left <= 0:
             return ()
-        prefixes = self._prefixes
+        prefixes = self._kept_prefixes
         values: list[bytes | None]
         # The rows are sorted. If the first and the last key have a prefix, so do all keys between them.
         if any(rows[0].key.startswith(prefix) and rows[-1].key.startswith(prefix) for prefix in prefixes):
@@ -157,12 +157,12 @@ class CommitRowBuilder:
             if all(value is None for value in values):
                 return ()
         columns = [row.modify_index for row in rows], [row.flags for row in rows], values
-        self._value_bytes_left -= _bytes_of(columns)
+        self._value_bytes_left -= _versions_size(columns)
         return columns if self._value_bytes_left >= 0 else ()
 
     def _add_catalog(self, form: int, old: Any, new: Any) -> None:
-        was, now = _names(form, old), _names(form, new)
-        if old is not None and (new is None or was[_SERVICE_NAME] != now[_SERVICE_NAME]):
+        was, now = _catalog_names(form, old), _catalog_names(form, new)
+        if old is not None and (new is None or was[_SERVICE_NAME_POSITION] != now[_SERVICE_NAME_POSITION]):
             # An instance or check that moves to another service is recorded as a deletion and a creation. That way, a
             # reader who may see only one of the two services learns nothing about the other.
             self._add_catalog_row(form, was, "delete", previous=old.status if form == CHECK else "")
@@ -196,7 +196,7 @@ class CommitRowBuilder:
         folded = fold(node), fold(service_name)
         self._add((*head, *names, status, previous, *folded, action, output, changed, services, self._actor))
 
-    def _add_named(self, form: int, table: Table[Any], old: Any, new: Any) -> None:
+    def _add_config_or_acl(self, form: int, table: Table[Any], old: Any, new: Any) -> None:
         """Add the row of a config entry or an ACL object."""
         if old is None and new is None:
             return
@@ -220,7 +220,7 @@ class CommitRowBuilder:
         )
 
 
-def _names(form: int, row: Any) -> tuple[str, ...]:
+def _catalog_names(form: int, row: Any) -> tuple[str, ...]:
     """Return the node, service ID, service name and check ID of a catalog object."""
     if row is None:
         return ()
@@ -293,7 +293,7 @@ def key_action(row: KeySetRow) -> str:
 
 def is_of_first_format(row: Row) -> bool:
     """Return whether a row was written by a release that did not record actors."""
-    return len(row) == _FIRST_LENGTHS.get(row[FORM])
+    return len(row) == _V1_ROW_LENGTHS.get(row[FORM])
 
 
 def upgrade_row(row: Row) -> Row:
@@ -326,10 +326,12 @@ def row_size(row: Row) -> int:
         return size + len(written.value) + len(previous_value)
     if form == KEYS_DELETED:
         deleted = as_keys_deleted(row)
-        return ROW_BYTES + KEY_BYTES * len(deleted.keys) + sum(map(len, deleted.keys)) + _bytes_of(deleted.previous)
+        return (
+            ROW_BYTES + KEY_BYTES * len(deleted.keys) + sum(map(len, deleted.keys)) + _versions_size(deleted.previous)
+        )
     if form & CATALOG:
-        return ROW_BYTES + sum(map(len, row[_CATALOG_TEXTS])) + sum(map(len, as_catalog(row).node_services))
-    return ROW_BYTES + sum(map(len, row[_NAMED_TEXTS])) + value_bytes_of((row,))
+        return ROW_BYTES + sum(map(len, row[_CATALOG_TEXT_COLUMNS])) + sum(map(len, as_catalog(row).node_services))
+    return ROW_BYTES + sum(map(len, row[_NAMED_TEXT_COLUMNS])) + value_bytes_of((row,))
 
 
 def value_bytes_of(rows: Sequence[Row]) -> int:
@@ -337,11 +339,11 @@ def value_bytes_of(rows: Sequence[Row]) -> int:
     total = 0
     for row in rows:
         if row[FORM] == KEY_SET:
-            if row[_VALUE] is not None:
+            if row[_VALUE_COLUMN] is not None:
                 _, _, previous_value = as_key_set(row).previous or _NO_VERSION
-                total += len(row[_VALUE]) + len(previous_value)
-        elif row[FORM] == KEYS_DELETED and row[_VERSIONS]:
-            _, _, values = row[_VERSIONS]
+                total += len(row[_VALUE_COLUMN]) + len(previous_value)
+        elif row[FORM] == KEYS_DELETED and row[_VERSIONS_COLUMN]:
+            _, _, values = row[_VERSIONS_COLUMN]
             total += sum(map(len, filter(None, values)))
         elif row[FORM] == CONFIG:
             change = as_named(row)
@@ -350,7 +352,7 @@ def value_bytes_of(rows: Sequence[Row]) -> int:
     return total
 
 
-def _bytes_of(columns: Columns) -> int:
+def _versions_size(columns: Columns) -> int:
     if not columns:
         return 0
     _, _, values = columns
@@ -373,11 +375,17 @@ def without_values(rows: Iterable[Row], keeps: KeepPredicate | None) -> list[Row
     kept = []
     for row in rows:
         if row[FORM] == KEY_SET and not (keeps and keeps(row[INDEX], row[KEY])):
-            kept.append((*row[:_VALUE], None, None, *row[_VALUE + 2 :]))  # the value and the previous version
-        elif row[FORM] == KEYS_DELETED and row[_VERSIONS]:
-            kept.append((*row[:_VERSIONS], _kept_versions(as_keys_deleted(row), keeps), *row[_VERSIONS + 1 :]))
+            kept.append(
+                (*row[:_VALUE_COLUMN], None, None, *row[_VALUE_COLUMN + 2 :])
+            )  # the value and the previous version
+        elif row[FORM] == KEYS_DELETED and row[_VERSIONS_COLUMN]:
+            kept.append(
+                (*row[:_VERSIONS_COLUMN], _kept_versions(as_keys_deleted(row), keeps), *row[_VERSIONS_COLUMN + 1 :])
+            )
         elif row[FORM] == CONFIG and keeps is None:
-            kept.append((*row[:_ENTRY], None, None, *row[_ENTRY + 2 :]))  # the entry and the previous entry
+            kept.append(
+                (*row[:_ENTRY_COLUMN], None, None, *row[_ENTRY_COLUMN + 2 :])
+            )  # the entry and the previous entry
         else:
             kept.append(row)
     return kept

@@ -54,8 +54,8 @@ from pyconsul_agent.structs.history import HIDDEN, UNKNOWN, Change, ChangesReque
 
 RANGES_MAX = 256
 """The limit on index ranges for one token. Beyond it, one range covers them all; rows are still authorized."""
-_KINDS = {form: kind for kind, form in FORMS.items()}
-_OPS = {True: ("", "delete"), False: ("", "set")}
+_KIND_BY_FORM = {form: kind for kind, form in FORMS.items()}
+_OPS_BY_DELETED = {True: ("", "delete"), False: ("", "set")}
 """Maps whether a row is a deletion to the `op` filter values that match it."""
 
 
@@ -67,15 +67,15 @@ class Selection:
 
     __slots__ = (
         "_actor",
-        "_kept",
-        "_key_level",
-        "_keys",
+        "_block_filter",
+        "_kept_values",
+        "_key_bounds",
         "_name",
         "_node",
         "_request",
+        "_required_key_level",
         "_rights",
         "_service",
-        "_wanted",
         "forms",
         "oldest_ns",
         "unattributed",
@@ -86,13 +86,13 @@ class Selection:
     ) -> None:
         self._request = request
         self._rights = rights
-        self._kept = kept
+        self._kept_values = kept
         self.oldest_ns = oldest_ns
-        self._key_level = LIST if lists and not request.key else READ
+        self._required_key_level = LIST if lists and not request.key else READ
         self._node, self._service, self._name = fold(request.node), fold(request.service), fold(request.name)
         self._actor = "" if request.actor == UNKNOWN else request.actor or None
-        self._wanted: BlockFilter | None = None
-        self._keys: tuple[bytes, bytes] | None = None
+        self._block_filter: BlockFilter | None = None
+        self._key_bounds: tuple[bytes, bytes] | None = None
         """The bounds of the keys that can match, once `wanted` has computed them."""
         self.unattributed = False
         """Whether a change was skipped only because its actor is unknown."""
@@ -140,8 +140,8 @@ class Selection:
 
     def wanted(self) -> BlockFilter:
         """Return the index conditions for the blocks that may contain a matching row."""
-        if self._wanted is None:
-            self._wanted = self._alternatives()
+        if self._block_filter is None:
+            self._block_filter = self._build_block_filter()
         request = self._request
         shared: list[Condition] = []
         if self._actor is not None:
@@ -151,19 +151,19 @@ class Selection:
             shared.append([(lookup.time_key(request.since_ns), lookup.time_key(request.until_ns or 2**63) + b"\0")])
         if request.op == "delete":
             shared.append([exact_range(lookup.DELETION)])
-        return [[*shared, *conditions] for conditions in self._wanted]
+        return [[*shared, *conditions] for conditions in self._block_filter]
 
-    def _alternatives(self) -> BlockFilter:
+    def _build_block_filter(self) -> BlockFilter:
         request, rights = self._request, self._rights
         keys: list[Condition] = []
         if request.key:
             keys.append([exact_range(lookup.KEY + request.key)])
-        elif request.prefix or rights.keys.lowest < self._key_level:
-            keys.append(_readable_ranges(lookup.KEY, rights.keys, self._key_level, request.prefix))
+        elif request.prefix or rights.keys.lowest < self._required_key_level:
+            keys.append(_readable_ranges(lookup.KEY, rights.keys, self._required_key_level, request.prefix))
         if keys and (ranges := keys[0]):
             (low, _), (_, high) = ranges[0], ranges[-1]
             if high.startswith(lookup.KEY):
-                self._keys = low.removeprefix(lookup.KEY), high.removeprefix(lookup.KEY)
+                self._key_bounds = low.removeprefix(lookup.KEY), high.removeprefix(lookup.KEY)
         catalog: list[Condition] = [
             [exact_range(letter + name)]
             for letter, name in ((lookup.SERVICE_FOLDED, self._service), (lookup.NODE_FOLDED, self._node))
@@ -189,8 +189,8 @@ class Selection:
         """Discard most rows that cannot match. This is cheaper than calling `changes` for each row."""
         forms, means = self.forms, self._selects_key
         # A key outside these bounds needs no ACL evaluation.
-        if self._keys is not None:
-            low, high = self._keys
+        if self._key_bounds is not None:
+            low, high = self._key_bounds
             rows = [row for row in rows if row[FORM] != KEY_SET or low <= row[KEY] < high]
         return [row for row in rows if row[FORM] & forms and (row[FORM] != KEY_SET or means(row[KEY]))]
 
@@ -201,11 +201,11 @@ class Selection:
             return
         if self._actor not in (None, row[ACTOR]):
             if not row[ACTOR] and not self.unattributed:
-                self.unattributed = any(self._visible(row, behind))
+                self.unattributed = any(self._visible_changes(row, behind))
             return
-        yield from self._visible(row, behind)
+        yield from self._visible_changes(row, behind)
 
-    def _visible(self, row: Row, behind: bytes) -> Iterator[Change]:
+    def _visible_changes(self, row: Row, behind: bytes) -> Iterator[Change]:
         form = row[FORM]
         if form == KEY_SET:
             if self._selects_key(row[KEY]):
@@ -215,15 +215,15 @@ class Selection:
             keys, temporary = deletion.keys, set(temporary_keys(row))
             for at in range(bisect_right(keys, behind), len(keys)):
                 if self._selects_key(keys[at]):
-                    previous = self._previous(row, keys[at], deleted_version(deletion, at))
+                    previous = self._previous_fields(row, keys[at], deleted_version(deletion, at))
                     yield Change(deleted=True, key=keys[at], was_temporary=keys[at] in temporary, **head, **previous)
         elif form & CATALOG:
             registration = as_catalog(row)
-            if self._request.op in _OPS[registration.deleted] and self._selects_catalog(registration):
+            if self._request.op in _OPS_BY_DELETED[registration.deleted] and self._selects_catalog(registration):
                 yield self._catalog_change(registration)
         else:
             named = as_named(row)
-            if self._request.op not in _OPS[named.deleted]:
+            if self._request.op not in _OPS_BY_DELETED[named.deleted]:
                 return
             if form == RESTORE and named.action == FORGET:
                 if self._selects_forget(named):
@@ -249,7 +249,7 @@ class Selection:
         return key.startswith(request.prefix) and request.key in (b"", key) and self._may_read(key)
 
     def _may_read(self, key: bytes) -> bool:
-        return self._rights.keys.level(key) >= self._key_level
+        return self._rights.keys.level(key) >= self._required_key_level
 
     def _selects_catalog(self, row: CatalogRow) -> bool:
         """Return whether the request selects this catalog row and the caller may read it."""
@@ -292,7 +292,7 @@ class Selection:
             previous_status=row.previous_status,
             output=row.output,
             fields=row.fields,
-            **self._common_fields(row, _KINDS[row.form], row.action),
+            **self._common_fields(row, _KIND_BY_FORM[row.form], row.action),
         )
 
     def _named_change(self, row: NamedRow) -> Change:
@@ -309,11 +309,11 @@ class Selection:
             value=entry if values else None,
             previous_index=previous_index,
             previous_value=previous_entry if values else None,
-            **self._common_fields(row, _KINDS[row.form], row.action),
+            **self._common_fields(row, _KIND_BY_FORM[row.form], row.action),
         )
 
     def _shows_values(self, row: Row, key: bytes) -> bool:
-        return row[TIME_NS] >= self.oldest_ns and self._kept.allows(row[INDEX], key)
+        return row[TIME_NS] >= self.oldest_ns and self._kept_values.allows(row[INDEX], key)
 
     def _key_set_change(self, row: KeySetRow) -> Change:
         has_value = row.value is not None and self._shows_values(row, row.key)
@@ -328,10 +328,10 @@ class Selection:
             value=row.value if has_value and self._request.values else None,
             previous_session=holder if holder and holder != row.session else "",
             **self._common_fields(row, "kv", key_action(row)),
-            **self._previous(row, row.key, row.previous),
+            **self._previous_fields(row, row.key, row.previous),
         )
 
-    def _previous(self, row: Row, key: bytes, version: Version | None) -> dict[str, Any]:
+    def _previous_fields(self, row: Row, key: bytes, version: Version | None) -> dict[str, Any]:
         if version is None or not self._shows_values(row, key):
             return {}
         index, flags, value = version

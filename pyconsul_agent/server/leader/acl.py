@@ -70,11 +70,11 @@ class ACLDuties:
         self._is_primary = is_primary
         self._initial_management = initial_management
         self._presented = presented
-        self._uuid = uuid
+        self._new_uuid = uuid
         self._servers = servers
         self._wall_ns = wall_ns
-        self._agreed_ns = agreed_ns
-        self._next_end = ((0, 0), 0)
+        self._agreed_time_ns = agreed_ns
+        self._next_expiration = ((0, 0), 0)
         """A version of the token table, and the earliest expiration time in that version."""
 
     # --- before anybody is answered ---------------------------------------------------------------------------------
@@ -85,8 +85,8 @@ class ACLDuties:
             later = self._presented.read_only_policy
             for builtin in (NEWER_MANAGEMENT_POLICY, READ_ONLY_POLICY) if later else (MANAGEMENT_POLICY,):
                 await self._establish_policy(builtin)
-            await self._establish_management()
-            await self._establish_anonymous()
+            await self._establish_management_token()
+            await self._establish_anonymous_token()
 
     async def _establish_policy(self, builtin: ACLPolicy) -> None:
         known = acl_reads.policy(self._store, WatchSet(), builtin.id)[1]
@@ -97,31 +97,33 @@ class ACLDuties:
         await propose(self._proposer, CommandType.ACL_POLICY_SET, ACLPolicyBatchSetRequest(policies=(row,)))
         self._log.info("Created ACL policy", policy=row.name)
 
-    async def _establish_management(self) -> None:
+    async def _establish_management_token(self) -> None:
         secret = self._initial_management
         if not secret or self._store.tables.acl_tokens.get(exact_key(secret)) is not None:
             return
         if DELETED_INITIAL_TOKENS.get(self._store.tables, secret_digest(secret)):  # compat: Consul creates it again
             self._log.warn("acl.tokens.initial_management refers to a deleted token, which will not be recreated")
             return
-        token = self._fresh(management_token(INITIAL_NAMES[self._presented.initial_management_name], secret))
+        token = self._stamp_token(management_token(INITIAL_NAMES[self._presented.initial_management_name], secret))
         if acl_reads.bootstrap_index(self._store):
-            await self._set([token])
+            await self._write_tokens([token])
         else:
             await propose(self._proposer, CommandType.ACL_BOOTSTRAP, ACLTokenBootstrapRequest(token=token))
         self._log.info("Created ACL master token from configuration")
 
-    async def _establish_anonymous(self) -> None:
+    async def _establish_anonymous_token(self) -> None:
         if self._store.tables.acl_tokens.get(exact_key(ANONYMOUS)) is None:
             token = ACLToken(accessor_id=ANONYMOUS_ID, secret_id=ANONYMOUS, description="Anonymous Token")
-            await self._set([self._fresh(token)])
+            await self._write_tokens([self._stamp_token(token)])
             self._log.info("Created ACL anonymous token")
 
-    def _fresh(self, token: ACLToken) -> ACLToken:
-        token = replace(token, accessor_id=token.accessor_id or self._uuid(), create_time=to_go_time(self._wall_ns()))
+    def _stamp_token(self, token: ACLToken) -> ACLToken:
+        token = replace(
+            token, accessor_id=token.accessor_id or self._new_uuid(), create_time=to_go_time(self._wall_ns())
+        )
         return replace(token, hash=acl.token_hash(token))
 
-    async def _set(self, tokens: Sequence[ACLToken], *, compare: bool = False) -> None:
+    async def _write_tokens(self, tokens: Sequence[ACLToken], *, compare: bool = False) -> None:
         body = ACLTokenBatchSetRequest(tokens=tuple(tokens), cas=compare, allow_missing_links=True)
         await propose(self._proposer, CommandType.ACL_TOKEN_SET, body)
 
@@ -134,7 +136,7 @@ class ACLDuties:
             await self._run_logging_errors(self._reap, "failed to reap expired ACL tokens")
             await self._run_logging_errors(self._store_server_token, "failed to store the servers' management token")
             if self._is_primary:
-                await self._run_logging_errors(self._upgrade, "failed to upgrade legacy ACL tokens")
+                await self._run_logging_errors(self._upgrade_legacy_tokens, "failed to upgrade legacy ACL tokens")
 
     async def _run_logging_errors(self, work: Callable[[], Awaitable[None]], complaint: str) -> None:
         try:
@@ -147,34 +149,34 @@ class ACLDuties:
         if SERVER_TOKEN.get(self._store.tables):
             return
         if any(not server.is_ours and presented_for_release(server.build).server_token for server in self._servers()):
-            await SERVER_TOKEN.put(self._proposer, self._uuid())
+            await SERVER_TOKEN.put(self._proposer, self._new_uuid())
 
     async def _reap(self) -> None:
         """Delete expired tokens. A secondary datacenter deletes only its local ones."""
         version = self._store.generation, self._store.index(acl.TOKENS)
-        is_known = version == self._next_end[0]
-        if is_known and self._wall_ns() < self._next_end[1]:
+        is_known = version == self._next_expiration[0]
+        if is_known and self._wall_ns() < self._next_expiration[1]:
             return
-        now_ns = self._agreed_ns()
-        if is_known and now_ns < self._next_end[1]:
+        now_ns = self._agreed_time_ns()
+        if is_known and now_ns < self._next_expiration[1]:
             return
         ends = {
             token.accessor_id: expires_ns(token)
             for token in self._store.tables.acl_tokens.lookup("ending", b"")
             if self._is_primary or token.local
         }
-        self._next_end = version, min(ends.values(), default=NEVER_NS)
+        self._next_expiration = version, min(ends.values(), default=NEVER_NS)
         ended = [accessor for accessor, end_ns in ends.items() if end_ns <= now_ns]
         for begin in range(0, len(ended), BATCH_ROWS):
             body = ACLTokenBatchDeleteRequest(token_ids=tuple(ended[begin : begin + BATCH_ROWS]))
             await propose(self._proposer, CommandType.ACL_TOKEN_DELETE, body)
 
-    async def _upgrade(self) -> None:
+    async def _upgrade_legacy_tokens(self) -> None:
         """Give legacy tokens an accessor, and link legacy management tokens to the built-in policy."""
         old = self._store.tables.acl_tokens.lookup("old", b"")[:BATCH_ROWS]
         if old:
-            await self._set([self._upgraded(token) for token in old], compare=True)
+            await self._write_tokens([self._upgraded_token(token) for token in old], compare=True)
 
-    def _upgraded(self, token: ACLToken) -> ACLToken:
+    def _upgraded_token(self, token: ACLToken) -> ACLToken:
         links = management_token("").policies if token.type == MANAGEMENT and not token.rules else token.policies
-        return self._fresh(replace(token, policies=links))
+        return self._stamp_token(replace(token, policies=links))

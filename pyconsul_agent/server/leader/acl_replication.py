@@ -127,13 +127,13 @@ class ACLReplication:
         """Create the duties. `secret` returns the replication token. Nothing is replicated until there is one."""
         self._store = store
         self._proposer = proposer
-        self._remote = remote
+        self._call_remote = remote
         self._log = log
         self._primary = primary
         self._kinds = (POLICIES, ROLES, TOKENS) if with_tokens else (POLICIES, ROLES)
         self._secret = secret
         self._wall_ns = wall_ns
-        self._running = 0
+        self._running_count = 0
         self.status = ACLReplicationStatus(
             enabled=True, source_datacenter=primary, replication_type="tokens" if with_tokens else "policies"
         )
@@ -146,7 +146,7 @@ class ACLReplication:
     async def _run(self, kind: ReplicatedKind) -> None:
         """Replicate one kind until cancelled."""
         index, failures = 0, 0
-        self._set_running(1)
+        self._adjust_running_count(1)
         try:
             while True:
                 if secret := self._secret():
@@ -162,11 +162,11 @@ class ACLReplication:
                         )
                 await sleep(backoff_s(failures, INTERVAL_S, BACKOFF_MAX_S))
         finally:
-            self._set_running(-1)
+            self._adjust_running_count(-1)
 
-    def _set_running(self, step: int) -> None:
-        self._running += step
-        self._update_status(running=self._running > 0)
+    def _adjust_running_count(self, step: int) -> None:
+        self._running_count += step
+        self._update_status(running=self._running_count > 0)
 
     def _update_status(self, **changes: Any) -> None:
         self.status = replace(self.status, **changes)
@@ -178,7 +178,7 @@ class ACLReplication:
         """Wait until the primary's index exceeds `after`, copy the differences, and return the new index."""
         # Read from the primary's leader. A lagging follower would cause rows to be deleted here, or old ones kept.
         asked = {"datacenter": self._primary, "token": secret}
-        listed = await self._remote(
+        listed = await self._call_remote(
             kind.listing, kind.listing.request(min_query_index=after, **asked, **kind.list_more)
         )
         there = {getattr(row, kind.key): row for row in getattr(listed, kind.rows) or ()}
@@ -195,7 +195,7 @@ class ACLReplication:
                 await propose(self._proposer, *kind.set(rows))
         for at in range(0, len(wanted), FETCH_ROWS):
             few = tuple(wanted[at : at + FETCH_ROWS])
-            reply = await self._remote(kind.batch, kind.batch.request(**asked, **{kind.asked: few}))
+            reply = await self._call_remote(kind.batch, kind.batch.request(**asked, **{kind.asked: few}))
             if getattr(reply, "redacted", False):
                 raise RPCError(NO_RIGHTS)
             found = getattr(reply, kind.rows) or ()

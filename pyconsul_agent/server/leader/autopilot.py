@@ -101,7 +101,7 @@ class Autopilot:
         self._config = config
         self._has_sessions = has_sessions
         self._server_states: dict[str, ServerState] = {}
-        self._errors: dict[str, str] = {}
+        self._server_errors: dict[str, str] = {}
         self._running_since = 0.0
         self._wake = asyncio.Event()
         self.on_evaluated: Callable[[], None] = lambda: None
@@ -142,12 +142,12 @@ class Autopilot:
         known = servers_by_id(self._members(), self._datacenter)
         present = [server.id for server in configuration.servers or () if server.id in known]
         leader = LeaderPosition(self._own_id, self._raft.last_term, self._raft.last_index)
-        self._errors = {}
-        answers = await asyncio.gather(*(self._stats(known[server_id]) for server_id in present))
+        self._server_errors = {}
+        answers = await asyncio.gather(*(self._fetch_stats(known[server_id]) for server_id in present))
         fetched = {id_: stats for id_, stats in zip(present, answers, strict=True) if stats is not None}
         config, before = self._config(), self._server_states
         self._server_states = evaluate_servers(
-            configuration, known, fetched, leader, config, self._now(), before, self._errors
+            configuration, known, fetched, leader, config, self._now(), before, self._server_errors
         )
         self.on_evaluated()
         return {server_id: known[server_id] for server_id in fetched}
@@ -155,13 +155,13 @@ class Autopilot:
     def _now(self) -> Moment:
         return Moment(self._clock.monotonic(), self._clock.wall_ns())
 
-    async def _stats(self, info: ServerInfo) -> RaftStats | None:
+    async def _fetch_stats(self, info: ServerInfo) -> RaftStats | None:
         if info.id == self._own_id:
             return self._own_stats()
         if info.status not in (MemberStatus.ALIVE, MemberStatus.LEAVING):
             return None
         if info.id in self._raft.foreign_servers():
-            self._errors[info.id] = FOREIGN_LOG  # its indexes may look current, but refer to a different log
+            self._server_errors[info.id] = FOREIGN_LOG  # its indexes may look current, but refer to a different log
             return None
         try:
             async with timeout(STATE_INTERVAL_S):
@@ -169,7 +169,7 @@ class Autopilot:
                 return await self._pool.call(server, STATUS_RAFT_STATS, Empty())
         except (ConsulError, TimeoutError) as error:
             words = str(error) or DEADLINE
-            self._errors[info.id] = strip_error_prefixes(str(error)) or f"no response in {STATE_INTERVAL_S:g} s"
+            self._server_errors[info.id] = strip_error_prefixes(str(error)) or f"no response in {STATE_INTERVAL_S:g} s"
             self._log.warn("Error getting server health from server", server=info.name, error=words)
             return None
 
@@ -187,7 +187,7 @@ class Autopilot:
         """
         now = self._clock.monotonic()
         for server_id in promotable_servers(self._server_states.values(), self._config(), now, self._running_since):
-            if server_id not in answered or await self._stats(answered[server_id]) is None:
+            if server_id not in answered or await self._fetch_stats(answered[server_id]) is None:
                 continue
             if not self._raft.is_replica(server_id):
                 continue
@@ -206,18 +206,18 @@ class Autopilot:
         configuration, _ = self._membership.configuration()
         known = servers_by_id(self._members(), self._datacenter)
         voters = [server.id for server in configuration.servers or () if server.suffrage == Suffrage.VOTER]
-        answers = await asyncio.gather(*(self._stats(known[voter]) for voter in voters if voter in known))
+        answers = await asyncio.gather(*(self._fetch_stats(known[voter]) for voter in voters if voter in known))
         return 2 * sum(answer is not None for answer in answers) > len(voters)
 
     async def _remove_dead(self) -> None:
         configuration, _ = self._membership.configuration()
         known = servers_by_id(self._members(), self._datacenter)
-        if self._removable(configuration, known) != Removals():
+        if self._removable_servers(configuration, known) != Removals():
             if not await self._quorum_responds():
                 return
             configuration, _ = self._membership.configuration()
             known = servers_by_id(self._members(), self._datacenter)
-        dead = self._removable(configuration, known)
+        dead = self._removable_servers(configuration, known)
         peers = {server.id for server in configuration.servers or ()}
         ids = {info.name: server_id for server_id, info in known.items()}
         for name in dead.failed_names:
@@ -231,7 +231,7 @@ class Autopilot:
                 if server_id not in peers and self._has_failed(server_id) and not self._has_sessions(info.name):
                     await self._remove_failed(info.name, server_id)
 
-    def _removable(self, configuration: Configuration, known: Mapping[str, ServerInfo]) -> Removals:
+    def _removable_servers(self, configuration: Configuration, known: Mapping[str, ServerInfo]) -> Removals:
         dead = removable_servers(configuration, known, self._config())
         return worth_removing(dead, configuration, known) if self._keeps_voters else dead
 

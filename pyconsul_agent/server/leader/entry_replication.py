@@ -68,12 +68,12 @@ class EntryReplication:
     ) -> None:
         self._store = store
         self._proposer = proposer
-        self._remote = remote
+        self._call_remote = remote
         self._config = config
         self._log = log
         self._token = token
-        self._gate = gate
-        self._refused: set[str] = set()
+        self._version_gate = gate
+        self._logged_refusals: set[str] = set()
 
     async def run(self) -> None:
         """Replicate until cancelled."""
@@ -95,8 +95,8 @@ class EntryReplication:
 
         moved = in_config_entries(self._store.tables)
         kinds = tuple(kind for kind in KINDS if kind not in LOCAL_KINDS and (moved or kind not in SINCE_1_9))
-        reply = await self._fetch(kinds, after)
-        there = config_order.by_key(self._storable(entry for entry in reply.entries or () if entry is not None))
+        reply = await self._fetch_entries(kinds, after)
+        there = config_order.by_key(self._storable_entries(entry for entry in reply.entries or () if entry is not None))
 
         def here() -> config_order.Entries:
             return config_order.by_key(
@@ -109,7 +109,7 @@ class EntryReplication:
             await asyncio.gather(*(self._propose(op, entry) for op, entry in writes))
         return reply.index
 
-    async def _fetch(self, kinds: tuple[str, ...], after: int) -> IndexedGenericConfigEntries:
+    async def _fetch_entries(self, kinds: tuple[str, ...], after: int) -> IndexedGenericConfigEntries:
         request = ConfigEntryListAllRequest(
             datacenter=self._config.primary_datacenter,
             kinds=kinds,
@@ -119,13 +119,13 @@ class EntryReplication:
             knows_header_fields=True,
         )
         try:
-            return await self._remote(CONFIG_ENTRY_LIST_ALL, request)
+            return await self._call_remote(CONFIG_ENTRY_LIST_ALL, request)
         except UnknownEntryKind:
             # Older pyconsul releases reject kinds that they do not know.
             known = tuple(kind for kind in kinds if kind in REFERENCE_KINDS)
-            return await self._remote(CONFIG_ENTRY_LIST_ALL, replace(request, kinds=known))
+            return await self._call_remote(CONFIG_ENTRY_LIST_ALL, replace(request, kinds=known))
 
-    def _storable(self, entries: Iterable[ConfigEntry]) -> list[ConfigEntry]:
+    def _storable_entries(self, entries: Iterable[ConfigEntry]) -> list[ConfigEntry]:
         """Return the entries that every local server can store.
 
         An intention that would become more permissive on an older server is changed to deny.
@@ -133,19 +133,19 @@ class EntryReplication:
         from pyconsul_agent.structs.config_effect import first_newer_part, required_feature
         from pyconsul_agent.structs.header_patterns import entry_for_earlier_agents
 
-        kept, told, self._refused = [], self._refused, set()
-        lacks_mesh_fields = self._gate.lacking_server("later_mesh_fields", "")
+        kept, told, self._logged_refusals = [], self._logged_refusals, set()
+        lacks_mesh_fields = self._version_gate.lacking_server("later_mesh_fields", "")
         for given in entries:
             entry = entry_for_earlier_agents(given) if lacks_mesh_fields else given
-            problem = (part := first_newer_part(entry)) and self._gate.refusal("later_entries", part)
+            problem = (part := first_newer_part(entry)) and self._version_gate.refusal("later_entries", part)
             if not problem and (needed := required_feature(entry)) and needed[0] != "later_entries":
-                problem = self._gate.lacking_server(*needed)
+                problem = self._version_gate.lacking_server(*needed)
             if getattr(entry, "private_key", None) == HIDDEN:
                 problem = "the replication token needs mesh:write or acl:write to read the private key"
             if not problem:
                 kept.append(entry)
                 continue
-            self._refused.add(line := f"{entry_kind(entry)}/{entry_name(entry)}: {problem}")
+            self._logged_refusals.add(line := f"{entry_kind(entry)}/{entry_name(entry)}: {problem}")
             if line not in told:
                 self._log.error("a config entry from the primary datacenter cannot be replicated in full", error=line)
             if isinstance(entry, ServiceIntentionsConfigEntry):

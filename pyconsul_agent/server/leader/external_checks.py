@@ -43,11 +43,11 @@ class UnattendedChecks:
     def __init__(self, store: Store, proposer: Proposer, gate: VersionGate, now: Callable[[], float], log: Log) -> None:
         self._store = store
         self._proposer = proposer
-        self._gate = gate
+        self._version_gate = gate
         self._now = now
         self._log = log
         self._unattended_since: dict[tuple[str, str], float] = {}
-        self._gone_since: dict[str, float] = {}
+        self._runner_gone_since: dict[str, float] = {}
 
     async def fail_unattended(self) -> None:
         """Fail checks that were unattended for `GRACE_S`, and delete old reports.
@@ -58,12 +58,16 @@ class UnattendedChecks:
         rows = await run_paced(external_checks(self._store, runners))
         unattended = {(row.node, row.check_id): row for row in rows if row.state == UNATTENDED}
         self._unattended_since = self._update_start_times(self._unattended_since, unattended)
-        self._gone_since = self._update_start_times(self._gone_since, runners.gone if runners.agents else ())
+        self._runner_gone_since = self._update_start_times(
+            self._runner_gone_since, runners.gone if runners.agents else ()
+        )
         due = [unattended[key] for key, since in self._unattended_since.items() if self._now() - since >= GRACE_S]
         try:
             for start in range(0, len(due), OPERATIONS_MAX):
                 await self._write(tuple(self._failure_ops(due[start : start + OPERATIONS_MAX])))
-            for agent in [agent for agent, since in self._gone_since.items() if self._now() - since >= REPORT_KEPT_S]:
+            for agent in [
+                agent for agent, since in self._runner_gone_since.items() if self._now() - since >= REPORT_KEPT_S
+            ]:
                 report = DirEntry(key=REPORTS + agent.encode(errors="surrogateescape"))
                 await self._write((TxnOp(kv=TxnKVOp(verb="delete", dir_ent=report)),))
         except RPCError as error:
@@ -80,7 +84,9 @@ class UnattendedChecks:
             output = NOT_RUN + check.reason
             if node is None or row is None or not is_external(node) or (row.status, row.output) == (CRITICAL, output):
                 continue
-            if not unsupported_field_error(row, self._gate, ignored=()):  # else the write would strip the definition
+            if not unsupported_field_error(
+                row, self._version_gate, ignored=()
+            ):  # else the write would strip the definition
                 self._log.warn(
                     "an external check has no agent to run it", node=row.node, check=row.check_id, reason=check.reason
                 )

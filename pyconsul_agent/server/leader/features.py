@@ -43,13 +43,13 @@ class Features:
         self._config = config
         self._log = log
         self._servers = servers
-        self._configuration = configuration
+        self._raft_configuration = configuration
 
     async def establish(self) -> None:
         """Enable the features that all servers now support. Raises RPCError."""
         for feature in self._missing_features():
             known = {server.id: presented_for_release(server.build) for server in self._servers()}
-            complete = all(server.id in known for server in self._configuration().servers or ())
+            complete = all(server.id in known for server in self._raft_configuration().servers or ())
             if complete and all(feature in self._features_of(version) for version in known.values()):
                 await self._enable(feature)
                 self._log.info("enabled a feature that all servers now support", feature=feature)
@@ -63,7 +63,7 @@ class Features:
     def servers_without_virtual_ips(self) -> list[str]:
         """Return the names of the servers that may not support virtual IPs. Unknown servers are listed by address."""
         known = {server.id: server for server in self._servers()}
-        unknown = [server.address for server in self._configuration().servers or () if server.id not in known]
+        unknown = [server.address for server in self._raft_configuration().servers or () if server.id not in known]
         return sorted(servers_lacking(known.values(), Capability.VIRTUAL_IPS) + unknown)
 
     async def enable_virtual_ips(self) -> None:

@@ -68,7 +68,7 @@ class Federation:
         self._store = store
         self._proposer = proposer
         self._blocking = blocking
-        self._remote = remote
+        self._call_remote = remote
         self._datacenters = datacenters
         self._clock = clock
         self._log = log
@@ -92,7 +92,7 @@ class Federation:
             nonlocal index
             index = await self._report_once(index)
 
-        await self._repeat(turn, "error performing anti-entropy sync of federation state")
+        await self._repeat_with_backoff(turn, "error performing anti-entropy sync of federation state")
 
     async def _report_once(self, after: int) -> int:
         """Wait for a change after index `after`, report it if the gateways differ, and return the new index."""
@@ -125,7 +125,7 @@ class Federation:
             request = FederationStateRequest(
                 datacenter=self._datacenters.primary, op=UPSERT, state=state, token=self._token()
             )
-            await self._remote(methods.FEDERATION_STATE_APPLY, request)
+            await self._call_remote(methods.FEDERATION_STATE_APPLY, request)
         self._log.info("federation state anti-entropy synced")
 
     def _all_servers_support(self) -> bool:
@@ -149,14 +149,14 @@ class Federation:
             index = await self._replicate_once(index)
             await sleep(COPY_PAUSE_S)
 
-        await self._repeat(turn, "federation state replication error (will retry if still leader)")
+        await self._repeat_with_backoff(turn, "federation state replication error (will retry if still leader)")
 
     async def _replicate_once(self, after: int) -> int:
         """Wait until the primary's index exceeds `after`, copy the differences, and return the new index."""
         request = DCSpecificRequest(
             datacenter=self._datacenters.primary, allow_stale=True, min_query_index=after, token=self._token()
         )
-        reply = await self._remote(methods.FEDERATION_STATE_LIST, request)
+        reply = await self._call_remote(methods.FEDERATION_STATE_LIST, request)
         there = {row.datacenter: row for row in reply.states or ()}
         here = {row.datacenter: row for row in system.federation_states(self._store, WatchSet())[1]}
         for name in sorted(here.keys() - there.keys()):
@@ -186,7 +186,7 @@ class Federation:
         request = FederationStateRequest(datacenter=self._datacenters.own, op=op, state=row)
         await propose(self._proposer, CommandType.FEDERATION_STATE, request)
 
-    async def _repeat(self, turn: Callable[[], Awaitable[None]], complaint: str) -> None:
+    async def _repeat_with_backoff(self, turn: Callable[[], Awaitable[None]], complaint: str) -> None:
         """Run `turn` repeatedly, with exponential backoff after consecutive failures."""
         failures = 0
         while True:
@@ -202,10 +202,10 @@ class Federation:
 def same_gateways(one: Sequence[CheckServiceNode] | None, other: Sequence[CheckServiceNode] | None) -> bool:
     """Return whether two lists of instances are equal apart from their indexes."""
     one, other = one or (), other or ()
-    return len(one) == len(other) and all(_same(mine, theirs) for mine, theirs in zip(one, other, strict=True))
+    return len(one) == len(other) and all(_same_instance(mine, theirs) for mine, theirs in zip(one, other, strict=True))
 
 
-def _same(one: CheckServiceNode, other: CheckServiceNode) -> bool:
+def _same_instance(one: CheckServiceNode, other: CheckServiceNode) -> bool:
     if one.node is None or other.node is None or one.service is None or other.service is None:
         return False
     mine, theirs = one.checks or (), other.checks or ()

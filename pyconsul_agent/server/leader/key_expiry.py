@@ -92,7 +92,7 @@ class KeyReaper:
         written = None if unapplied is None else _written_keys(unapplied)
         if written is None:
             return False
-        ops = self._deletions(key for key in due if key not in written)
+        ops = self._delete_ops(key for key in due if key not in written)
         if not ops:
             return False
         outcome: asyncio.Future[object] = asyncio.get_running_loop().create_future()
@@ -107,7 +107,7 @@ class KeyReaper:
         # After a failure, such as a lost leadership, the timers are still due and the next round tries again.
         return not isinstance(await outcome, Exception)
 
-    def _deletions(self, keys: Iterable[bytes]) -> tuple[TxnOp, ...]:
+    def _delete_ops(self, keys: Iterable[bytes]) -> tuple[TxnOp, ...]:
         ops, size = [], 0
         for key in keys:
             entry = DirEntry(key=key, modify_index=self._store.tables.kvs.rows[key].modify_index)

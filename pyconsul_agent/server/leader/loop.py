@@ -63,31 +63,31 @@ class LeaderLoop:
         self._reconciler = reconciler
         self._log = log
         self._members = members
-        self._announce = announce
-        self._establish = establish
+        self._announce_leadership = announce
+        self._establish_steps = establish
         self._duties = duties
         self._measure = measure
-        self._after_reconciling = after_reconciling
+        self._post_reconcile_duties = after_reconciling
         self._deferred_duties_due = False
         self._on_ready = on_ready
         self._on_lost = on_lost
-        self._owner = TaskOwner(log)
+        self._task_owner = TaskOwner(log)
         self._events: asyncio.Queue[MemberEvent | None] = asyncio.Queue(EVENTS_MAX)
-        self._reasserts: list[asyncio.Future[None]] = []
-        self._running = TaskOwner(log)
+        self._reassert_waiters: list[asyncio.Future[None]] = []
+        self._duty_tasks = TaskOwner(log)
         self._started_duties: dict[str, tuple[Duty, asyncio.Task[None]]] = {}
-        self._overflow = False
+        self._events_overflowed = False
         self._task: asyncio.Task[None] | None = None
         self.ready = False
         """Whether this server is the leader and is ready to serve consistent reads."""
 
     def leadership(self, is_leader: bool, term: int) -> None:
         """Start or stop the duties when raft reports that this server has gained or lost leadership."""
-        self._end()
+        self._cancel_loop()
         if is_leader:
             self._log.event("leadership_acquired")
             self._events = asyncio.Queue(EVENTS_MAX)
-            self._task = self._owner.start_task(self._leader_loop(), f"leader of term {term}")
+            self._task = self._task_owner.start_task(self._leader_loop(), f"leader of term {term}")
         else:
             self._on_lost()
             self._log.event("leadership_lost")
@@ -97,7 +97,7 @@ class LeaderLoop:
         if self._task is None:
             return
         if self._events.full():
-            self._overflow = True
+            self._events_overflowed = True
         else:
             self._events.put_nowait(event)
 
@@ -114,7 +114,7 @@ class LeaderLoop:
         if self._task is None:
             raise LeadershipLost
         done = asyncio.get_running_loop().create_future()
-        self._reasserts.append(done)
+        self._reassert_waiters.append(done)
         if not self._events.full():
             self._events.put_nowait(None)
         try:
@@ -123,27 +123,27 @@ class LeaderLoop:
         except TimeoutError:
             raise RPCError("timed out waiting to re-run leader actions") from None
 
-    def _end(self) -> None:
+    def _cancel_loop(self) -> None:
         self.ready = False
-        for done in self._reasserts:
+        for done in self._reassert_waiters:
             if not done.done():
                 done.set_exception(LeadershipLost())
-        self._reasserts.clear()
+        self._reassert_waiters.clear()
         if self._task is not None:
             self._task.cancel()
             self._task = None
 
     async def stop(self) -> None:
         """Stop the duties, and wait until they have finished."""
-        self._end()
-        await self._owner.close()
+        self._cancel_loop()
+        await self._task_owner.close()
 
     async def _leader_loop(self) -> None:
         try:
-            self._announce()
+            self._announce_leadership()
         except ValueError as error:
             self._log.error("failed to broadcast new leader event", error=str(error))
-        self._running = running = TaskOwner(self._log)
+        self._duty_tasks = running = TaskOwner(self._log)
         try:
             while True:
                 try:
@@ -159,7 +159,7 @@ class LeaderLoop:
 
     async def _establish_all(self) -> None:
         with acting_as(ESTABLISH):
-            for step in self._establish:
+            for step in self._establish_steps:
                 await step()
         self.ready = True
         self._deferred_duties_due = True
@@ -168,7 +168,7 @@ class LeaderLoop:
 
     def _start_duties(self, duties: Sequence[tuple[str, Duty]]) -> None:
         for name, duty in duties:
-            self._started_duties[name] = duty, self._running.start_task(self._supervise_duty(duty, name), name)
+            self._started_duties[name] = duty, self._duty_tasks.start_task(self._supervise_duty(duty, name), name)
 
     async def restart(self, name: str) -> None:
         """Cancel a duty and start it again. Only another duty may call this."""
@@ -180,20 +180,20 @@ class LeaderLoop:
     def _start_deferred_duties(self) -> None:
         if self._deferred_duties_due:
             self._deferred_duties_due = False
-            self._start_duties(self._after_reconciling)
+            self._start_duties(self._post_reconcile_duties)
 
     async def _reassert(self) -> None:
         """Stop the duties and establish them again if a reassert is pending, because the state has been replaced."""
-        if not self._reasserts:
+        if not self._reassert_waiters:
             return
         self.ready = False
-        await self._running.close()
+        await self._duty_tasks.close()
         await self._establish_all()
         await self._reconciler.correct_checks(self._members())
-        for done in self._reasserts:
+        for done in self._reassert_waiters:
             if not done.done():
                 done.set_result(None)
-        self._reasserts.clear()
+        self._reassert_waiters.clear()
 
     async def _supervise_duty(self, duty: Duty, name: str) -> None:
         """Run a duty, and restart it whenever it fails, because nothing else does its work."""
@@ -218,13 +218,13 @@ class LeaderLoop:
         if not self.ready:
             await self._establish_all()
         await self._reassert()
-        self._overflow = False
+        self._events_overflowed = False
         started_at = loop.time()
         await self._reconciler.reconcile_all(self._members())
         self._measure("leader.reconcile", loop.time() - started_at)
         self._start_deferred_duties()
         deadline = loop.time() + RECONCILE_INTERVAL_S
-        while not self._overflow and (left := deadline - loop.time()) > 0:
+        while not self._events_overflowed and (left := deadline - loop.time()) > 0:
             try:
                 async with timeout(left):
                     event = await self._events.get()

@@ -77,7 +77,7 @@ class Reconciler:
         self._datacenter = datacenter
         self._own_name = own_name
         self._members = members
-        self._holders: dict[str, str] = {}
+        self._names_by_raft_id: dict[str, str] = {}
         """Raft ID -> name of the member that has it. A renamed server keeps its ID; its old name lingers as left."""
         self._unknown_since: dict[bytes, float] = {}
         """The catalog nodes that gossip did not know at the last full reconcile, by folded name."""
@@ -85,12 +85,12 @@ class Reconciler:
     async def reconcile_all(self, members: Sequence[Member]) -> None:
         """Reconcile each member, then treat catalog nodes that gossip does not know as reaped."""
         living = [member for member in members if member.status in ALIVE and not self._is_refused(member)]
-        self._holders = {member.tags["id"]: member.name for member in living if member.tags.get("id")}
+        self._names_by_raft_id = {member.tags["id"]: member.name for member in living if member.tags.get("id")}
         peers = {(server.id, server.address) for server in self._membership.configuration()[0].servers or ()}
         for member in living:  # if two live members share an ID, prefer the one that raft knows
             server = parse_server(member)
             if server is not None and (server.id, rpc_address(server)) in peers:
-                self._holders[server.id] = member.name
+                self._names_by_raft_id[server.id] = member.name
         known = set()
         for member in members:
             known.add(fold(member.name))
@@ -173,7 +173,7 @@ class Reconciler:
         service = None
         if server is not None:
             self._claim_id(member, server)
-            await self._join(server)
+            await self._add_to_raft(server)
             service = server_service(member, server)
         if not self._is_registered(member, service):
             await self._register(member, service)
@@ -209,14 +209,14 @@ class Reconciler:
 
     def _claim_id(self, member: Member, server: ServerInfo) -> None:
         """Claim the server's ID. Raises ConsulError if another live server has it (a copied data directory)."""
-        holder = self._holders.setdefault(server.id, member.name)
+        holder = self._names_by_raft_id.setdefault(server.id, member.name)
         if holder != member.name:
             raise ConsulError(f"Member '{member.name}' has conflicting node ID '{server.id}' with member '{holder}'")
 
     def _release_id(self, member: Member) -> None:
         """Release a departed member's ID, because it may return under another name."""
-        if self._holders.get(member.tags.get("id", "")) == member.name:
-            del self._holders[member.tags["id"]]
+        if self._names_by_raft_id.get(member.tags.get("id", "")) == member.name:
+            del self._names_by_raft_id[member.tags["id"]]
 
     def _is_registered(self, member: Member, service: NodeService | None) -> bool:
         store = self._store()
@@ -234,7 +234,7 @@ class Reconciler:
     def _serf_check(self, node: str) -> HealthCheck | None:
         return self._store().tables.checks.get(check_key(node, SERF_CHECK))
 
-    async def _join(self, server: ServerInfo) -> None:
+    async def _add_to_raft(self, server: ServerInfo) -> None:
         """Add a server to the raft configuration as a non-voter. One that only changed its address keeps its role."""
         alive = self._live_servers() | {server.id: rpc_address(server)}
         addresses = changed_addresses(self._membership.configuration()[0], alive)
@@ -262,7 +262,7 @@ class Reconciler:
         return {
             info.id: rpc_address(info)
             for member, info in datacenter_servers(self._members(), self._datacenter)
-            if member.status in ALIVE and self._holders.get(info.id, info.name) == info.name
+            if member.status in ALIVE and self._names_by_raft_id.get(info.id, info.name) == info.name
             if not self._is_refused(member)
         }
 
@@ -307,7 +307,7 @@ class Reconciler:
             await self._deregister_node(member.name, kind)
 
     async def _remove_server(self, server: ServerInfo) -> None:
-        if self._holders.get(server.id, server.name) != server.name:
+        if self._names_by_raft_id.get(server.id, server.name) != server.name:
             return  # the server was renamed, and its ID is still in use
         configuration, _ = self._membership.configuration()
         if all(present.id != server.id for present in configuration.servers or ()):

@@ -151,7 +151,7 @@ def evaluate_servers(
     return server_states
 
 
-def _lag(stats: RaftStats, leader: LeaderPosition, config: AutopilotConfig) -> str:
+def _describe_lag(stats: RaftStats, leader: LeaderPosition, config: AutopilotConfig) -> str:
     last_contact = parse_last_contact(stats.last_contact)
     if last_contact < 0:
         return "it has never heard from the leader"
@@ -191,7 +191,7 @@ def _evaluate_server(
     node_status = _node_status(info)
     lag, awaited, evidence = "", None, None
     if stats is not None:
-        lag = _lag(stats, leader, config)
+        lag = _describe_lag(stats, leader, config)
         awaited = _next_expected_entry(stats, leader, now.monotonic, before)
         evidence = stats.evidence
     if not lag and awaited is not None and now.monotonic - awaited.since >= STALLED_S:
@@ -274,14 +274,14 @@ def failure_tolerance(servers: Iterable[ServerState]) -> int:
         return 0
     healthy = [server for server in voters if server.healthy]
     spare = len(healthy) - (len(voters) // 2 + 1)
-    return _spare_without([(link.source.id, link.target.id) for link in unproven_links(healthy)], spare)
+    return _spare_voters_without([(link.source.id, link.target.id) for link in unproven_links(healthy)], spare)
 
 
-def _spare_without(links: Sequence[tuple[str, str]], spare: int) -> int:
+def _spare_voters_without(links: Sequence[tuple[str, str]], spare: int) -> int:
     """Return the most spare voters that can remain after excluding one server from each broken link."""
     if not links or spare <= 0:
         return max(spare, 0)
-    return max(_spare_without([link for link in links if end not in link], spare - 1) for end in links[0])
+    return max(_spare_voters_without([link for link in links if end not in link], spare - 1) for end in links[0])
 
 
 def reported_healthy_ids(server_states: Mapping[str, ServerState]) -> set[str]:
@@ -385,7 +385,7 @@ def health_reply(server_states: Mapping[str, ServerState]) -> AutopilotHealthRep
 
 def state_reply(server_states: Mapping[str, ServerState]) -> AutopilotState:
     """Build the reply to `Operator.AutopilotState`."""
-    voters = sorted((server for server in server_states.values() if server.has_vote), key=cmp_to_key(_compare))
+    voters = sorted((server for server in server_states.values() if server.has_vote), key=cmp_to_key(_compare_servers))
     healthy = reported_healthy_ids(server_states)
     return AutopilotState(
         healthy=all_healthy(server_states),
@@ -421,7 +421,7 @@ def _server_state(server: ServerState, is_healthy: bool) -> AutopilotServerState
     )
 
 
-def _compare(one: ServerState, other: ServerState) -> int:
+def _compare_servers(one: ServerState, other: ServerState) -> int:
     """Order servers: the leader, then healthy ones (longest stable first), then unhealthy ones (most recent first)."""
     if LEADER in (one.role, other.role):
         return -1 if one.role == LEADER else 1

@@ -62,7 +62,7 @@ class SessionTimers:
 
     def __init__(self) -> None:
         self._deadlines: dict[str, float] = {}
-        self._heap: list[tuple[float, str]] = []
+        self._deadline_heap: list[tuple[float, str]] = []
         self.ending: set[str] = set()
         """The expired sessions whose destruction is being committed. Renewing them must not be acknowledged."""
 
@@ -78,10 +78,10 @@ class SessionTimers:
     def set(self, session_id: str, deadline: float) -> None:
         """Make a session expire at `deadline` unless it is renewed first."""
         self._deadlines[session_id] = deadline
-        heapq.heappush(self._heap, (deadline, session_id))
-        if len(self._heap) > 2 * len(self._deadlines) + 64:
-            self._heap = [(when, name) for name, when in self._deadlines.items()]
-            heapq.heapify(self._heap)
+        heapq.heappush(self._deadline_heap, (deadline, session_id))
+        if len(self._deadline_heap) > 2 * len(self._deadlines) + 64:
+            self._deadline_heap = [(when, name) for name, when in self._deadlines.items()]
+            heapq.heapify(self._deadline_heap)
 
     def has_timer(self, session_id: str) -> bool:
         """Return whether a timer is running for this session."""
@@ -100,13 +100,13 @@ class SessionTimers:
     def stop(self) -> None:
         """Drop all timers, on losing leadership."""
         self._deadlines.clear()
-        self._heap.clear()
+        self._deadline_heap.clear()
 
     def pop_expired(self, now: float) -> list[str]:
         """Remove and return the expired sessions, in order of their deadlines."""
         ended = []
-        while self._heap and self._heap[0][0] <= now:
-            deadline, session_id = heapq.heappop(self._heap)
+        while self._deadline_heap and self._deadline_heap[0][0] <= now:
+            deadline, session_id = heapq.heappop(self._deadline_heap)
             if self._deadlines.get(session_id) == deadline:
                 del self._deadlines[session_id]
                 ended.append(session_id)
@@ -114,9 +114,9 @@ class SessionTimers:
 
     def next_deadline(self) -> float | None:
         """Return when `pop_expired` should be called next, or None if there are no timers."""
-        while self._heap and self._deadlines.get(self._heap[0][1]) != self._heap[0][0]:
-            heapq.heappop(self._heap)
-        return self._heap[0][0] if self._heap else None
+        while self._deadline_heap and self._deadlines.get(self._deadline_heap[0][1]) != self._deadline_heap[0][0]:
+            heapq.heappop(self._deadline_heap)
+        return self._deadline_heap[0][0] if self._deadline_heap else None
 
 
 class SessionExpiry:
@@ -143,12 +143,12 @@ class SessionExpiry:
         self._timers = timers
         self._now = now
         self._log = log
-        self._tries: dict[str, int] = {}
+        self._destroy_attempts: dict[str, int] = {}
 
     async def run(self) -> None:
         """Restart all timers, then serve until cancelled (loss of leadership)."""
         self._timers.restart(self._store.tables.sessions.scan(), self._now())
-        self._tries.clear()
+        self._destroy_attempts.clear()
         try:
             while True:
                 deadline = self._timers.next_deadline()
@@ -164,7 +164,7 @@ class SessionExpiry:
     async def _destroy(self, session_id: str) -> None:
         row = self._store.tables.sessions.get(row_id(session_id))
         if row is None:
-            self._tries.pop(session_id, None)
+            self._destroy_attempts.pop(session_id, None)
             return
         request = SessionRequest(op="destroy", session=Session(id=session_id))
         started_at = self._now()
@@ -173,11 +173,11 @@ class SessionExpiry:
             await propose(self._proposer, CommandType.SESSION, request)
             self._measure("session_ttl.invalidate", self._now() - started_at)
         except RPCError as error:
-            tries = self._tries[session_id] = self._tries.get(session_id, 0) + 1
+            tries = self._destroy_attempts[session_id] = self._destroy_attempts.get(session_id, 0) + 1
             self._log.error("Invalidation failed", error=str(error), session=session_id, tries=tries)
             if tries < DESTROY_TRIES:
                 self._timers.set(session_id, self._now() + backoff_s(tries - 1, RETRY_BASE_S))
                 return
         finally:
             self._timers.ending.discard(session_id)
-        self._tries.pop(session_id, None)
+        self._destroy_attempts.pop(session_id, None)

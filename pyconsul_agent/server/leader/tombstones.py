@@ -35,25 +35,25 @@ class TombstoneTimer:
     def __init__(self, ttl_s: float = TTL_S, granularity_s: float = GRANULARITY_S) -> None:
         self._ttl_s = ttl_s
         self._granularity_s = granularity_s
-        self._bins: dict[int, int] = {}
-        self._hinted = 0
+        self._expiry_bins: dict[int, int] = {}
+        self._last_hinted_index = 0
 
     def hint(self, index: int, now: float) -> None:
         """Record that a tombstone was created at `index`. Repeating an index has no effect."""
-        if index <= self._hinted:
+        if index <= self._last_hinted_index:
             return
-        self._hinted = index
+        self._last_hinted_index = index
         place = math.ceil((now + self._ttl_s) / self._granularity_s)
-        self._bins[place] = max(index, self._bins.get(place, 0))
+        self._expiry_bins[place] = max(index, self._expiry_bins.get(place, 0))
 
     def expired(self, now: float) -> int | None:
         """Remove the bins that are due, and return the highest index that may be reaped now, or None."""
-        due = [place for place in self._bins if place * self._granularity_s <= now]
-        return max((self._bins.pop(place) for place in due), default=None)
+        due = [place for place in self._expiry_bins if place * self._granularity_s <= now]
+        return max((self._expiry_bins.pop(place) for place in due), default=None)
 
     def next_deadline(self) -> float | None:
         """Return when `expired` should be called next, or None if nothing is pending."""
-        return min(self._bins) * self._granularity_s if self._bins else None
+        return min(self._expiry_bins) * self._granularity_s if self._expiry_bins else None
 
 
 class TombstoneReaper:
@@ -78,12 +78,12 @@ class TombstoneReaper:
         timer = TombstoneTimer()
         while True:
             timer.hint(self._store.index(TOMBSTONES), self._now())
-            await self._pause(timer.next_deadline())
+            await self._wait_for_tombstone(timer.next_deadline())
             index = timer.expired(self._now())
             if index is not None:
                 await self._reap(index)
 
-    async def _pause(self, deadline: float | None) -> None:
+    async def _wait_for_tombstone(self, deadline: float | None) -> None:
         """Wait until a tombstone is created, or until `deadline`."""
         changed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 

@@ -54,16 +54,16 @@ class TransparentMode:
     async def run(self) -> None:
         """Wait until transparent mode is first used, then assign every service a virtual IP. Raises RPCError."""
         while not virtual_ip.is_transparent_mode_used(self._store.tables):
-            await self._next_change()
+            await self._wait_for_change()
             await sleep(SCAN_PAUSE_S)
         if not virtual_ip.is_on(self._store.tables):
-            await self._enable()
+            await self._enable_virtual_ips()
             if self._store.tables.imported_services.rows:
                 await self._reimport()
         await self._assign_instance_ips()
         await self._assign_entry_ips()
 
-    async def _next_change(self) -> None:
+    async def _wait_for_change(self) -> None:
         changed = asyncio.Event()
         watch = WatchSet()
         watch.table(SERVICES)
@@ -76,7 +76,7 @@ class TransparentMode:
         finally:
             self._store.watchers.unregister(token)
 
-    async def _enable(self) -> None:
+    async def _enable_virtual_ips(self) -> None:
         """Wait until every server can apply virtual IPs, and enable them if transparent mode is still in use."""
         reported: list[str] = []
         while True:

@@ -102,7 +102,7 @@ class Channel:
         if problem is None:
             if incident is not None and not incident.resolved_at:
                 self.standstill = replace(
-                    incident, resolved_at=self._time(), resolution="The cluster has a working leader again."
+                    incident, resolved_at=self._timestamp_ago(), resolution="The cluster has a working leader again."
                 )
         elif incident is None and is_reporter and lasted_s >= max(self.receiver.after_s, WRITE_OUTAGE_S_MIN):
             self.standstill = self._new_incident(problem, lasted_s)
@@ -128,7 +128,7 @@ class Channel:
             if not self._episodes.is_resolved(stored.key, self._now()):
                 return incident
             resolution = describe_resolution(stored, self._detections, self._sender.store)
-            return replace(incident, resolved_at=self._time(), resolution=resolution)
+            return replace(incident, resolved_at=self._timestamp_ago(), resolution=resolution)
         if is_worse(current.severity, stored.severity):
             return replace(incident, problem=current)
         if stored.down is None:  # 0.4.0 did not store which services were down
@@ -142,13 +142,13 @@ class Channel:
     def _incidents(self) -> list[Incident]:
         return self._table.for_receiver(self.receiver)
 
-    def _incident(self, incident_id: str) -> Incident | None:
+    def _find_incident(self, incident_id: str) -> Incident | None:
         return next((incident for incident in self._incidents() if incident.id == incident_id), None)
 
     def _new_incident(self, problem: Problem, age_s: float = 0.0) -> Incident:
-        return Incident(id=self._sender.env.uuid(), problem=problem, since=self._time(age_s))
+        return Incident(id=self._sender.env.uuid(), problem=problem, since=self._timestamp_ago(age_s))
 
-    def _time(self, ago_s: float = 0.0) -> str:
+    def _timestamp_ago(self, ago_s: float = 0.0) -> str:
         return format_time(GoTime(int(self._sender.env.clock.wall_ns() / 1e9 - ago_s)))
 
     # --- delivery -----------------------------------------------------------------------------------------------------
@@ -212,7 +212,7 @@ class Channel:
         async with self._write_lock:
             if sent.waiting_status == RESOLVED:
                 await self._table.delete(sent)
-            elif (stored := self._incident(sent.id)) is not None:
+            elif (stored := self._find_incident(sent.id)) is not None:
                 await self._table.put(self.receiver, delivered(stored))
 
 

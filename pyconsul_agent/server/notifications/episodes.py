@@ -85,7 +85,7 @@ class Episodes:
             if not episode.instances:
                 episode.bad_since = now
             earlier_output = episode.detection.output if episode.instances else ""
-            episode.detection, episode.good_since = _with_output(detection, earlier_output), None
+            episode.detection, episode.good_since = _with_previous_output(detection, earlier_output), None
         open_keys = set()
         for problem in reported:
             open_keys.add(problem.key)
@@ -97,7 +97,7 @@ class Episodes:
             if key not in current:
                 if episode.has_incident and (key in present or key in unproven):
                     episode.good_since = now
-                self._age(key, episode, now)
+                self._age_episode(key, episode, now)
             episode.is_due &= not episode.has_incident
 
     def due(self) -> Iterator[Episode]:
@@ -150,7 +150,7 @@ class Episodes:
             timers.update({name: Timer(now, now) for name in failing - timers.keys()})
             episode.is_due |= any(timer.has_lasted(self.after_s) for timer in timers.values())
 
-    def _age(self, key: Key, episode: Episode, now: float) -> None:
+    def _age_episode(self, key: Key, episode: Episode, now: float) -> None:
         if episode.good_since is None:
             episode.good_since = now
         good_s = now - episode.good_since
@@ -160,7 +160,7 @@ class Episodes:
             del self._episodes[key]
 
 
-def _with_output(detection: Detection, earlier: str) -> Detection:
+def _with_previous_output(detection: Detection, earlier: str) -> Detection:
     """Keep the reason of a crash loop, whose message may be due before the newest instance has been checked."""
     if detection.output or not earlier:
         return detection

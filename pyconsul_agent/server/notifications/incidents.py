@@ -37,14 +37,14 @@ class IncidentTable:
         self._store = store
         self._proposer = proposer
         self._receivers: Sequence[Receiver] = ()
-        self._version: tuple[int, int] | None = None
-        self._decoded: dict[str, Incident] = {}
+        self._metadata_version: tuple[int, int] | None = None
+        self._decoded_incidents: dict[str, Incident] = {}
         self._row_ids: dict[str, str] = {}
         self._by_receiver: dict[Receiver | None, list[Incident]] = {}
 
     def set_receivers(self, receivers: Sequence[Receiver]) -> None:
         """Replace the list of receivers."""
-        self._receivers, self._version = receivers, None
+        self._receivers, self._metadata_version = receivers, None
 
     def for_receiver(self, receiver: Receiver | None) -> list[Incident]:
         """Return a receiver's incidents, the oldest first. Those of None belong to no configured receiver."""
@@ -64,12 +64,14 @@ class IncidentTable:
             await INCIDENTS.delete(self._proposer, row_id)
 
     def _read(self) -> None:
-        if (version := metadata_version(self._store)) == self._version:
+        if (version := metadata_version(self._store)) == self._metadata_version:
             return
-        known, self._version = self._decoded, version
-        self._decoded, self._row_ids, self._by_receiver = {}, {}, {}
+        known, self._metadata_version = self._decoded_incidents, version
+        self._decoded_incidents, self._row_ids, self._by_receiver = {}, {}, {}
         for entry in sorted(INCIDENTS.entries(self._store.tables), key=lambda entry: entry.create_index):
-            incident = self._decoded[entry.value] = known.get(entry.value) or INCIDENTS.codec.decode(entry.value)
+            incident = self._decoded_incidents[entry.value] = known.get(entry.value) or INCIDENTS.codec.decode(
+                entry.value
+            )
             row_id = self._row_ids[incident.id] = entry.key.removeprefix(INCIDENTS.prefix)
             owner = find_receiver(self._receivers, incident.receiver_name, row_id.partition("/")[0], incident.url_id)
             self._by_receiver.setdefault(owner, []).append(incident)
@@ -86,24 +88,24 @@ class IncidentFile:
         self._worker = env.blocking.worker("incident file")
         self._log = log
         self._path = f"{data_dir}/{FILE_NAME}"
-        self._saved: Mapping[str, Incident] = {}
+        self._saved_incidents: Mapping[str, Incident] = {}
 
     async def load(self) -> Mapping[str, Incident]:
         """Return the incidents of the previous run, by the `settings_id` of their receivers."""
         try:
             content = await self._env.blocking(lambda: self._env.files.read(self._path))
-            self._saved = FILE_CODEC.decode(content.decode(errors="replace")).incidents or {}
+            self._saved_incidents = FILE_CODEC.decode(content.decode(errors="replace")).incidents or {}
         except FileNotFoundError:
             return {}
         except (OSError, ValueError) as error:
             self._log.warn("failed to read the open incidents", path=self._path, error=str(error))
-        return self._saved
+        return self._saved_incidents
 
     async def save(self, incidents: Mapping[str, Incident]) -> None:
         """Replace the incidents, if they have changed."""
-        if incidents == self._saved:
+        if incidents == self._saved_incidents:
             return
-        self._saved, content = incidents, FILE_CODEC.encode(LocalIncidents(incidents=incidents)).encode()
+        self._saved_incidents, content = incidents, FILE_CODEC.encode(LocalIncidents(incidents=incidents)).encode()
         try:
             await self._worker(lambda: self._env.files.write_atomic(self._path, content))
         except OSError as error:

@@ -53,30 +53,30 @@ class FatalErrorNotifier:
             was_stable = self._env.clock.monotonic() - self._started_at >= STABLE_S
             if not was_stable and wall_s % WINDOW_PERIOD_S >= WINDOW_S:
                 return
-        incident = self._incident(incident_id, wall_s, f": {reason[:REASON_CHARACTERS_MAX]}")
-        if not await self._post(FIRING, incident) and self._data_dir:
+        incident = self._build_incident(incident_id, wall_s, f": {reason[:REASON_CHARACTERS_MAX]}")
+        if not await self._post_to_receivers(FIRING, incident) and self._data_dir:
             await self._remove_marker(path)  # the next crash tries again
 
     async def resolve(self, has_leader: Callable[[], bool]) -> None:
         """Wait until this server has run for some time, and then resolve the incident of its last fatal error."""
         await sleep(STABLE_S)
         try:
-            names = await self._env.blocking(self._markers) if self._data_dir else ()
+            names = await self._env.blocking(self._marker_files) if self._data_dir else ()
         except OSError as error:
             self._sender.log.warn("failed to look for a reported fatal error", error=str(error))
             return
         for name in names:
             _, wall_s, incident_id = name.split(".")
             incident = replace(
-                self._incident(incident_id, int(wall_s), "."),
+                self._build_incident(incident_id, int(wall_s), "."),
                 resolved_at=format_time(GoTime(self._env.clock.wall_ns() // 10**9)),
                 resolution=f"The server {self._sender.name} is running again.",
             )
-            while not (has_leader() and await self._post(RESOLVED, incident)):
+            while not (has_leader() and await self._post_to_receivers(RESOLVED, incident)):
                 await sleep(RETRY_S)
             await self._remove_marker(f"{self._data_dir}/{name}")
 
-    def _incident(self, incident_id: str, wall_s: int, ending: str) -> Incident:
+    def _build_incident(self, incident_id: str, wall_s: int, ending: str) -> Incident:
         name = self._sender.name
         problem = Problem(
             kind=FINDING,
@@ -88,7 +88,7 @@ class FatalErrorNotifier:
         )
         return Incident(id=incident_id, problem=problem, since=format_time(GoTime(wall_s)))
 
-    async def _post(self, status: str, incident: Incident) -> bool:
+    async def _post_to_receivers(self, status: str, incident: Incident) -> bool:
         """Send a message to all receivers, and return whether any accepted it."""
         sender, accepted = self._sender, []
 
@@ -105,12 +105,12 @@ class FatalErrorNotifier:
         await run_all([post(receiver) for receiver in self._receivers()])
         return bool(accepted)
 
-    def _markers(self) -> list[str]:
+    def _marker_files(self) -> list[str]:
         return [name for name in self._env.files.list_dir(self._data_dir) if MARKER.fullmatch(name)]
 
     def _create_marker(self, path: str) -> bool:
         """Create the file, and return True, unless there already is one. Raises OSError."""
-        if self._markers():
+        if self._marker_files():
             return False
         self._env.files.append(path, b"")
         return True

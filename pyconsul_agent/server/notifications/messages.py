@@ -24,7 +24,7 @@ Discord's Slack-compatible endpoint allows 2,000 characters, and ntfy turns a bo
 COMBINED_DETAIL_CHARACTERS = 120
 JSON_TYPE = ("Content-Type", "application/json")
 ZERO_WIDTH_SPACE = "\u200b"
-_TRIGGERS = patterns.pattern(r"[@#\]]|:(?=//)|\.(?=[^\W\d_])")
+_MARKUP_TRIGGERS = patterns.pattern(r"[@#\]]|:(?=//)|\.(?=[^\W\d_])")
 """Matches the characters that start a mention, a channel, a Markdown link, a URL or a top-level domain."""
 
 
@@ -38,7 +38,7 @@ class Message(Record):
 def render(form: str, status: str, incident: Incident, *, datacenter: str, sender: str) -> Message:
     """Return the message about an incident. `status` is `FIRING`, `RESOLVED` or `TEST`."""
     problem = incident.problem
-    word, summary, details = _content(status, incident)
+    word, summary, details = _message_parts(status, incident)
     message_id = _message_id(status, incident)
     if form == "json":
         document = {
@@ -58,7 +58,7 @@ def render(form: str, status: str, incident: Incident, *, datacenter: str, sende
             "Sender": sender,
         }
         return Message((("Idempotency-Key", message_id), JSON_TYPE), json.dumps(document).encode())
-    text = _escaped(form, [f"{word.upper()} in {datacenter}: {summary}", *details])
+    text = _escape_lines(form, [f"{word.upper()} in {datacenter}: {summary}", *details])
     footer = f"\nSince {incident.since}, incident {incident.id}"
     return _text_message(form, word, message_id, _truncate(text, TEXT_BYTES_MAX[form]) + footer)
 
@@ -69,12 +69,12 @@ def render_waiting(form: str, waiting: Sequence[Incident], *, datacenter: str, s
     parts: list[str] = []
     size = 0
     for incident in waiting if form != "json" else ():
-        word, summary, details = _content(incident.waiting_status, incident)
+        word, summary, details = _message_parts(incident.waiting_status, incident)
         lines = [f"{word.upper()} in {datacenter}: {summary}"]
         if incident.waiting_status == FIRING:
             lines += [f"  {detail[:COMBINED_DETAIL_CHARACTERS]}" for detail in incident.problem.details[:1]]
             lines += [f"  {details[-1]}"] if incident.problem.action else []
-        part = _escaped(form, lines)
+        part = _escape_lines(form, lines)
         size += len(part.encode()) + 1
         if size > TEXT_BYTES_MAX[form]:
             break
@@ -83,10 +83,10 @@ def render_waiting(form: str, waiting: Sequence[Incident], *, datacenter: str, s
         return render(form, first.waiting_status, first, datacenter=datacenter, sender=sender), 1
     ids = " ".join(_message_id(incident.waiting_status, incident) for incident in waiting[: len(parts)])
     message_id = hashlib.sha256(ids.encode()).hexdigest()[:32]
-    return _text_message(form, _content(first.waiting_status, first)[0], message_id, "\n".join(parts)), len(parts)
+    return _text_message(form, _message_parts(first.waiting_status, first)[0], message_id, "\n".join(parts)), len(parts)
 
 
-def _content(status: str, incident: Incident) -> tuple[str, str, list[str]]:
+def _message_parts(status: str, incident: Incident) -> tuple[str, str, list[str]]:
     """Return the word for a message's status or severity, its summary, and its details."""
     problem = incident.problem
     if status == RESOLVED:
@@ -112,14 +112,14 @@ def _text_message(form: str, word: str, message_id: str, text: str) -> Message:
     return Message(headers, text.encode())
 
 
-def _escaped(form: str, lines: Sequence[str]) -> str:
+def _escape_lines(form: str, lines: Sequence[str]) -> str:
     text = "\n".join(map(_neutralize_markup, lines))
     return text.replace("&", "&amp;").replace("<", "&lt;").replace(">", "&gt;") if form == "slack" else text
 
 
 def _neutralize_markup(line: str) -> str:
     printable = "".join(character if character.isprintable() else " " for character in line)
-    return _TRIGGERS.sub(rf"\g<0>{ZERO_WIDTH_SPACE}", printable)
+    return _MARKUP_TRIGGERS.sub(rf"\g<0>{ZERO_WIDTH_SPACE}", printable)
 
 
 def _truncate(text: str, bytes_max: int) -> str:

@@ -44,11 +44,11 @@ class Notifier:
         self._sources = sources
         self._table = IncidentTable(sender.store, raft)
         self._tasks = TaskOwner(sender.log)
-        self._channels: dict[Channel, asyncio.Task[None]] = {}
-        self._recording: asyncio.Task[None] | None = None
+        self._channel_tasks: dict[Channel, asyncio.Task[None]] = {}
+        self._record_task: asyncio.Task[None] | None = None
         self._write_outage_s = 0.0
         self._observed_at = self._orphans_since = self._now()
-        self._tasks.start(self._track(), "notification tracking")
+        self._tasks.start(self._track_problems(), "notification tracking")
         if data_dir:
             self._tasks.start(
                 self._persist_write_outages(IncidentFile(sender.env, sender.log, data_dir)), "incident file"
@@ -59,18 +59,18 @@ class Notifier:
         unassigned = list({(receiver.name, receiver.settings_id): receiver for receiver in receivers}.values())
         self._table.set_receivers(tuple(unassigned))
         by_label = {}
-        for channel in list(self._channels):
+        for channel in list(self._channel_tasks):
             former = channel.receiver
             if edited := find_receiver(unassigned, former.name, former.settings_id, former.url_id):
                 unassigned.remove(edited)
                 channel.set_receiver(edited)
-                by_label[edited.label] = channel, self._channels[channel]
+                by_label[edited.label] = channel, self._channel_tasks[channel]
             else:
-                self._channels[channel].cancel()
+                self._channel_tasks[channel].cancel()
         for receiver in unassigned:
             channel = Channel(receiver, self._sender, self._table)
             by_label[receiver.label] = channel, self._tasks.start_task(channel.deliver(), "notification delivery")
-        self._channels = dict(by_label[receiver.label] for receiver in receivers if receiver.label in by_label)
+        self._channel_tasks = dict(by_label[receiver.label] for receiver in receivers if receiver.label in by_label)
 
     async def close(self) -> None:
         """Stop tracking and sending."""
@@ -78,18 +78,18 @@ class Notifier:
 
     def listed_services(self) -> list[str]:
         """Return the services that a receiver names."""
-        return [name for channel in self._channels for name in channel.receiver.services]
+        return [name for channel in self._channel_tasks for name in channel.receiver.services]
 
     def failing_receivers(self) -> dict[str, str]:
         """Return the receivers that have not accepted a waiting message, with the errors."""
-        return {channel.receiver.label: channel.error for channel in self._channels if channel.error}
+        return {channel.receiver.label: channel.error for channel in self._channel_tasks if channel.error}
 
     async def test(self) -> tuple[ReceiverResult, ...]:
         """Send a test message to every receiver, whatever its filters."""
         problem = Problem(kind=TEST, name=TEST, summary=f"This is a test message from the leader {self._sender.name}.")
-        return tuple(await asyncio.gather(*(_send_test(channel, problem) for channel in self._channels)))
+        return tuple(await asyncio.gather(*(_send_test(channel, problem) for channel in self._channel_tasks)))
 
-    async def _track(self) -> None:
+    async def _track_problems(self) -> None:
         raft = self._raft
         while True:
             await sleep(INTERVAL_S)
@@ -100,14 +100,14 @@ class Notifier:
                 continue
             problems, excused = self._sources.problems()
             detections = with_findings(problems, findings, excused)
-            for channel in self._channels:
+            for channel in self._channel_tasks:
                 channel.observe(detections, findings)
             if not self._sender.is_leading():
                 self._orphans_since = self._now()
-            elif self._recording is None or self._recording.done():
+            elif self._record_task is None or self._record_task.done():
                 # Record in a separate task, so that stalled commits do not stop the timers. Only one such task runs at
                 # a time, because a second would duplicate the incidents that the first is still committing.
-                self._recording = self._tasks.start_task(self._record(), "notification incidents")
+                self._record_task = self._tasks.start_task(self._record_incidents(), "notification incidents")
 
     def _track_write_outage(self, findings: Sequence[Finding]) -> None:
         """Track the problems that cannot be stored as incidents: a missing leader, and a leader that cannot commit."""
@@ -119,20 +119,20 @@ class Notifier:
         self._write_outage_s = 0.0 if problem is None else self._write_outage_s + step_s
         if problem is None and not self._raft.has_caught_up:  # a restarted server has seen no commit yet
             return
-        for channel in self._channels:
+        for channel in self._channel_tasks:
             channel.track_write_outage(problem, self._write_outage_s, is_reporter=is_reporter)
 
     async def _persist_write_outages(self, file: IncidentFile) -> None:
         """Resume the incidents that this server reported before it restarted, and then save each change."""
         for settings_id, incident in (await file.load()).items():
-            channels = {channel.receiver: channel for channel in self._channels if channel.standstill is None}
+            channels = {channel.receiver: channel for channel in self._channel_tasks if channel.standstill is None}
             if receiver := find_receiver(list(channels), incident.receiver_name, settings_id, incident.url_id):
                 channels[receiver].standstill = incident
         while True:
             await sleep(INTERVAL_S)
             incidents = {
                 channel.receiver.settings_id: channel.standstill.owned_by(channel.receiver)
-                for channel in self._channels
+                for channel in self._channel_tasks
                 if channel.standstill is not None
             }
             await file.save(incidents)
@@ -146,9 +146,9 @@ class Notifier:
             if member.tags.get("role") == ROLE_SERVER
         )
 
-    async def _record(self) -> None:
+    async def _record_incidents(self) -> None:
         try:
-            for channel in list(self._channels):
+            for channel in list(self._channel_tasks):
                 await channel.record()
             await self._delete_orphans()
         except ConsulError as error:

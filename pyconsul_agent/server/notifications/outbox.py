@@ -18,7 +18,7 @@ class Outbox:
     """The order of messages, and the delay after a failed delivery."""
 
     def __init__(self) -> None:
-        self._failures: Counter[str] = Counter()
+        self._failure_counts: Counter[str] = Counter()
         """How often each incident has led a failed message since the last delivery."""
         self._failed_in_a_row = 0
         self._sends_singly = False
@@ -28,23 +28,27 @@ class Outbox:
 
         One that the receiver has refused goes behind the others, so that it cannot block them.
         """
-        self._failures = Counter({incident.id: self._failures[incident.id] for incident in waiting})
+        self._failure_counts = Counter({incident.id: self._failure_counts[incident.id] for incident in waiting})
 
         def rank(incident: Incident) -> tuple[int, bool, bool]:
             is_firing = incident.waiting_status == FIRING
-            return self._failures[incident.id], not (is_firing and incident.problem.severity == CRITICAL), not is_firing
+            return (
+                self._failure_counts[incident.id],
+                not (is_firing and incident.problem.severity == CRITICAL),
+                not is_firing,
+            )
 
         return sorted(waiting, key=rank)[: 1 if self._sends_singly else None]
 
     def record_delivery(self) -> None:
         """Note that the receiver has accepted a message."""
-        self._failures.clear()
+        self._failure_counts.clear()
         self._failed_in_a_row, self._sends_singly = 0, False
 
     def record_failure(self, first: Incident, error: DeliveryError) -> float:
         """Note a failed message that began with `first`, and return the seconds to wait."""
         if error.status != TOO_MANY_REQUESTS and not error.retry_after_s:
-            self._failures[first.id] += 1
+            self._failure_counts[first.id] += 1
             self._sends_singly = 400 <= error.status < 500
         self._failed_in_a_row += 1
         return backoff_s(self._failed_in_a_row - 1, RETRY_S, RETRY_S_MAX)

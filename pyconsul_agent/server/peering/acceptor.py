@@ -46,7 +46,7 @@ class Acceptor:
         streams = self._streams()
         if streams is None:
             raise GRPCError(Status.FAILED_PRECONDITION, "cannot establish a peering stream on a follower node")
-        opened = await _first_message(receive)
+        opened = await _receive_open_message(receive)
         peering = self._rows.with_id(opened.peer_id)
         try:
             if peering is None or peering.has_ended:
@@ -88,7 +88,7 @@ class Acceptor:
         raise GRPCError(Status.INVALID_ARGUMENT, "the peer does not have this peering: establish it with a new token")
 
 
-async def _first_message(receive: Receive) -> Open:
+async def _receive_open_message(receive: Receive) -> Open:
     try:
         async with timeout(OPEN_TIMEOUT_S):
             opened = STREAM_MESSAGE.decode(await receive() or b"").open

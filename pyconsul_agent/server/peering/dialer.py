@@ -91,7 +91,7 @@ async def _first_reply(
         except GRPCError as error:
             raise DialFailed(address, error.text, error.status) from None
         except (ConsulError, OSError, ValueError) as error:
-            raise DialFailed(address, _cause_of(error)) from None
+            raise DialFailed(address, _error_cause(error)) from None
         if reply is None:
             raise DialFailed(address, "the server closed the call without a response")
         yield call, reply
@@ -107,7 +107,7 @@ def _context(peering: Peering) -> ssl.SSLContext:
     return context
 
 
-def _cause_of(error: Exception) -> str:
+def _error_cause(error: Exception) -> str:
     """Return an error's message without the address prefix that the network layer adds."""
     text = tls_reason(error) if isinstance(error, OSError) else str(error)
     if "expired or is not yet valid" in text:

@@ -50,7 +50,7 @@ class Exporter:
     ) -> None:
         self.names: tuple[str, ...] = ()
         """The exported services."""
-        self._oversized: dict[str, str] = {}
+        self._oversize_problems: dict[str, str] = {}
         """The problem of each exported service that is too large to send, or that has such an instance."""
         self._store = store
         self._datacenter = datacenter
@@ -58,8 +58,8 @@ class Exporter:
         self._peer = peer.lower()
         self._stream = stream
         self._wake = wake
-        self._watchers: dict[Key, int] = {}
-        self._proxies: set[str] = set()
+        self._watch_tokens: dict[Key, int] = {}
+        self._proxy_names: set[str] = set()
         """The names under which the exported services are offered to the peer's mesh."""
         self._has_gateways = False
         for type_url in (BUNDLE, ADDRESSES, SERVICE_LIST):
@@ -67,7 +67,7 @@ class Exporter:
 
     def close(self) -> None:
         """Stop following the store."""
-        for key in list(self._watchers):
+        for key in list(self._watch_tokens):
             self._unwatch(key)
 
     async def publish(self, key: Key) -> None:
@@ -83,13 +83,13 @@ class Exporter:
             if (bundle := own_bundle(store)) is not None:
                 self._stream.publish(key, TRUST_BUNDLE.encode(bundle))
         elif type_url == SERVICE_LIST:
-            self._set_names(exports(store, watch, with_chains=True)[1].get(self._peer, set()))
+            self._set_exported_names(exports(store, watch, with_chains=True)[1].get(self._peer, set()))
             self._note_gateways(has_gateways=bool(mesh_gateways(store, watch)))
             self._watch(key, watch)
             self._stream.publish(key, NAMES.encode(Names(names=self.names)))
         else:
-            rows = self._proxies_of(name) if name in self._proxies else self._instances_of(name)
-            self._publish_instances(name, await run_paced(_encoded(rows)))
+            rows = self._proxies_of(name) if name in self._proxy_names else self._instances_of(name)
+            self._publish_instances(name, await run_paced(_encode_instances(rows)))
 
     def _publish_instances(self, name: str, encoded: list[bytes]) -> None:
         kept, problem = without_oversized(encoded, name)
@@ -99,14 +99,14 @@ class Exporter:
         else:
             self._stream.publish((SERVICE, name), payload)
         if problem is None:
-            self._oversized.pop(name, None)
+            self._oversize_problems.pop(name, None)
         else:
-            self._oversized[name] = problem
+            self._oversize_problems[name] = problem
 
     def problem(self) -> str | None:
         """Return the reason why an export is not reaching the peer, or None."""
-        if self._oversized:
-            return self._oversized[min(self._oversized)]
+        if self._oversize_problems:
+            return self._oversize_problems[min(self._oversize_problems)]
         for (_, name), reason in self._stream.refused.items():
             return f"the peer failed to store {quote(name) if name else 'an update'}: {quote(reason[:200])}"
         return None
@@ -135,38 +135,38 @@ class Exporter:
     def _note_gateways(self, *, has_gateways: bool) -> None:
         if has_gateways != self._has_gateways:
             self._has_gateways = has_gateways
-            for name in sorted(self._proxies):
+            for name in sorted(self._proxy_names):
                 self._stream.mark((SERVICE, name))
 
-    def _set_names(self, names: set[str]) -> None:
+    def _set_exported_names(self, names: set[str]) -> None:
         proxies = {name + SIDECAR_SUFFIX for name in names}
-        before, after = {*self.names, *self._proxies}, names | proxies
+        before, after = {*self.names, *self._proxy_names}, names | proxies
         for name in before - after:
             self._unwatch((SERVICE, name))
             self._stream.forget((SERVICE, name))
-            self._oversized.pop(name, None)
-        for name in (*sorted(names - before), *sorted(proxies ^ self._proxies)):
+            self._oversize_problems.pop(name, None)
+        for name in (*sorted(names - before), *sorted(proxies ^ self._proxy_names)):
             if name in after:
                 self._stream.mark((SERVICE, name))
-        self.names, self._proxies = tuple(sorted(names)), proxies
+        self.names, self._proxy_names = tuple(sorted(names)), proxies
 
     def _watch(self, key: Key, watch: WatchSet) -> None:
         self._unwatch(key)
-        token = self._store.watchers.register(watch, partial(self._changed, key))
+        token = self._store.watchers.register(watch, partial(self._mark_changed, key))
         if token is None:
             raise StreamError("this server has too many blocking queries to follow the exported services")
-        self._watchers[key] = token
+        self._watch_tokens[key] = token
 
     def _unwatch(self, key: Key) -> None:
-        if (token := self._watchers.pop(key, None)) is not None:
+        if (token := self._watch_tokens.pop(key, None)) is not None:
             self._store.watchers.unregister(token)
 
-    def _changed(self, key: Key) -> None:
+    def _mark_changed(self, key: Key) -> None:
         self._stream.mark(key)
         self._wake()
 
 
-def _encoded(rows: list[CheckServiceNode]) -> Steps[list[bytes]]:
+def _encode_instances(rows: list[CheckServiceNode]) -> Steps[list[bytes]]:
     parts = []
     for row in rows:
         if row.node is None or row.service is None:

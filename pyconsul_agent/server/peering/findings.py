@@ -13,13 +13,13 @@ from pyconsul_agent.structs.proxy_rules import CONNECT_PROXY
 def unknown_peers(store: Store, known: set[str]) -> dict[str, str]:
     """Return each unknown peer name, with a description of the first reference to it."""
     unknown: dict[str, str] = {}
-    for peer, user in _uses(store):
+    for peer, user in _peer_references(store):
         if peer and peer.lower() not in known:
             unknown.setdefault(peer, user)
     return unknown
 
 
-def _uses(store: Store) -> Iterator[tuple[str, str]]:
+def _peer_references(store: Store) -> Iterator[tuple[str, str]]:
     tables = store.tables
     for service in getattr(tables.config_entries.get(entry_key(EXPORTED_SERVICES, "default")), "services", None) or ():
         yield from ((consumer.peer, f"The export of {service.name}") for consumer in service.consumers or ())

@@ -19,7 +19,7 @@ from pyconsul_agent.structs.peering import PORT_TAG, Peering, TrustBundle
 
 ROOTS_MAX = 32
 ROOT_CHARACTERS_MAX = 16 * 1024
-_HOST = patterns.pattern(r"[A-Za-z0-9_.:%-]{1,253}")
+_HOST_PATTERN = patterns.pattern(r"[A-Za-z0-9_.:%-]{1,253}")
 
 
 def own_bundle(store: Store) -> TrustBundle | None:
@@ -61,7 +61,7 @@ def dial_addresses(store: Store, peering: Peering) -> tuple[str, ...]:
 def address_problem(address: str) -> str | None:
     """Validate a `host:port` address. Return a description of the problem, or None if it is valid."""
     host, port = hostport.split(address, 0)
-    if not _HOST.fullmatch(host) or not (
+    if not _HOST_PATTERN.fullmatch(host) or not (
         port.isascii() and port.isdigit() and len(port) <= 5 and 0 < int(port) < 65536
     ):
         return f"{address[:100]!r} is not a host:port address, such as 203.0.113.5:8503"

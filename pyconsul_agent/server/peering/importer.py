@@ -55,10 +55,10 @@ class Importer:
         self._clock = clock
         self._rows = rows
         self._id, self._peer = peering.id, peering.name
-        self._gate = gate
-        self._sizes: dict[str, tuple[int, int]] | None = None
+        self._version_gate = gate
+        self._service_sizes: dict[str, tuple[int, int]] | None = None
         """The instance count and total size in bytes of each imported service."""
-        self._oversized: dict[str, str] = {}
+        self._oversize_problems: dict[str, str] = {}
         """The problem of each imported service that has an instance which is too large."""
         self._write_limit = TokenBucket(WRITES_PER_S, WRITES_BURST, clock.monotonic())
 
@@ -79,11 +79,11 @@ class Importer:
 
     def problem(self) -> str | None:
         """Return the reason why an instance is not imported, or None."""
-        return next(iter(self._oversized.values()), None)
+        return next(iter(self._oversize_problems.values()), None)
 
     async def delete_all(self) -> None:
         """Delete every imported row."""
-        await self._delete(self._stored_services())
+        await self._delete_instances(self._stored_services())
         await self._delete_empty_nodes(self._stored_nodes())
 
     async def _import_services(self, resources: Sequence[Resource]) -> None:
@@ -92,9 +92,9 @@ class Importer:
         for resource in resources:
             parts = [value for number, kind, value in parse_fields(resource.payload) if (number, kind) == (1, BYTES)]
             parts, problem = without_oversized(parts, resource.name)
-            self._oversized.pop(resource.name.lower(), None)
-            if problem is not None and len(self._oversized) < SERVICES_MAX:
-                self._oversized[resource.name.lower()] = problem
+            self._oversize_problems.pop(resource.name.lower(), None)
+            if problem is not None and len(self._oversize_problems) < SERVICES_MAX:
+                self._oversize_problems[resource.name.lower()] = problem
             sizes.pop(resource.name.lower(), None)
             if parts:
                 sizes[resource.name.lower()] = len(parts), sum(map(len, parts))
@@ -139,20 +139,22 @@ class Importer:
                     yield
             return sizes
 
-        if self._sizes is None:
-            self._sizes = await run_paced(measure(self._stored_services()))
-        return self._sizes
+        if self._service_sizes is None:
+            self._service_sizes = await run_paced(measure(self._stored_services()))
+        return self._service_sizes
 
     async def _list(self, names: tuple[str, ...]) -> None:
         if len(names) > SERVICES_MAX or any(len(name) > TEXT_CHARACTERS_MAX for name in names):
             raise StreamError(f"the peer lists more than {SERVICES_MAX} services, or a service name that is too long")
         kept = {name.lower() + suffix for name in names for suffix in ("", SIDECAR_SUFFIX)}
-        await self._delete([row for row in self._stored_services() if row.service.service.lower() not in kept])
+        await self._delete_instances(
+            [row for row in self._stored_services() if row.service.service.lower() not in kept]
+        )
         # Check all nodes, because a leader can fail between deleting a node's last service and deleting the node.
         await self._delete_empty_nodes(self._stored_nodes())
-        if self._sizes is not None:
-            self._sizes = {name: size for name, size in self._sizes.items() if name in kept}
-        self._oversized = {name: problem for name, problem in self._oversized.items() if name in kept}
+        if self._service_sizes is not None:
+            self._service_sizes = {name: size for name, size in self._service_sizes.items() if name in kept}
+        self._oversize_problems = {name: problem for name, problem in self._oversize_problems.items() if name in kept}
         self.listed = names
 
     async def _import_bundle(self, payload: bytes) -> None:
@@ -192,7 +194,7 @@ class Importer:
     def _stored_nodes(self) -> list[str]:
         return [node.node for node in self._store.tables.imported_nodes.scan(peer_key(self._peer, ""))]
 
-    async def _delete(self, rows: Iterable[ServiceRow]) -> None:
+    async def _delete_instances(self, rows: Iterable[ServiceRow]) -> None:
         await self._write(
             DeregisterRequest(node=row.node, service_id=row.service.id, peer_name=self._peer) for row in rows
         )
@@ -211,7 +213,7 @@ class Importer:
 
     async def _propose(self, command: Command) -> None:
         if isinstance(command, RegisterRequest):
-            await propose(self._raft, CommandType.REGISTER, drop_unsupported_fields(command, self._gate))
+            await propose(self._raft, CommandType.REGISTER, drop_unsupported_fields(command, self._version_gate))
         else:
             await propose(self._raft, CommandType.DEREGISTER, command)
 

@@ -83,7 +83,7 @@ def commands_for(tables: Tables, peer: str, services: Mapping[str, Sequence[Inst
     """
     instances = [instance for rows in services.values() for instance in rows]
     nodes = _with_unique_ids(node for node, _, _ in instances)
-    yield from _release_ids(tables, peer, nodes.values())
+    yield from _release_node_ids(tables, peer, nodes.values())
     kept = set()
     for node, service, check in instances:
         kept.add(peer_key(peer, node.node, service.id))
@@ -104,7 +104,7 @@ def _with_unique_ids(nodes: Iterable[Node]) -> dict[str, Node]:
     return {name: node if owners[node.id] == name else replace(node, id="") for name, node in by_name.items()}
 
 
-def _release_ids(tables: Tables, peer: str, nodes: Iterable[Node]) -> Iterator[RegisterRequest]:
+def _release_node_ids(tables: Tables, peer: str, nodes: Iterable[Node]) -> Iterator[RegisterRequest]:
     """Clear the ID of any stored node whose ID now arrives under a different name.
 
     Registering a known ID under a new name deletes the old node with all its services, but the peer sends its services

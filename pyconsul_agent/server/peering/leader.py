@@ -58,19 +58,19 @@ class PeeringStreams:
         self._changed = changed
         self._log = core.log.named("peering")
         self._open_stream = partial(open_peer_stream, core.env, core.log, datacenter=core.config.datacenter)
-        self._owner = TaskOwner(self._log)
+        self._task_owner = TaskOwner(self._log)
         self._tasks: dict[tuple[str, ...], asyncio.Task[None]] = {}
-        self._links: dict[str, LinkStatus] = {}
+        self._link_statuses: dict[str, LinkStatus] = {}
         self._sessions: dict[str, Session] = {}
-        self._secrets: dict[str, str] = {}
+        self._stream_secrets: dict[str, str] = {}
         """The secret with which the last accepted stream of each peering was opened."""
-        self._is_over = False
+        self._has_term_ended = False
 
     def link(self, peering: Peering) -> LinkStatus:
         """Return the state of the connection to a peer."""
-        if peering.id not in self._links:
-            self._links[peering.id] = new_link(self._core.store, self._core.env.clock, self._core.log, peering)
-        return self._links[peering.id]
+        if peering.id not in self._link_statuses:
+            self._link_statuses[peering.id] = new_link(self._core.store, self._core.env.clock, self._core.log, peering)
+        return self._link_statuses[peering.id]
 
     async def run(self) -> None:
         """Keep the streams in sync with the stored peerings, until cancelled. Raises RPCError."""
@@ -78,27 +78,29 @@ class PeeringStreams:
             while True:
                 seen = self._changed.version
                 self._start_and_stop()
-                await self._tidy()
+                await self._do_housekeeping()
                 with suppress(TimeoutError):
                     async with timeout(TIDY_INTERVAL_S):
                         await self._changed.after(seen)
         finally:
-            self._is_over = True
+            self._has_term_ended = True
             for session in self._sessions.values():
                 session.stop()
-            await self._owner.close()
+            await self._task_owner.close()
 
     async def accept(self, peering: Peering, opened: Open, receive: Receive, send: Send) -> None:
         """Run a dialer's authenticated stream, unless another cluster has the peering. Raises ConsulError."""
         # A new secret comes from a new token, with which an operator has chosen the dialer.
-        is_new_secret = not is_same_secret(self._secrets.get(peering.id, opened.stream_secret), opened.stream_secret)
-        if not is_new_secret and await self._is_taken(peering, is_standby=opened.is_standby):
+        is_new_secret = not is_same_secret(
+            self._stream_secrets.get(peering.id, opened.stream_secret), opened.stream_secret
+        )
+        if not is_new_secret and await self._is_duplicate_dialer(peering, is_standby=opened.is_standby):
             self.link(peering).refused_duplicate()
             raise GRPCError(Status.ALREADY_EXISTS, DUPLICATE)
-        self._secrets[peering.id] = opened.stream_secret
-        await self._serve(peering, receive, send)
+        self._stream_secrets[peering.id] = opened.stream_secret
+        await self._run_stream(peering, receive, send)
 
-    async def _is_taken(self, peering: Peering, *, is_standby: bool) -> bool:
+    async def _is_duplicate_dialer(self, peering: Peering, *, is_standby: bool) -> bool:
         """Return whether a second cluster with the same secret must be refused."""
         # A restored copy keeps dialing. When either cluster elects a leader, the original's stream is down for a few
         # seconds. If the copy connected in that gap, the original would be the one that is refused from then on. So a
@@ -114,7 +116,7 @@ class PeeringStreams:
             probed = session
         return False
 
-    async def _serve(self, peering: Peering, receive: Receive, send: Send) -> None:
+    async def _run_stream(self, peering: Peering, receive: Receive, send: Send) -> None:
         """Run a stream until the peering is deleted. Raises ConsulError.
 
         This replaces any earlier stream for the peering, whose dialer crashed or lost leadership without closing it.
@@ -126,19 +128,19 @@ class PeeringStreams:
         # During the wait above, leadership may have been lost or the peering deleted. A session started after that
         # would never be stopped.
         current = self._rows.with_id(peering.id)
-        if self._is_over or current is None or current.has_ended:
+        if self._has_term_ended or current is None or current.has_ended:
             raise StreamError(STOPPED)
         link = self.link(current)
         session = self._sessions[peering.id] = self._new_session(current, link, receive, send)
         try:
             await session.run()
         except ConsulError as error:
-            if not self._is_over and not session.has_said_farewell:
+            if not self._has_term_ended and not session.has_said_farewell:
                 link.record_failure(error.text if isinstance(error, GRPCError) else str(error))
             raise
         finally:
             del self._sessions[peering.id]
-            if link.is_up and not self._is_over and not _has_ended(self._rows.with_id(peering.id)):
+            if link.is_up and not self._has_term_ended and not _has_ended(self._rows.with_id(peering.id)):
                 link.record_failure("the connection was closed")  # a call whose connection breaks is cancelled
             link.is_up = False
 
@@ -165,11 +167,11 @@ class PeeringStreams:
             if task.done() or (key not in wanted and ("end", key[1]) not in wanted):
                 self._tasks.pop(key).cancel()
         for key in sorted(wanted.keys() - self._tasks.keys()):
-            self._tasks[key] = self._owner.start_task(wanted[key](), f"peering {key[0]}")
-        self._links = {key: link for key, link in self._links.items() if key in peerings}
-        self._secrets = {key: secret for key, secret in self._secrets.items() if key in peerings}
+            self._tasks[key] = self._task_owner.start_task(wanted[key](), f"peering {key[0]}")
+        self._link_statuses = {key: link for key, link in self._link_statuses.items() if key in peerings}
+        self._stream_secrets = {key: secret for key, secret in self._stream_secrets.items() if key in peerings}
 
-    async def _tidy(self) -> None:
+    async def _do_housekeeping(self) -> None:
         rows, now_s = self._rows, self._core.agreed_time.certain_s()
         for farewell in rows.pending_terminations():
             if farewell.until_s < now_s:
@@ -196,8 +198,8 @@ class PeeringStreams:
             try:
                 opening = self._open_stream(peering, address, secret, is_standby=is_standby)
                 async with opening as (call, first):
-                    with suppress(ConsulError):  # `_serve` has already recorded the error
-                        await self._serve(peering, _starting_with(first, call.receive), call.send)
+                    with suppress(ConsulError):  # `_run_stream` has already recorded the error
+                        await self._run_stream(peering, _prepend_message(first, call.receive), call.send)
                 return
             except DialFailed as error:
                 failures.append(error)
@@ -307,7 +309,7 @@ def _has_ended(peering: Peering | None) -> bool:
     return peering is None or peering.has_ended
 
 
-def _starting_with(first: bytes, receive: Receive) -> Callable[[], Awaitable[bytes | None]]:
+def _prepend_message(first: bytes, receive: Receive) -> Callable[[], Awaitable[bytes | None]]:
     waiting = [first]
 
     async def next_message() -> bytes | None:

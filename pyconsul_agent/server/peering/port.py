@@ -22,7 +22,7 @@ from pyconsul_agent.wire.peering import server_name
 from pyconsul_agent.wire.spiffe import SERVER, Identity
 
 
-class _Leaf(Record):
+class _LeafCertificate(Record):
     name: str
     root_id: str
     context: ssl.SSLContext
@@ -40,10 +40,10 @@ class PeeringPort:
         self.problem = ""
         """The error that prevents peers from connecting to this server, or an empty string."""
         self._core = core
-        self._sign = sign
+        self._sign_csr = sign
         self._server = server
         self._log = core.log.named("peering")
-        self._leaf: _Leaf | None = None
+        self._leaf: _LeafCertificate | None = None
         self._port = GRPCPort(core.env.net, core.env.clock, self._log, lambda: server)
 
     async def maintain(self, *, is_needed: bool) -> None:
@@ -114,7 +114,7 @@ class PeeringPort:
         key = issuing.make_key()
         uri = Identity(bundle.trust_domain, core.config.datacenter, "", role=SERVER).uri
         try:
-            issued = await self._sign(issuing.signing_request(key, uri, issuing.host_names([name])))
+            issued = await self._sign_csr(issuing.signing_request(key, uri, issuing.host_names([name])))
         except ConsulError as error:
             raise ValueError(f"the Connect CA must first sign the port's certificate: {error}") from error
         material = TLSMaterial(TLSSettings(), [], certificates(issued.cert_pem), issuing.key_pem(key))
@@ -122,4 +122,4 @@ class PeeringPort:
         if context is None:
             raise ValueError("the CA did not return a certificate")
         begin_s, end_s = issued.valid_after.unix_seconds, issued.valid_before.unix_seconds
-        self._leaf = _Leaf(name, root.id, context, valid_from_s=begin_s, renew_at_s=(begin_s + end_s) / 2)
+        self._leaf = _LeafCertificate(name, root.id, context, valid_from_s=begin_s, renew_at_s=(begin_s + end_s) / 2)

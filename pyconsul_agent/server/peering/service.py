@@ -50,11 +50,11 @@ class PeeringService:
         changed: Notifier,
     ) -> None:
         self._core = core
-        self._remote = remote
-        self._connect = connect
+        self._call_remote = remote
+        self._connect_switch = connect
         self._changed = changed
         self._streams: PeeringStreams | None = None
-        self._keeping_port = asyncio.Lock()
+        self._port_lock = asyncio.Lock()
         self.rows = PeeringRows(core.store, core.raft)
         self.tokens = Tokens(core, self.rows, ensure_ca)
         server = GRPCServer(
@@ -92,7 +92,7 @@ class PeeringService:
             await self.port.close()
 
     async def _update_port(self) -> None:
-        async with self._keeping_port:
+        async with self._port_lock:
             if self._core.raft.has_caught_up:  # during log replay, every past peering would open the port
                 await self.port.maintain(is_needed=self._expects_peers())
             elif self._expects_peers():
@@ -131,7 +131,7 @@ class PeeringService:
 
     async def sign(self, request: PeeringSignRequest) -> IssuedCert:
         """Sign a server's peering certificate on the leader. Raises RPCError for any other kind of certificate."""
-        core, ca, bundle = self._core, self._connect.ca(), identity.own_bundle(self._core.store)
+        core, ca, bundle = self._core, self._connect_switch.ca(), identity.own_bundle(self._core.store)
         if not is_same_secret(self.rows.signing_key(), request.key):
             raise PermissionDenied
         if ca is None or bundle is None:
@@ -148,17 +148,19 @@ class PeeringService:
     async def _sign_own(self, csr: str) -> IssuedCert:
         try:
             request = PeeringSignRequest(csr=csr, key=self.rows.signing_key())
-            return await self._remote(methods.PEERING_SIGN, request)
+            return await self._call_remote(methods.PEERING_SIGN, request)
         except UnknownMethod:  # the leader is Consul, which stores a token for this purpose
-            return await self._remote(methods.CONNECT_CA_SIGN, CASignRequest(csr=csr, token=self.rows.server_token()))
+            return await self._call_remote(
+                methods.CONNECT_CA_SIGN, CASignRequest(csr=csr, token=self.rows.server_token())
+            )
 
     # --- state ----------------------------------------------------------------------------------------------------
 
     def peerings(self) -> list[Peering]:
         """Return the peerings. Their connection state is accurate only on the leader."""
-        return [self._with_state(peering) for peering in self.rows.all()]
+        return [self._with_stream_state(peering) for peering in self.rows.all()]
 
-    def _with_state(self, peering: Peering) -> Peering:
+    def _with_stream_state(self, peering: Peering) -> Peering:
         if peering.state == PeeringState.TERMINATED:
             return replace(peering, stream_status=StreamStatus(cause="the peer has deleted the peering"))
         if peering.has_ended:

@@ -45,13 +45,13 @@ class Session:
         self._clock = clock
         self._rows = rows
         self._peering = peering
-        self._link = link
+        self._link_status = link
         self._receive = receive
         self._send = send
         self._stream = PeerStream(peering.peer_id, self._clock.monotonic())
         self._has_work = asyncio.Event()
-        self._inbox = Notifier()
-        self._stop = asyncio.Event()
+        self._inbox_changed = Notifier()
+        self._stop_requested = asyncio.Event()
         self._importer = importer
         self._exporter = make_exporter(self._stream, self._has_work.set)
         self.closed = asyncio.Event()
@@ -59,36 +59,36 @@ class Session:
         self.has_said_farewell = False
         """Whether the peer closed the stream after `terminate`, which shows that it has read that message."""
         self._is_terminating = False
-        self._received = 0
+        self._received_count = 0
 
     async def run(self) -> None:
         """Run the stream until either side deletes the peering. Raises ConsulError if it fails or is stopped."""
         try:
             await run_until_first_done(
-                self._read(), self._apply(), self._write(), self._tick_loop(), self._until_stopped()
+                self._read(), self._import_loop(), self._write(), self._tick_loop(), self._raise_when_stopped()
             )
             if self._stream.is_terminated and not self._is_terminating:
                 await self._rows.terminate(self._peering.id)
         finally:
             self._exporter.close()
             self.closed.set()
-            self._inbox.notify()
+            self._inbox_changed.notify()
 
     async def responds(self) -> bool:
         """Return whether the peer is still at the other end.
 
         The protocol has no ping, so this resends the list of services, which every implementation acknowledges.
         """
-        received = self._received
+        received = self._received_count
         self._stream.resend((SERVICE_LIST, ""))
         self._has_work.set()
         deadline = asyncio.get_running_loop().time() + PROBE_TIMEOUT_S
-        await self._inbox.until(lambda: self._received > received or self.closed.is_set(), deadline)
-        return not self.closed.is_set() and (self._received > received or self._stream.is_full)
+        await self._inbox_changed.until(lambda: self._received_count > received or self.closed.is_set(), deadline)
+        return not self.closed.is_set() and (self._received_count > received or self._stream.is_full)
 
     def stop(self) -> None:
         """Close the stream without terminating the peering."""
-        self._stop.set()
+        self._stop_requested.set()
 
     def terminate(self) -> None:
         """Tell the peer that the peering was deleted here."""
@@ -96,44 +96,44 @@ class Session:
         self._stream.terminate()
         self._has_work.set()
 
-    async def _until_stopped(self) -> None:
-        await self._stop.wait()
+    async def _raise_when_stopped(self) -> None:
+        await self._stop_requested.wait()
         raise StreamError(STOPPED)
 
     async def _read(self) -> None:
         stream = self._stream
         while not stream.is_terminated:
-            await self._inbox.until(lambda: not stream.is_full)
+            await self._inbox_changed.until(lambda: not stream.is_full)
             data = await self._receive()
             if data is None:
                 self.has_said_farewell = self._is_terminating
                 raise StreamError("the peer closed the stream")
             message = stream.receive(data, self._clock.monotonic())
-            self._link.record_received(
+            self._link_status.record_received(
                 is_heartbeat=message.heartbeat is not None, is_response=message.response is not None
             )
             self._note_problem()
-            self._received += 1
-            self._inbox.notify()
+            self._received_count += 1
+            self._inbox_changed.notify()
             self._has_work.set()
-            if self._received % MESSAGES_PER_TURN == 0:
+            if self._received_count % MESSAGES_PER_TURN == 0:
                 await sleep(0)
         self.has_said_farewell = True
 
-    async def _apply(self) -> None:
+    async def _import_loop(self) -> None:
         while True:
-            seen = self._inbox.version
+            seen = self._inbox_changed.version
             resources = self._stream.take_resources(SERVICES_PER_BATCH)
             if not resources:
-                await self._inbox.after(seen)
+                await self._inbox_changed.after(seen)
                 continue
-            self._inbox.notify()
+            self._inbox_changed.notify()
             if not self._is_terminating:
-                with self._link.storing():
+                with self._link_status.storing():
                     await self._importer.apply(resources)
             for resource in resources:
                 self._stream.acknowledge(resource)
-            self._link.record_applied(self._importer.listed)
+            self._link_status.record_applied(self._importer.listed)
             self._has_work.set()
             await sleep(0)
 
@@ -147,7 +147,7 @@ class Session:
                 await self._flush()
                 count += 1
             await self._flush()
-            self._link.exported = self._exporter.names
+            self._link_status.exported = self._exporter.names
             self._note_problem()
             if count == SERVICES_PER_BATCH:
                 await sleep(0)
@@ -155,12 +155,12 @@ class Session:
                 await self._has_work.wait()
 
     def _note_problem(self) -> None:
-        self._link.problem = self._importer.problem() or self._exporter.problem() or ""
+        self._link_status.problem = self._importer.problem() or self._exporter.problem() or ""
 
     async def _flush(self) -> None:
         if messages := self._stream.take_outgoing():
             await self._send(b"".join(map(encode_message, messages)))
-            self._link.record_sent()
+            self._link_status.record_sent()
 
     async def _tick_loop(self) -> None:
         while True:

@@ -33,7 +33,7 @@ class LinkStatus:
         self._name = name
         self._clock = clock
         self._log = log
-        self._since = self._now()
+        self._state_since = self._now()
         self._heard_at = clock.monotonic()
         self._storing_since: float | None = None
         self._last_heartbeat: GoTime | None = None
@@ -48,7 +48,7 @@ class LinkStatus:
         if is_response:
             self._last_receive = self._now()
         if not self.is_up:
-            self.is_up, self.cause, self._since = True, "", self._now()
+            self.is_up, self.cause, self._state_since = True, "", self._now()
             self._log.info("connected to a cluster peer", peer=self._name)
             self.changed.notify()
 
@@ -81,7 +81,7 @@ class LinkStatus:
         if cause != self.cause:
             self._log.warn("no connection to a cluster peer", peer=self._name, cause=cause)
         if self.is_up:
-            self._since = self._now()
+            self._state_since = self._now()
         self.is_up, self.is_listed, self.cause, self.problem = False, False, cause, ""
         self.changed.notify()
 
@@ -106,7 +106,7 @@ class LinkStatus:
             last_receive=self._last_receive,
             last_send=self._last_send,
             cause=cause,
-            since=self._since,
+            since=self._state_since,
         )
 
     def _now(self) -> GoTime:

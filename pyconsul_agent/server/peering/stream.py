@@ -72,12 +72,12 @@ class PeerStream:
         """The resources that the peer failed to apply, with its errors. They are resent with each heartbeat."""
         self._remote_id = remote_id
         self._wanted_types = [type_url for type_url in TYPES if remote_id or type_url != ADDRESSES]
-        self._subscribed: set[str] = set()
-        self._changed: dict[str, dict[str, None]] = {type_url: {} for type_url in TYPES}
-        self._sent: dict[Key, tuple[bytes, str]] = {}
+        self._subscribed_types: set[str] = set()
+        self._changed_resources: dict[str, dict[str, None]] = {type_url: {} for type_url in TYPES}
+        self._last_sent: dict[Key, tuple[bytes, str]] = {}
         """The digest and the nonce of each resource's last response."""
-        self._by_nonce: dict[str, Key] = {}
-        self._nonces = 0
+        self._keys_by_nonce: dict[str, Key] = {}
+        self._nonce_counter = 0
         self._inbox: dict[Key, Resource] = {}
         self._inbox_bytes = 0
         self._outgoing: list[bytes] = []
@@ -121,7 +121,7 @@ class PeerStream:
                 break
             taken.append(resource)
         for resource in taken:
-            self._remove((resource.type_url, resource.name))
+            self._pop_from_inbox((resource.type_url, resource.name))
         return taken
 
     def acknowledge(self, resource: Resource, error: str = "") -> None:
@@ -132,11 +132,11 @@ class PeerStream:
     def _handle_request(self, request: Request) -> None:
         if request.type_url not in TYPES:
             return  # newer versions may request additional resource types
-        if request.type_url not in self._subscribed:
+        if request.type_url not in self._subscribed_types:
             if self._remote_id and request.peer_id not in ("", self._remote_id):
                 raise StreamError("the peer sent a subscription for another peering")
-            self._subscribed.add(request.type_url)
-        elif (key := self._by_nonce.get(request.nonce)) is not None:
+            self._subscribed_types.add(request.type_url)
+        elif (key := self._keys_by_nonce.get(request.nonce)) is not None:
             if request.error is None:
                 self.refused.pop(key, None)
             else:
@@ -151,14 +151,14 @@ class PeerStream:
             raise StreamError(f"the peer sent a name of more than {TEXT_CHARACTERS_MAX} characters")
         name = response.resource_id if response.type_url == SERVICE else ""
         # The new value goes to the end. In the old one's place it would overtake what the peer sent in between.
-        if (replaced := self._remove((response.type_url, name))) is not None:
+        if (replaced := self._pop_from_inbox((response.type_url, name))) is not None:
             self.acknowledge(replaced)
         self._inbox[response.type_url, name] = Resource(
             response.type_url, name, response.resource.value, response.nonce
         )
         self._inbox_bytes += len(response.resource.value) + RESOURCE_OVERHEAD_BYTES
 
-    def _remove(self, key: Key) -> Resource | None:
+    def _pop_from_inbox(self, key: Key) -> Resource | None:
         resource = self._inbox.pop(key, None)
         if resource is not None:
             self._inbox_bytes -= len(resource.payload) + RESOURCE_OVERHEAD_BYTES
@@ -168,7 +168,7 @@ class PeerStream:
 
     def mark(self, key: Key) -> None:
         """Note that a resource may have changed. Its value is read only when it can be sent."""
-        self._changed[key[0]][key[1]] = None
+        self._changed_resources[key[0]][key[1]] = None
 
     def resend(self, key: Key) -> None:
         """Send a resource again even if it is unchanged."""
@@ -177,15 +177,15 @@ class PeerStream:
 
     def forget(self, key: Key) -> None:
         """Note that a resource is no longer exported."""
-        self._changed[key[0]].pop(key[1], None)
+        self._changed_resources[key[0]].pop(key[1], None)
         self.refused.pop(key, None)
         self._forget_sent(key)
 
     def next_changed(self) -> Key | None:
         """Remove and return a changed resource to which the peer has subscribed."""
         for type_url in () if self._is_ending else TYPES:
-            names = self._changed[type_url]
-            if names and type_url in self._subscribed:
+            names = self._changed_resources[type_url]
+            if names and type_url in self._subscribed_types:
                 name = next(iter(names))
                 del names[name]
                 return type_url, name
@@ -194,12 +194,12 @@ class PeerStream:
     def publish(self, key: Key, payload: bytes) -> None:
         """Send a resource's value, unless the peer already has that value."""
         digest = hashlib.blake2b(payload, digest_size=16).digest()
-        if self._sent.get(key, (b"", ""))[0] == digest:
+        if self._last_sent.get(key, (b"", ""))[0] == digest:
             return
         self._forget_sent(key)
-        self._nonces += 1
-        type_url, nonce = key[0], f"{self._nonces:08x}"
-        self._sent[key], self._by_nonce[nonce] = (digest, nonce), key
+        self._nonce_counter += 1
+        type_url, nonce = key[0], f"{self._nonce_counter:08x}"
+        self._last_sent[key], self._keys_by_nonce[nonce] = (digest, nonce), key
         packed = Packed(type_url=type_url, value=payload)
         response = Response(nonce=nonce, type_url=type_url, resource_id=key[1], resource=packed, operation=UPSERT)
         self._send(StreamMessage(response=response))
@@ -215,8 +215,8 @@ class PeerStream:
         return messages
 
     def _forget_sent(self, key: Key) -> None:
-        if (sent := self._sent.pop(key, None)) is not None:
-            del self._by_nonce[sent[1]]
+        if (sent := self._last_sent.pop(key, None)) is not None:
+            del self._keys_by_nonce[sent[1]]
 
     def _send(self, message: StreamMessage) -> None:
         if not self._is_ending:

@@ -56,8 +56,8 @@ class PeeringSwitch(RPCService):
     ) -> None:
         self._core = core
         self._blocking = blocking
-        self._remote = remote
-        self._connect = connect
+        self._call_remote = remote
+        self._connect_switch = connect
         self._restart_duties = restart_duties
         self._changed = Notifier()
         core.store.on_peerings_changed = self._changed.notify
@@ -66,7 +66,7 @@ class PeeringSwitch(RPCService):
     def _service(self) -> PeeringService:
         from pyconsul_agent.server.peering.service import PeeringService
 
-        return PeeringService(self._core, self._remote, self._connect, self._ensure_ca, self._changed)
+        return PeeringService(self._core, self._call_remote, self._connect_switch, self._ensure_ca, self._changed)
 
     def _is_used(self) -> bool:
         return self._core.config.peering_enabled and self._core.store.index(PEERING_INDEX) > 0
@@ -107,7 +107,7 @@ class PeeringSwitch(RPCService):
 
         This enables Connect, unless the configuration forbids that.
         """
-        if ca := self._connect.ca():
+        if ca := self._connect_switch.ca():
             await ca.ensure()
         elif self._core.config.connect_follows_state:
             await asyncio.shield(self._turn_connect_on())
@@ -115,7 +115,7 @@ class PeeringSwitch(RPCService):
             raise RPCError(NO_CONNECT)
 
     async def _turn_connect_on(self) -> None:
-        await self._connect.create_ca()
+        await self._connect_switch.create_ca()
         self._core.log.info("created the Connect CA, which cluster peers use to verify the servers")
         await self._restart_duties()
 

@@ -47,7 +47,7 @@ ROUTE_WAIT_S, ROUTE_RETRY_S = 5.0, 0.5
 The gateways need some time to learn the route to the peer.
 """
 CAUSES_SHOWN = 3
-_NAME = patterns.pattern(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
+_PEER_NAME_PATTERN = patterns.pattern(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
 
 
 class Tokens:
@@ -58,12 +58,12 @@ class Tokens:
         self._rows = rows
         self._ensure_ca = ensure_ca
         self._log = core.log.named("peering")
-        self._changing: set[str] = set()
+        self._names_in_progress: set[str] = set()
 
     async def generate(self, request: PeeringRequest) -> str:
         """Generate a token for the other cluster. It replaces any unused token for the same peering."""
         core, external = self._core, request.server_external_addresses or ()
-        self._check(request, dials=False)
+        self._validate_and_find(request, dials=False)
         if problem := _addresses_problem(external):
             raise RPCError(f"invalid ServerExternalAddresses: {problem}")
         await self._ensure_ca()
@@ -73,7 +73,7 @@ class Tokens:
             raise RPCError("CA has not finished initializing")
         if not (addresses or external) and peers_through_gateways(core.store):
             raise RPCError("the mesh entry sets PeerThroughMeshGateways, but no mesh gateway is registered")
-        peering = self._check(request, dials=False) or Peering(id=core.env.uuid(), name=request.peer_name)
+        peering = self._validate_and_find(request, dials=False) or Peering(id=core.env.uuid(), name=request.peer_name)
         peering, secret = replace(peering, meta=request.meta or peering.meta), core.env.uuid()
         # Replace the signing secret, which invalidates any copy on a stolen server.
         await self._rows.put_signing_key(core.env.uuid())
@@ -94,7 +94,7 @@ class Tokens:
 
     async def exchange(self, request: ExchangeRequest) -> ExchangeOutcome:
         """Redeem a peering token, and return the stream secret."""
-        if refusal := self._refusal(request):
+        if refusal := self._exchange_refusal(request):
             return ExchangeOutcome(refusal=refusal)
         secret = self._core.env.uuid()
         try:
@@ -102,12 +102,12 @@ class Tokens:
                 secret_step(request.peer_id, EXCHANGE, request.establishment_secret, secret)
             )
         except RPCError:
-            if refusal := self._refusal(request):  # another dialer redeemed the token first
+            if refusal := self._exchange_refusal(request):  # another dialer redeemed the token first
                 return ExchangeOutcome(refusal=refusal)
             raise
         return ExchangeOutcome(stream_secret=secret)
 
-    def _refusal(self, request: ExchangeRequest) -> str | None:
+    def _exchange_refusal(self, request: ExchangeRequest) -> str | None:
         peering = self._rows.with_id(request.peer_id)
         if peering is None or peering.has_ended or peering.dial_addresses:
             return (
@@ -128,8 +128,8 @@ class Tokens:
         """Redeem a token with the other cluster. The peering is stored only if that succeeds."""
         self._check_request(request)
         token = self._read_token(request.peering_token)  # our own token would explain a conflict with the name
-        existing = self._existing(request.peer_name, dials=True)
-        if request.peer_name in self._changing:
+        existing = self._existing_peering(request.peer_name, dials=True)
+        if request.peer_name in self._names_in_progress:
             raise RPCError(f"the peering {quote(request.peer_name)} is being established by another request")
         peering = Peering(
             id=self._core.env.uuid() if existing is None else existing.id,
@@ -154,12 +154,12 @@ class Tokens:
         if twin is not None and not twin.has_ended:
             raise RPCError(f"this token is for the peering {quote(twin.name)}. Use that name, or delete it first")
         await self._core.raft.barrier()  # without a quorum, the single-use token would be wasted
-        self._changing.add(peering.name)
+        self._names_in_progress.add(peering.name)
         try:
             secret = await self._exchange(peering, token.establishment_secret, is_new=existing is None)
             await self._store_established(peering, secret)
         finally:
-            self._changing.discard(peering.name)
+            self._names_in_progress.discard(peering.name)
         self._log.info("established a peering", peer=peering.name)
         return peering
 
@@ -197,7 +197,7 @@ class Tokens:
         causes: dict[str, str] = {}
         loop = asyncio.get_running_loop()
         deadline = loop.time() + ESTABLISH_S
-        async with aclosing(_attempts(gateways, peering.dial_addresses)) as addresses:
+        async with aclosing(_addresses_to_try(gateways, peering.dial_addresses)) as addresses:
             async for address in addresses:
                 try:
                     return await exchange_secret(self._core.env, self._core.log, peering, address, secret)
@@ -243,15 +243,15 @@ class Tokens:
         await self._rows.put(replace(peering, state=PeeringState.DELETING, deleted_at=now))
         self._log.info("deleting a peering", peer=peering.name)
 
-    def _check(self, request: PeeringRequest, *, dials: bool) -> Peering | None:
+    def _validate_and_find(self, request: PeeringRequest, *, dials: bool) -> Peering | None:
         """Validate the request, and return any existing peering with that name."""
         self._check_request(request)
-        return self._existing(request.peer_name, dials=dials)
+        return self._existing_peering(request.peer_name, dials=dials)
 
     def _check_request(self, request: PeeringRequest) -> None:
         core, name = self._core, request.peer_name
         _check_partition(request)
-        if not _NAME.fullmatch(name):
+        if not _PEER_NAME_PATTERN.fullmatch(name):
             raise RPCError(
                 f"{quote(name[:100])} is not a valid peer name: it must consist of up to 63 lower case letters, digits "
                 "and '-', and must start and end with a letter or digit"
@@ -262,7 +262,7 @@ class Tokens:
         if refusal := gate.refusal("peer_parameter", "cluster peering"):
             raise RPCError(refusal)
 
-    def _existing(self, name: str, *, dials: bool) -> Peering | None:
+    def _existing_peering(self, name: str, *, dials: bool) -> Peering | None:
         """Return the peering with this name, if any. Raises RPCError if the name cannot be used in this role."""
         existing = self._rows.named(name)
         if existing is None:
@@ -282,7 +282,7 @@ class Tokens:
         return existing
 
 
-async def _attempts(gateways: tuple[str, ...], direct: tuple[str, ...]) -> AsyncGenerator[str, None]:
+async def _addresses_to_try(gateways: tuple[str, ...], direct: tuple[str, ...]) -> AsyncGenerator[str, None]:
     """Yield the addresses to try: the local mesh gateways for a limited time, then the peer's own addresses."""
     loop = asyncio.get_running_loop()
     deadline = loop.time() + ROUTE_WAIT_S

@@ -61,11 +61,11 @@ class CatalogProblems:
 
     def __init__(self, store: Store, expected: ExpectationTracker, listed: Sequence[str]) -> None:
         self._store = store
-        self._expected = expected
-        self._listed = listed
-        self._machines = expected.enrolled_machines()
-        self._absent = expected.absent_machines()
-        self._missing = {service.name.lower(): service for service in expected.missing_services()}
+        self._expectations = expected
+        self._required_services = listed
+        self._enrolled_machines = expected.enrolled_machines()
+        self._absent_by_name = expected.absent_machines()
+        self._missing_services = {service.name.lower(): service for service in expected.missing_services()}
         self._node_checks: dict[str, list[HealthCheck]] = defaultdict(list)
         for check in failing_checks(store):
             if not check.service_id:
@@ -73,15 +73,15 @@ class CatalogProblems:
         instances = failing_instances(store)
         self._instances = [instance for instance in instances if instance.state != MAINTENANCE]
         unusable = Counter(instance.service.lower() for instance in instances if instance.state != WARNING)
-        self._down = {
+        self._down_services = {
             name
             for name in {instance.service.lower() for instance in self._instances if instance.state == CRITICAL}
             if unusable[name] == instance_count(store, name)
         }
         self.excused = {
             *(node.lower() for node, checks in self._node_checks.items() if combined_state(checks) == MAINTENANCE),
-            *(name for name, machine in self._absent.items() if machine.was_drained),
-            *(name for name, machine in self._machines.items() if machine.retire_after_s),
+            *(name for name, machine in self._absent_by_name.items() if machine.was_drained),
+            *(name for name, machine in self._enrolled_machines.items() if machine.retire_after_s),
         }
         """The lowercase names of the machines that may be away: drained and ephemeral ones."""
 
@@ -90,12 +90,12 @@ class CatalogProblems:
         machines = [*self._failing_nodes(), *self._absent_machines()]
         explained = {name.lower() for machine in machines for name in machine.problem.down or ()}
         services = {detection.problem.name.lower(): detection for detection in self._failing_services(explained)}
-        for name, missing in self._missing.items():
+        for name, missing in self._missing_services.items():
             if name not in explained:
-                services[name] = _missing_service(missing, services.get(name))
-        for name in self._listed:
+                services[name] = _missing_service_problem(missing, services.get(name))
+        for name in self._required_services:
             if not instance_count(self._store, name) and name.lower() not in explained:
-                services.setdefault(name.lower(), _listed_service(name))
+                services.setdefault(name.lower(), _required_service_problem(name))
         return [*machines, *services.values(), *self._lost_servers()]
 
     def _failing_nodes(self) -> Iterator[Detection]:
@@ -103,7 +103,7 @@ class CatalogProblems:
         for instance in self._instances:
             by_node[instance.node].add(instance.service)
         for node, checks in self._node_checks.items():
-            has_failed, severity = _has_failed(checks), combined_state(checks)
+            has_failed, severity = _has_gossip_failure(checks), combined_state(checks)
             if severity == MAINTENANCE or (has_failed and node.lower() in self.excused):
                 continue
             services = sorted(by_node[node])
@@ -115,23 +115,27 @@ class CatalogProblems:
                 summary=f"Node {node} has failed." if has_failed else f"Node {node} has failing checks.",
                 details=(*truncate_lines(outputs), *_service_list_detail(services)),
                 services=tuple(services),
-                down=tuple(name for name in services if severity == CRITICAL and name.lower() in self._down),
+                down=tuple(name for name in services if severity == CRITICAL and name.lower() in self._down_services),
                 has_checks=True,
             )
             yield Detection(problem, nodes=(node,))
 
     def _absent_machines(self) -> Iterator[Detection]:
         lost: dict[str, list[MissingService]] = defaultdict(list)
-        for service in self._missing.values():
+        for service in self._missing_services.values():
             if service.cause == WITH_MACHINE:
                 lost[service.node.lower()].append(service)
         names = {key: services[0].node for key, services in lost.items()}
-        names |= {key: machine.name for key, machine in self._machines.items() if machine.role in ("server", "client")}
-        names |= {key: machine.name for key, machine in self._absent.items()}
+        names |= {
+            key: machine.name
+            for key, machine in self._enrolled_machines.items()
+            if machine.role in ("server", "client")
+        }
+        names |= {key: machine.name for key, machine in self._absent_by_name.items()}
         for key, name in names.items():
-            if key in self.excused or self._expected.has_agent(name):
+            if key in self.excused or self._expectations.has_agent(name):
                 continue
-            absent, down = self._absent.get(key), tuple(sorted(service.name for service in lost[key]))
+            absent, down = self._absent_by_name.get(key), tuple(sorted(service.name for service in lost[key]))
             has_failed = absent is not None and not absent.has_left
             services = sorted({*down, *(absent.services if absent else ())})
             state = "has failed" if has_failed else "has left the cluster" if absent else "is not in the cluster"
@@ -145,7 +149,7 @@ class CatalogProblems:
                 services=tuple(services),
                 down=down,
                 missing=down,
-                action=f"Start its agent{retire if key in self._machines else ''}.",
+                action=f"Start its agent{retire if key in self._enrolled_machines else ''}.",
             )
             yield Detection(problem, nodes=(name,))
 
@@ -154,9 +158,9 @@ class CatalogProblems:
         for instance in self._instances:
             name = instance.service.lower()
             own_checks = [check for check in instance.checks if check.service_id]
-            if own_checks and not _has_failed(instance.checks):
+            if own_checks and not _has_gossip_failure(instance.checks):
                 by_service[name].append((instance, own_checks[0]))  # critical ones come first
-            elif name in self._down and name not in explained:  # its ephemeral machine has failed
+            elif name in self._down_services and name not in explained:  # its ephemeral machine has failed
                 by_service[name].append((instance, instance.checks[0]))
         for key, failing in by_service.items():
             failing.sort(key=lambda pair: (pair[1].status != CRITICAL, pair[0].node))
@@ -173,7 +177,7 @@ class CatalogProblems:
                 summary=f"Service {name} is failing on {len(failing)} of {total} instances.",
                 details=truncate_lines(details),
                 services=(name,),
-                down=(name,) if key in self._down and severity == CRITICAL else (),
+                down=(name,) if key in self._down_services and severity == CRITICAL else (),
                 has_checks=True,
             )
             yield Detection(
@@ -193,7 +197,7 @@ class CatalogProblems:
         return f"service {row.service.proxy.destination_service_name.lower()}"
 
     def _lost_servers(self) -> Iterator[Detection]:
-        if count := self._expected.lost_server_count():
+        if count := self._expectations.lost_server_count():
             problem = Problem(
                 kind=CLUSTER,
                 name="servers",
@@ -221,7 +225,7 @@ def truncate_lines(lines: Sequence[str]) -> tuple[str, ...]:
     return *lines[:DETAILS_MAX], *([f"and {len(lines) - DETAILS_MAX} more"] if len(lines) > DETAILS_MAX else [])
 
 
-def _missing_service(service: MissingService, failing: Detection | None) -> Detection:
+def _missing_service_problem(service: MissingService, failing: Detection | None) -> Detection:
     """Return the problem of a missing service. In a crash loop, `failing` describes its current instances."""
     last = f"{service.instance} on {service.node} was removed"
     last += f" while critical: {service.output}" if service.output else "."
@@ -239,7 +243,7 @@ def _missing_service(service: MissingService, failing: Detection | None) -> Dete
     return Detection(problem, nodes=nodes, output=output, explains=(f"service {service.name.lower()}",))
 
 
-def _listed_service(name: str) -> Detection:
+def _required_service_problem(name: str) -> Detection:
     problem = Problem(
         kind=SERVICE,
         name=name,
@@ -252,7 +256,7 @@ def _listed_service(name: str) -> Detection:
     return Detection(problem)
 
 
-def _has_failed(failing: Sequence[HealthCheck]) -> bool:
+def _has_gossip_failure(failing: Sequence[HealthCheck]) -> bool:
     return any(check.check_id == SERF_HEALTH for check in failing)
 
 

@@ -81,37 +81,41 @@ class Losses(Generic[LossT]):
         self._table: MetadataTable[LossT] = table
         self._store = store
         self._reader: CachedReader[LossT] = CachedReader(table, store)
-        self._unstored: BoundedCache[str, tuple[LossT, float]] = BoundedCache(LOSSES_MAX)
+        self._unstored_losses: BoundedCache[str, tuple[LossT, float]] = BoundedCache(LOSSES_MAX)
 
     def all(self) -> dict[str, LossT]:
         """Return the losses by lowercase name, the oldest first."""
-        return self._stored() | {name: loss for name, (loss, _) in self._unstored.items()}
+        return self._stored_losses() | {name: loss for name, (loss, _) in self._unstored_losses.items()}
 
     def get(self, name: str) -> LossT | None:
         """Return the loss with this lowercase name, or None."""
-        return self._unstored[name][0] if name in self._unstored else self._table.get(self._store.tables, name)
+        return (
+            self._unstored_losses[name][0]
+            if name in self._unstored_losses
+            else self._table.get(self._store.tables, name)
+        )
 
     def add(self, loss: LossT, now: float) -> None:
         """Note a loss that the leader must store."""
-        self._unstored.put(loss.name.lower(), (loss, now))
+        self._unstored_losses.put(loss.name.lower(), (loss, now))
 
     def drop_unstored(self, before: float) -> None:
         """Drop the losses in memory that have been stored, or were noted before a time."""
-        stored = self._stored() if self._unstored else {}
-        for name, (loss, noted_at) in list(self._unstored.items()):
+        stored = self._stored_losses() if self._unstored_losses else {}
+        for name, (loss, noted_at) in list(self._unstored_losses.items()):
             if noted_at < before or (name in stored and stored[name].index == loss.index):
-                del self._unstored[name]
+                del self._unstored_losses[name]
 
     def discard(self, is_void: Callable[[LossT], bool]) -> list[str]:
         """Drop the matching losses that have not been stored, and return their lowercase names."""
-        names = [name for name, (loss, _) in self._unstored.items() if is_void(loss)]
+        names = [name for name, (loss, _) in self._unstored_losses.items() if is_void(loss)]
         for name in names:
-            del self._unstored[name]
+            del self._unstored_losses[name]
         return names
 
     async def delete(self, proposer: Proposer, name: str) -> None:
         """Delete a loss. Raises RPCError."""
-        self._unstored.pop(name, None)
+        self._unstored_losses.pop(name, None)
         if self._table.entry(self._store.tables, name) is not None:
             await self._table.delete(proposer, name)
 
@@ -120,13 +124,13 @@ class Losses(Generic[LossT]):
         losses = self.all()
         for position, (name, listed) in enumerate(losses.items()):
             # The loss may have been replaced or dismissed during the previous write.
-            loss = self._unstored[name][0] if name in self._unstored else listed
+            loss = self._unstored_losses[name][0] if name in self._unstored_losses else listed
             if is_over(loss) or position < len(losses) - LOSSES_MAX:
                 await self.delete(proposer, name)
-            elif name in self._unstored:
+            elif name in self._unstored_losses:
                 await self._table.put(proposer, loss, name)
 
-    def _stored(self) -> dict[str, LossT]:
+    def _stored_losses(self) -> dict[str, LossT]:
         return {loss.name.lower(): loss for loss in self._reader.oldest_first()}
 
 
@@ -137,27 +141,29 @@ class ExpectationTracker:
         self._store = store
         self._now = now
         self._has_left = has_left
-        self._enrolled = CachedReader(MACHINES, store)
-        self._services = Losses(MISSING_SERVICES, store)
-        self._machines = Losses(ABSENT_MACHINES, store)
-        self._runs: BoundedCache[str, PresencePeriod] = BoundedCache(LOSSES_MAX)
+        self._enrolled_reader = CachedReader(MACHINES, store)
+        self._missing_services = Losses(MISSING_SERVICES, store)
+        self._absent_machines = Losses(ABSENT_MACHINES, store)
+        self._presence_periods: BoundedCache[str, PresencePeriod] = BoundedCache(LOSSES_MAX)
         self._failed_at: BoundedCache[bytes, float] = BoundedCache(LOSSES_MAX)
         """When each check last turned critical, by its key."""
-        self._revived = CachedReader(REVIVED_SERVICES, store)
+        self._revived_reader = CachedReader(REVIVED_SERVICES, store)
         self._started_at = self._restored_at = now()
-        self._generation = store.generation
+        self._store_generation = store.generation
 
     def enrolled_machines(self) -> dict[str, Machine]:
         """Return the enrolled machines by lowercase name."""
-        return {machine.name.lower(): machine for machine in self._enrolled.values()}
+        return {machine.name.lower(): machine for machine in self._enrolled_reader.values()}
 
     def absent_machines(self) -> dict[str, AbsentMachine]:
         """Return how each enrolled machine that is not in the catalog has left it, if that is known."""
-        return {name: machine for name, machine in self._machines.all().items() if not self._is_machine_over(machine)}
+        return {
+            name: machine for name, machine in self._absent_machines.all().items() if not self._is_machine_over(machine)
+        }
 
     def missing_services(self) -> list[MissingService]:
         """Return the services that have gone without being stopped on purpose, or that are in a crash loop."""
-        return [service for service in self._services.all().values() if not self._is_service_over(service)]
+        return [service for service in self._missing_services.all().values() if not self._is_service_over(service)]
 
     def lost_server_count(self) -> int:
         """Return the number of servers that a cluster with only one server left used to have, or else 0."""
@@ -169,54 +175,54 @@ class ExpectationTracker:
 
     def tidy_up(self, *, is_leading: bool) -> None:
         """Drop what is no longer needed in memory. Call it about once a second while there is a leader."""
-        self._notice_restore()
+        self._reset_after_restore()
         self._drop_unstored(-math.inf if is_leading else self._now() - UNSTORED_KEPT_S)
-        if not is_leading and (revived := self._revived.get()):  # the leader has decided about these losses
-            self._services.discard(lambda service: service.index <= revived.index)
-            self._machines.discard(lambda machine: machine.index <= revived.index)
+        if not is_leading and (revived := self._revived_reader.get()):  # the leader has decided about these losses
+            self._missing_services.discard(lambda service: service.index <= revived.index)
+            self._absent_machines.discard(lambda machine: machine.index <= revived.index)
 
-    def _notice_restore(self) -> None:
+    def _reset_after_restore(self) -> None:
         """Forget the losses from before a restore. Those after it stay: a start restores a snapshot too."""
-        if self._generation != self._store.generation:
-            self._generation, self._restored_at = self._store.generation, self._now()
+        if self._store_generation != self._store.generation:
+            self._store_generation, self._restored_at = self._store.generation, self._now()
             self._drop_unstored(math.inf)
 
     def _drop_unstored(self, before: float) -> None:
-        self._services.drop_unstored(before)
-        self._machines.drop_unstored(before)
+        self._missing_services.drop_unstored(before)
+        self._absent_machines.drop_unstored(before)
 
     async def store(self, proposer: Proposer) -> None:
         """As the leader, bring the stored rows up to date. Raises RPCError."""
-        await self._machines.store(proposer, self._is_machine_over)
-        await self._services.store(proposer, self._is_service_over)
+        await self._absent_machines.store(proposer, self._is_machine_over)
+        await self._missing_services.store(proposer, self._is_service_over)
         count = self._server_count()
         if count >= SERVERS_ADVISED and SERVER_COUNT.get(self._store.tables) != str(count):
             await SERVER_COUNT.put(proposer, str(count))
-        if self._now() - self._restored_at >= REVIVED_S and self._revived.get():
+        if self._now() - self._restored_at >= REVIVED_S and self._revived_reader.get():
             await REVIVED_SERVICES.delete(proposer)
 
     async def mark_revived(self, proposer: Proposer, previous: Tables, index: int) -> None:
         """As the leader, store which services exist only because a restore has replaced `previous`. Raises RPCError."""
-        self._notice_restore()
+        self._reset_after_restore()
         earlier = REVIVED_SERVICES.get(previous)
 
         def was_gone(name: str) -> bool:
             return all(_is_revived(row, earlier) for row in previous.services.each("name", fold(name)))
 
         # The leader has already removed the revived machines that gossip knows to have left.
-        removed = self._machines.discard(lambda machine: previous.nodes.get(fold(machine.name)) is None)
-        removed += self._services.discard(lambda service: was_gone(service.name))
+        removed = self._absent_machines.discard(lambda machine: previous.nodes.get(fold(machine.name)) is None)
+        removed += self._missing_services.discard(lambda service: was_gone(service.name))
         present = {
             row.service.service.lower() for row in self._store.tables.services.scan() if self.has_agent(row.node)
         }
         names = sorted(filter(was_gone, present))[:LOSSES_MAX]
-        if names or removed or self._revived.get():
+        if names or removed or self._revived_reader.get():
             await REVIVED_SERVICES.put(proposer, RevivedServices(index=index, names=tuple(names)))
 
     async def dismiss_service(self, proposer: Proposer, name: str) -> None:
         """Stop expecting a service. Raises RPCError."""
-        self._runs.pop(name.lower(), None)
-        await self._services.delete(proposer, name.lower())
+        self._presence_periods.pop(name.lower(), None)
+        await self._missing_services.delete(proposer, name.lower())
 
     async def dismiss_servers(self, proposer: Proposer) -> None:
         """Stop expecting more than one server. Raises RPCError."""
@@ -226,7 +232,7 @@ class ExpectationTracker:
 
     def committed(self, index: int, replaced: Sequence[ReplacedRow]) -> None:
         """Note the losses in a commit, which has just been applied."""
-        self._notice_restore()
+        self._reset_after_restore()
         tables = self._store.tables
         added: dict[str, int] = defaultdict(int)
         removed: list[ServiceRow] = []
@@ -256,16 +262,16 @@ class ExpectationTracker:
             self._instance_removed(index, row, [*checks[node, row.service.id], *checks[node, ""], *remaining])
 
     def _start_run(self, name: str) -> None:
-        now, last = self._now(), self._runs.get(name)
+        now, last = self._now(), self._presence_periods.get(name)
         is_restart = last is not None and now - last.started_at < RESTART_PERIOD_S
-        self._runs.put(name, PresencePeriod(now, last.short_runs if last and is_restart else 0))
+        self._presence_periods.put(name, PresencePeriod(now, last.short_runs if last and is_restart else 0))
 
     def _end_run(self, name: str) -> int:
         """Return the number of consecutive short runs, including the one that has just ended."""
-        run = self._runs.pop(name, None)
+        run = self._presence_periods.pop(name, None)
         if run is None or self._now() - run.started_at >= STABLE_S:
             return 0
-        return self._runs.put(name, replace(run, short_runs=run.short_runs + 1)).short_runs
+        return self._presence_periods.put(name, replace(run, short_runs=run.short_runs + 1)).short_runs
 
     def _failed_for_s(self, check: HealthCheck) -> float:
         return self._now() - self._failed_at.get(check_key(check.node, check.check_id), -math.inf)
@@ -291,23 +297,23 @@ class ExpectationTracker:
                 was_drained=combined_state(checks) == MAINTENANCE,
                 services=tuple(services[:SERVICES_LISTED_MAX]),
             )
-            self._machines.add(machine, self._now())
+            self._absent_machines.add(machine, self._now())
 
     def _instance_removed(self, index: int, row: ServiceRow, checks: Sequence[HealthCheck]) -> None:
         name = row.service.service
         if name == SERVERS_SERVICE or row.service.kind == "connect-proxy" or self._has_instance_in_use(name):
             return
-        if _is_revived(row, self._revived.get()):
+        if _is_revived(row, self._revived_reader.get()):
             return
         if combined_state(checks) == MAINTENANCE:
-            self._runs.pop(name.lower(), None)
+            self._presence_periods.pop(name.lower(), None)
             return
         failing = next((check for check in checks if check.status == CRITICAL), None)
         short_runs = self._end_run(name.lower())
         is_looping = short_runs >= CRASH_LOOP_RUNS
         is_with_machine = any(check.check_id == SERF_HEALTH for check in checks) and not self.has_agent(row.node)
         # A scheduler waits longer after each crash, so a loop continues until a run is stable.
-        known = self._services.get(name.lower())
+        known = self._missing_services.get(name.lower())
         is_looping |= short_runs > 0 and known is not None and known.cause == CRASH_LOOP
         if is_with_machine or is_looping or any(map(self._shows_failure, checks)):
             service = MissingService(
@@ -317,17 +323,18 @@ class ExpectationTracker:
                 node=row.node,
                 instance=row.service.id,
                 output=output_summary(failing) if failing else "",
-                was_enrolled=not self._is_retired(row.node) or (is_with_machine and bool(self._enrolled.values())),
+                was_enrolled=not self._is_retired(row.node)
+                or (is_with_machine and bool(self._enrolled_reader.values())),
             )
-            self._services.add(service, self._now())
+            self._missing_services.add(service, self._now())
 
     # --- the state ----------------------------------------------------------------------------------------------------
 
     def _server_count(self) -> int:
-        return sum(machine.role == "server" for machine in self._enrolled.values())
+        return sum(machine.role == "server" for machine in self._enrolled_reader.values())
 
     def _has_instance_in_use(self, name: str) -> bool:
-        checks, revived = self._store.tables.checks, self._revived.get()
+        checks, revived = self._store.tables.checks, self._revived_reader.get()
         return any(
             checks.get(check_key(row.node, NODE_MAINTENANCE)) is None
             and checks.get(check_key(row.node, SERVICE_MAINTENANCE + row.service.id)) is None
@@ -346,10 +353,10 @@ class ExpectationTracker:
             return True
         if service.cause != CRASH_LOOP:
             return self._has_instance_in_use(service.name)
-        revived = self._revived.get()
+        revived = self._revived_reader.get()
         if all(_is_revived(row, revived) for row in self._store.tables.services.each("name", fold(service.name))):
             return False
-        run = self._runs.get(service.name.lower()) or PresencePeriod(self._started_at)
+        run = self._presence_periods.get(service.name.lower()) or PresencePeriod(self._started_at)
         return self._now() - run.started_at >= STABLE_S or not self._has_instance_in_use(service.name)
 
 

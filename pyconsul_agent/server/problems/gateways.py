@@ -30,7 +30,7 @@ WARNED_S, WARNED_SHARE = 14 * 86_400.0, 0.2
 def gateway_problems(tables: Tables, wall_s: float) -> Iterator[Detection]:
     """Yield the gateways and routes that are not accepted, and the certificates in use that are about to expire."""
     used: dict[str, set[str]] = {}
-    for gateway in _entries(tables, APIGatewayConfigEntry.KIND):
+    for gateway in _entries_of_kind(tables, APIGatewayConfigEntry.KIND):
         for listener in gateway.listeners or ():
             for reference in listener.tls.certificates or ():
                 if reference.kind == InlineCertificateConfigEntry.KIND:
@@ -38,7 +38,7 @@ def gateway_problems(tables: Tables, wall_s: float) -> Iterator[Detection]:
         if unmet := _unmet_conditions(gateway):
             problem = _refusal_problem(gateway, f"API gateway {gateway.name}", CRITICAL, unmet, (gateway.name,))
             yield Detection(problem, explains=(f"gateway {gateway.name}",))
-    for route in (route for kind in ROUTE_KINDS for route in _entries(tables, kind)):
+    for route in (route for kind in ROUTE_KINDS for route in _entries_of_kind(tables, kind)):
         if unmet := _unmet_conditions(route):
             is_unused = all(condition.reason == "GatewayNotFound" for condition in unmet)
             services = tuple(sorted({service.name for service in route_services(route)}))
@@ -48,12 +48,12 @@ def gateway_problems(tables: Tables, wall_s: float) -> Iterator[Detection]:
             is_valid = all(condition.type == "Bound" for condition in unmet)
             gateway_name = unmet[0].resource.name if is_valid and unmet[0].resource else ""
             yield Detection(problem, cause=f"gateway {gateway_name}")
-    for entry in _entries(tables, InlineCertificateConfigEntry.KIND):
+    for entry in _entries_of_kind(tables, InlineCertificateConfigEntry.KIND):
         if entry.name in used and (certificate := _leaf(entry.certificate)):
-            yield from _expiring(entry.name, certificate, tuple(sorted(used[entry.name])), wall_s)
+            yield from _expiry_problems(entry.name, certificate, tuple(sorted(used[entry.name])), wall_s)
 
 
-def _entries(tables: Tables, kind: str) -> list[Any]:
+def _entries_of_kind(tables: Tables, kind: str) -> list[Any]:
     return tables.config_entries.scan(entry_key(kind, ""))
 
 
@@ -84,7 +84,9 @@ def _leaf(pem: str) -> Certificate | None:
         return None
 
 
-def _expiring(name: str, certificate: Certificate, gateways: tuple[str, ...], wall_s: float) -> Iterator[Detection]:
+def _expiry_problems(
+    name: str, certificate: Certificate, gateways: tuple[str, ...], wall_s: float
+) -> Iterator[Detection]:
     left_s = certificate.ends - wall_s
     if left_s < min(WARNED_S, WARNED_SHARE * (certificate.ends - certificate.begins)):
         when = format_time(GoTime(int(certificate.ends)))

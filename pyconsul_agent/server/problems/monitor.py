@@ -79,10 +79,10 @@ class ProblemMonitor(RPCService):
         self._introduce = introduce
         self._servers = servers
         self._can_store = self._is_restoring = False
-        self._expected = ExpectationTracker(store, clock.monotonic, self._has_left)
+        self._expectations = ExpectationTracker(store, clock.monotonic, self._has_left)
         self._write_lock = asyncio.Lock()
         """Keeps a loss from being stored again while it is being dismissed."""
-        self._counted: set[tuple[str, str]] = set()
+        self._gauge_labels: set[tuple[str, str]] = set()
         self._down_reads_left: dict[str, int] = {}
         self.notifier: Notifier | None = None
         """Set once notifications are configured."""
@@ -93,12 +93,12 @@ class ProblemMonitor(RPCService):
         while True:
             await sleep(INTERVAL_S)
             if self.raft.leader_id:
-                self._expected.tidy_up(is_leading=self.raft.is_leader)
+                self._expectations.tidy_up(is_leading=self.raft.is_leader)
             self._can_store = self.raft.is_leader and not servers_lacking(self._servers(), Capability.SYSTEM_METADATA)
             if self.is_leading():
                 try:
                     async with self._write_lock:
-                        await self._expected.store(self.raft)
+                        await self._expectations.store(self.raft)
                 except ConsulError as error:
                     self._log.debug("failed to store the missing services and machines", error=str(error))
 
@@ -114,36 +114,40 @@ class ProblemMonitor(RPCService):
             self._is_restoring = True
             try:
                 yield
-                await self._write_back(previous, is_own=is_older and _share_a_member(previous, self.store.tables))
+                await self._rewrite_after_restore(
+                    previous, is_own=is_older and _share_a_member(previous, self.store.tables)
+                )
             finally:
                 self._is_restoring = False
 
-    async def _write_back(self, previous: Tables, *, is_own: bool) -> None:
+    async def _rewrite_after_restore(self, previous: Tables, *, is_own: bool) -> None:
         """Undo a restore's effect on the problems. Only a snapshot of another cluster can add any."""
         if servers_lacking(self._servers(), Capability.SYSTEM_METADATA):
             return
         try:
             if is_own:
-                await self._expected.mark_revived(self.raft, previous, self.raft.applied_index)
+                await self._expectations.mark_revived(self.raft, previous, self.raft.applied_index)
             for table in (MISSING_SERVICES, ABSENT_MACHINES, SERVER_COUNT, INCIDENTS):
                 await table.write_back(self.raft, previous, self.store.tables, prune=is_own)
-            for name in self._expected.enrolled_machines():
-                if not self._expected.has_agent(name):  # it may have joined after the snapshot
+            for name in self._expectations.enrolled_machines():
+                if not self._expectations.has_agent(name):  # it may have joined after the snapshot
                     await self._introduce(name)
         except ConsulError as error:  # the restore itself is committed
             self._log.warn("failed to keep the current problems and incidents after a restore", error=str(error))
 
     def detect(self) -> tuple[list[Detection], set[str]]:
         """Return the current problems, and the lowercase names of the machines that may be away."""
-        catalog = CatalogProblems(self.store, self._expected, self.notifier.listed_services() if self.notifier else ())
+        catalog = CatalogProblems(
+            self.store, self._expectations, self.notifier.listed_services() if self.notifier else ()
+        )
         return [*catalog.detect(), *gateway_problems(self.store.tables, self._clock.wall_ns() / 1e9)], catalog.excused
 
     def gauges(self) -> Iterator[tuple[str, float, Mapping[str, str]]]:
         """Yield the number of problems, and the services that are down. Call it once per metrics interval."""
         problems = [detection.problem for detection in self.detect()[0]]
         counts = Counter((problem.kind, problem.severity) for problem in problems)
-        self._counted.update(counts)
-        for kind, severity in sorted(self._counted):
+        self._gauge_labels.update(counts)
+        for kind, severity in sorted(self._gauge_labels):
             yield "health.problems", counts[kind, severity], {"kind": kind, "severity": severity}
         down = {name.lower() for problem in problems for name in problem.down or ()}
         recovered = {name: left - 1 for name, left in self._down_reads_left.items() if left and name not in down}
@@ -186,11 +190,13 @@ class ProblemMonitor(RPCService):
         """Stop expecting a missing service, or without a service, the lost servers. Raises NothingToDismiss."""
         async with self._write_lock:
             if not request.service:
-                if not self._expected.lost_server_count():
+                if not self._expectations.lost_server_count():
                     raise NothingToDismiss("the cluster does not report lost servers")
-                await self._expected.dismiss_servers(self.raft)
-            elif any(service.name.lower() == request.service.lower() for service in self._expected.missing_services()):
-                await self._expected.dismiss_service(self.raft, request.service)
+                await self._expectations.dismiss_servers(self.raft)
+            elif any(
+                service.name.lower() == request.service.lower() for service in self._expectations.missing_services()
+            ):
+                await self._expectations.dismiss_service(self.raft, request.service)
             else:
                 raise NothingToDismiss(f"the service {quote(request.service)} is not reported as missing")
         return Empty()
@@ -206,7 +212,7 @@ class ProblemMonitor(RPCService):
             if table is tables.services or table is tables.checks:
                 # A server that replays its log would revive losses that were dismissed long ago.
                 if self.raft.has_caught_up:
-                    self._expected.committed(index, replaced)
+                    self._expectations.committed(index, replaced)
                 return
 
     def _has_left(self, name: str) -> bool:

@@ -78,7 +78,7 @@ class Quota:
         self._refused_at = -REFUSAL_REMEMBERED_S
         self._lock_reserve = LockReserve()
         self._usage = Usage()
-        self._description = ""
+        self._usage_description = ""
 
     def guarded(self, endpoint: Endpoint) -> Endpoint:
         """Return the endpoint with the quota check before it, if it can add rows."""
@@ -104,7 +104,7 @@ class Quota:
             size += added
         if not size or self._limiting_server is None:
             return
-        if self._own_headroom is None or not self._includes_state(self._own_headroom):
+        if self._own_headroom is None or not self._was_state_loaded(self._own_headroom):
             raise Retryable("the leader has just started, and has not measured its free disk space and memory yet")
         if size > self._remaining_bytes() and not self._reserve_lock_key(request):
             if not self._is_refusing():
@@ -117,7 +117,7 @@ class Quota:
         self._admitted_writes.append((self._now(), self._raft.last_index, size))
         self._admitted_bytes += size
 
-    def _includes_state(self, headroom: Headroom) -> bool:
+    def _was_state_loaded(self, headroom: Headroom) -> bool:
         """Return whether a server had loaded its snapshot and replayed its log when it measured this headroom.
 
         A restarted server can be elected before that, and its memory and its log then still look empty.
@@ -132,15 +132,15 @@ class Quota:
         """Return the state of the quota for the leader's findings, or None if there is enough room."""
         if self._limiting_server is None or not self._raft.is_leader:
             return None
-        if not (self._is_low(self._limiting_server[1]) or self._is_refusing()):
+        if not (self._is_headroom_low(self._limiting_server[1]) or self._is_refusing()):
             return None
         is_exceeded = self._limiting_server[1].growth_bytes <= 0 or self._is_refusing()
-        return QuotaStatus(is_exceeded=is_exceeded, cause=self._cause(), usage=self._description)
+        return QuotaStatus(is_exceeded=is_exceeded, cause=self._cause(), usage=self._usage_description)
 
     def _is_refusing(self) -> bool:
         return self._now() - self._refused_at < REFUSAL_REMEMBERED_S
 
-    def _is_low(self, headroom: Headroom) -> bool:
+    def _is_headroom_low(self, headroom: Headroom) -> bool:
         return headroom.growth_bytes < max(WARNING_BYTES_MIN, self._raft.snapshot_bytes // 2)
 
     def _cause(self) -> str:
@@ -158,9 +158,9 @@ class Quota:
     async def run(self) -> None:
         """Measure until cancelled. A server without a data directory has no quota."""
         if self._config.data_dir:
-            await run_until_first_done(self._measure(), self._describe_usage(), self._snapshot_early())
+            await run_until_first_done(self._measure_headroom_loop(), self._describe_usage(), self._snapshot_early())
 
-    async def _measure(self) -> None:
+    async def _measure_headroom_loop(self) -> None:
         files, estimate = self._env.files, HeadroomEstimate()
         worker = self._env.blocking.worker("quota")  # a hung disk must not block the shared thread
         while True:
@@ -185,7 +185,7 @@ class Quota:
             if self.status() is None:
                 await sleep(POLL_S)
             else:
-                self._description = await run_paced(self._usage.describe(self._store.tables))
+                self._usage_description = await run_paced(self._usage.describe(self._store.tables))
                 await sleep(DESCRIPTION_INTERVAL_S)
 
     def update_limit(self) -> None:
@@ -202,7 +202,7 @@ class Quota:
                 if state.headroom is None:
                     unlimited += 1
                 elif (
-                    self._includes_state(state.headroom)
+                    self._was_state_loaded(state.headroom)
                     or state.headroom.growth_bytes < self._own_headroom.growth_bytes
                 ):
                     reported.append((state.name, state.headroom))
@@ -218,7 +218,7 @@ class Quota:
         """While room is low, take snapshots early. They show what deletions have freed, and free it on the disk."""
         while True:
             await sleep(SNAPSHOT_INTERVAL_S)
-            if self._own_headroom is None or not self._is_low(self._own_headroom):
+            if self._own_headroom is None or not self._is_headroom_low(self._own_headroom):
                 continue
             if self._disk_free_bytes < self._raft.snapshot_bytes + self._raft.log_bytes + SNAPSHOT_MARGIN_BYTES:
                 continue  # a snapshot that fills the disk would make the next commit fail

@@ -39,7 +39,7 @@ Growth = Iterator[tuple[bytes | str, int]]
 """The bytes that a write adds, by key or by the name of the table."""
 
 
-def _new_row(table: Table[Any], content: object) -> Growth:
+def _new_row_growth(table: Table[Any], content: object) -> Growth:
     size = len(encode(content))
     if size > SMALL_ROW_BYTES or len(table) >= SMALL_TABLE_ROWS:
         yield table.name, size + ROW_BYTES
@@ -118,17 +118,17 @@ def _top_directory(key: bytes) -> bytes:
 
 def _node_growth(tables: Tables, name: str, content: object) -> Growth:
     if tables.nodes.get(fold(name)) is None:
-        yield from _new_row(tables.nodes, content)
+        yield from _new_row_growth(tables.nodes, content)
 
 
 def _service_growth(tables: Tables, node: str, service: NodeService) -> Growth:
     if tables.services.get(service_key(node, service.id or service.service)) is None:
-        yield from _new_row(tables.services, service)
+        yield from _new_row_growth(tables.services, service)
 
 
-def _check(tables: Tables, node: str, check: HealthCheck) -> Growth:
+def _health_check_growth(tables: Tables, node: str, check: HealthCheck) -> Growth:
     if tables.checks.get(check_key(node, check.check_id or check.name)) is None:
-        yield from _new_row(tables.checks, check)
+        yield from _new_row_growth(tables.checks, check)
 
 
 def _key_write_growth(tables: Tables, request: KVSRequest) -> Growth:
@@ -141,7 +141,7 @@ def _registration_growth(tables: Tables, request: RegisterRequest) -> Growth:
         yield from _service_growth(tables, request.node, request.service)
     for check in (request.check, *(request.checks or ())):
         if check is not None:
-            yield from _check(tables, request.node, check)
+            yield from _health_check_growth(tables, request.node, check)
 
 
 def _transaction_growth(tables: Tables, request: TxnRequest) -> Growth:
@@ -153,19 +153,19 @@ def _transaction_growth(tables: Tables, request: TxnRequest) -> Growth:
         if op.service is not None and op.service.verb in WRITING_VERBS:
             yield from _service_growth(tables, op.service.node, op.service.service)
         if op.check is not None and op.check.verb in WRITING_VERBS:
-            yield from _check(tables, op.check.check.node, op.check.check)
+            yield from _health_check_growth(tables, op.check.check.node, op.check.check)
 
 
 def _config_entry_growth(tables: Tables, request: Any) -> Growth:
     entry = request.entry
     if entry is not None and tables.config_entries.get(entry_key(entry_kind(entry), entry_name(entry))) is None:
-        yield from _new_row(tables.config_entries, entry)
+        yield from _new_row_growth(tables.config_entries, entry)
 
 
-def _creation(table_name: str, is_new: Callable[[Any], object]) -> Callable[[Tables, Any], Growth]:
+def _creation_estimator(table_name: str, is_new: Callable[[Any], object]) -> Callable[[Tables, Any], Growth]:
     def estimate(tables: Tables, request: Any) -> Growth:
         if is_new(request):
-            yield from _new_row(getattr(tables, table_name), request)
+            yield from _new_row_growth(getattr(tables, table_name), request)
 
     return estimate
 
@@ -176,12 +176,14 @@ ESTIMATES: dict[str, Callable[[Tables, Any], Growth]] = {
     "Txn.Apply": _transaction_growth,
     "Catalog.Register": _registration_growth,
     "ConfigEntry.Apply": _config_entry_growth,
-    "Session.Apply": _creation("sessions", lambda request: request.op == "create"),
-    "PreparedQuery.Apply": _creation("prepared_queries", lambda request: request.op == "create"),
-    "ACL.TokenSet": _creation("acl_tokens", lambda request: request.create or not request.acl_token.accessor_id),
-    "ACL.TokenClone": _creation("acl_tokens", lambda request: True),
-    "ACL.Login": _creation("acl_tokens", lambda request: True),
-    "ACL.PolicySet": _creation("acl_policies", lambda request: not request.policy.id),
-    "ACL.RoleSet": _creation("acl_roles", lambda request: not request.role.id),
+    "Session.Apply": _creation_estimator("sessions", lambda request: request.op == "create"),
+    "PreparedQuery.Apply": _creation_estimator("prepared_queries", lambda request: request.op == "create"),
+    "ACL.TokenSet": _creation_estimator(
+        "acl_tokens", lambda request: request.create or not request.acl_token.accessor_id
+    ),
+    "ACL.TokenClone": _creation_estimator("acl_tokens", lambda request: True),
+    "ACL.Login": _creation_estimator("acl_tokens", lambda request: True),
+    "ACL.PolicySet": _creation_estimator("acl_policies", lambda request: not request.policy.id),
+    "ACL.RoleSet": _creation_estimator("acl_roles", lambda request: not request.role.id),
 }
 """The estimate for each RPC method through which an application can add rows."""

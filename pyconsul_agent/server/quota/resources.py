@@ -45,7 +45,7 @@ def read_memory(files: Files) -> Memory | None:
 
 
 def _limits(files: Files) -> Iterator[Memory]:
-    host = _numbers(_read(files, "/proc/meminfo"))
+    host = _parse_counters(_read(files, "/proc/meminfo"))
     if "MemAvailable:" in host:
         total_kib = host["MemTotal:"] + host.get("SwapTotal:", 0)
         yield Memory(total_kib * 1024, (total_kib - host["MemAvailable:"] - host.get("SwapFree:", 0)) * 1024)
@@ -64,7 +64,7 @@ def _cgroup_limits(files: Files, root: str, path: str, names: tuple[str, str, tu
         directory = root + path.rstrip("/")
         limit = _read(files, f"{directory}/{limit_file}").strip()
         if limit.isdecimal() and (usage := _read(files, f"{directory}/{usage_file}").strip()).isdecimal():
-            counters = _numbers(_read(files, f"{directory}/memory.stat"))
+            counters = _parse_counters(_read(files, f"{directory}/memory.stat"))
             yield Memory(int(limit), int(usage) - sum(counters.get(name, 0) for name in cache_counters))
         if posixpath.dirname(path) == path:
             return
@@ -78,7 +78,7 @@ def _read(files: Files, path: str) -> str:
         return ""
 
 
-def _numbers(text: str) -> dict[str, int]:
+def _parse_counters(text: str) -> dict[str, int]:
     rows = (line.split() for line in text.splitlines())
     return {row[0]: int(row[1]) for row in rows if len(row) > 1 and row[1].isdecimal()}
 

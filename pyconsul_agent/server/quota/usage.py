@@ -30,12 +30,12 @@ class Usage:
     """Remembers the last token that added to each prefix and table."""
 
     def __init__(self) -> None:
-        self._writers: BoundedCache[tuple[bool, str], str] = BoundedCache(WRITERS_MAX)
+        self._last_writers: BoundedCache[tuple[bool, str], str] = BoundedCache(WRITERS_MAX)
 
     def record_write(self, place: bytes | str, actor: str) -> None:
         """Record a write to a key, or to the table with this name."""
         if actor:
-            self._writers.put((True, prefix_of(place)) if isinstance(place, bytes) else (False, place), actor)
+            self._last_writers.put((True, prefix_of(place)) if isinstance(place, bytes) else (False, place), actor)
 
     def describe(self, tables: Tables) -> Steps[str]:
         """Return a sentence that names the largest prefixes and the large tables, with their writers."""
@@ -45,16 +45,16 @@ class Usage:
             if count % SLICE_ROWS == 0:
                 yield
         parts = [
-            f"{prefix or 'top-level keys'} ({size_text(size)}{self._writer(True, prefix)})"
+            f"{prefix or 'top-level keys'} ({size_text(size)}{self._describe_writer(True, prefix)})"
             for prefix, size in sizes.most_common(LISTED_MAX)
         ]
         parts += [
-            f"{table.name} ({len(table):,} rows{self._writer(False, table.name)})"
+            f"{table.name} ({len(table):,} rows{self._describe_writer(False, table.name)})"
             for table in (tables.nodes, tables.services, tables.checks, tables.sessions, tables.acl_tokens)
             if len(table) >= SMALL_TABLE_ROWS
         ]
         return f"The largest data: {', '.join(parts)}." if parts else "The cluster stores little data."
 
-    def _writer(self, is_key: bool, name: str) -> str:
-        actor = self._writers.get((is_key, name))
+    def _describe_writer(self, is_key: bool, name: str) -> str:
+        actor = self._last_writers.get((is_key, name))
         return f", last written by {actor}" if actor else ""

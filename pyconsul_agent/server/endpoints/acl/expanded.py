@@ -25,7 +25,7 @@ def expand_token(
     owners: list[ACLToken | ACLRole] = [reply.token, *roles]
     linked = dict.fromkeys(link.id for owner in owners for link in owner.policies or ())
     policy_index, policies = acl_reads.policies(store, watch, linked)
-    synthetic = dict.fromkeys(policy for owner in owners for policy in _synthetic(owner))
+    synthetic = dict.fromkeys(policy for owner in owners for policy in _synthetic_policies(owner))
     return replace(
         reply,
         index=max(reply.index, role_index, policy_index),
@@ -37,18 +37,20 @@ def expand_token(
     )
 
 
-def _synthetic(owner: ACLToken | ACLRole) -> Iterator[ACLPolicy]:
+def _synthetic_policies(owner: ACLToken | ACLRole) -> Iterator[ACLPolicy]:
     for service in owner.service_identities or ():
         name = service.service_name
-        yield _policy(f'service identity "{name}"', service_identity(name), service.datacenters)
+        yield _synthetic_policy(f'service identity "{name}"', service_identity(name), service.datacenters)
     for node in owner.node_identities or ():
-        yield _policy(f'node identity "{node.node_name}"', node_identity(node.node_name), (node.datacenter,))
+        yield _synthetic_policy(f'node identity "{node.node_name}"', node_identity(node.node_name), (node.datacenter,))
     for templated in owner.templated_policies or ():
         if template := TEMPLATES.get(templated.template_name):
-            yield _policy(f'template "{template.name}"', render(template, templated.variable), templated.datacenters)
+            yield _synthetic_policy(
+                f'template "{template.name}"', render(template, templated.variable), templated.datacenters
+            )
 
 
-def _policy(source: str, rules: str, datacenters: tuple[str, ...] | None) -> ACLPolicy:
+def _synthetic_policy(source: str, rules: str, datacenters: tuple[str, ...] | None) -> ACLPolicy:
     identity = hashlib.blake2b(rules.encode(), digest_size=16).hexdigest()
     return ACLPolicy(
         id=identity,

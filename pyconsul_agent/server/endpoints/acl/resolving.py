@@ -36,7 +36,7 @@ class TokenResolution(StoreService):
         self, store: Store, blocking: BlockingQueries, replication: Callable[[], ACLReplicationStatus]
     ) -> None:
         super().__init__(store, blocking)
-        self._replication = replication
+        self._replication_status = replication
 
     @rpc_handler(methods.POLICY_RESOLVE)
     async def policies(self, request: ACLPolicyBatchGetRequest, *, caller: ResolvedToken) -> ACLPolicyBatchResponse:
@@ -82,7 +82,7 @@ class TokenResolution(StoreService):
     @rpc_handler(methods.REPLICATION_STATUS)
     async def replication_status(self, request: DCSpecificRequest) -> ACLReplicationStatus:
         """Return the status of ACL replication from the primary datacenter."""
-        return self._replication()
+        return self._replication_status()
 
 
 def _with_fetched(stored: Sequence[RowT], asked: Iterable[str] | None, fetched: Mapping[str, RowT]) -> list[RowT]:

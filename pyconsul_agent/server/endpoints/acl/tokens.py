@@ -135,7 +135,7 @@ class Tokens(ACLService):
 
         def query(watch: WatchSet) -> ACLTokenListResponse:
             index, rows = acl_reads.tokens(self._store, watch, wanted)
-            return ACLTokenListResponse(index=index, tokens=tuple(map(_stub, rows)))
+            return ACLTokenListResponse(index=index, tokens=tuple(map(_to_list_stub, rows)))
 
         return await self._blocking.run(request, query)
 
@@ -152,7 +152,7 @@ class Tokens(ACLService):
     async def set(self, request: ACLTokenSetRequest) -> ACLToken:
         """Create a token, or update the mutable fields of the token with the same accessor."""
         token = request.acl_token
-        if not self._is_here(token):
+        if not self._is_owned_here(token):
             return await self._call_primary(methods.TOKEN_SET, request)
         if token.accessor_id and not request.create:
             return await self.store(self._apply_changes(token))
@@ -165,7 +165,7 @@ class Tokens(ACLService):
             raise RPCError("Type cannot be specified for this token")
         return await self.store(self.prepare_new_token(token))
 
-    def _is_here(self, token: ACLToken) -> bool:
+    def _is_owned_here(self, token: ACLToken) -> bool:
         """Return whether this datacenter owns a token. Raises RPCError for a local token if none are stored here."""
         if token.local and not self._place.has_tokens:
             raise RPCError(LOCAL_TOKENS_OFF)
@@ -184,7 +184,9 @@ class Tokens(ACLService):
         """Validate a new token, and return it completed for the log. Raises RPCError."""
         if token.accessor_id:
             if not self._place.presented.reworded_acl_errors:
-                self._by_accessor(token.accessor_id)  # compat: report a malformed UUID with the lookup's error message
+                self._find_by_accessor(
+                    token.accessor_id
+                )  # compat: report a malformed UUID with the lookup's error message
             self._check_id("AccessorID", token.accessor_id)
         if token.secret_id:
             self._check_id("SecretID", token.secret_id)
@@ -199,7 +201,7 @@ class Tokens(ACLService):
             ),
             expiration_ttl=Duration(0),
         )
-        return self._with_links(token)
+        return self._with_resolved_links(token)
 
     def _check_id(self, what: str, text: str) -> None:
         reworded = self._place.presented.reworded_acl_errors
@@ -214,14 +216,14 @@ class Tokens(ACLService):
         if table.get(exact_key(text)) is not None or table.first("accessor", row_id(text)) is not None:
             raise RPCError(f"Invalid Token: {what} is already in use")
 
-    def _by_accessor(self, accessor_id: str) -> ACLToken | None:
+    def _find_by_accessor(self, accessor_id: str) -> ACLToken | None:
         try:
             token = acl_reads.token_by_accessor(self._store, WatchSet(), accessor_id)[1]
         except RPCError as error:
             raise RPCError(f"Failed acl token lookup by accessor: {error}") from None
         return None if token is None or self._is_expired(token) else token
 
-    def _with_links(self, token: ACLToken) -> ACLToken:
+    def _with_resolved_links(self, token: ACLToken) -> ACLToken:
         tables = self._store.tables
         narrowed, reworded = self._place.presented.narrowed_identities, self._place.presented.reworded_acl_errors
         return replace(
@@ -238,7 +240,7 @@ class Tokens(ACLService):
     def _apply_changes(self, token: ACLToken) -> ACLToken:
         """Return the stored token with the request's changes to its mutable fields. Raises RPCError."""
         accessor, reworded = token.accessor_id, self._place.presented.reworded_acl_errors
-        known = self._by_accessor(accessor)
+        known = self._find_by_accessor(accessor)
         if known is None:
             raise RPCError(f'Cannot find token "{accessor}"')
         if token.secret_id and token.secret_id != known.secret_id:
@@ -254,7 +256,7 @@ class Tokens(ACLService):
             raise RPCError(f"Cannot change expiration time of {accessor}")
         if token.rules and token.rules != known.rules:
             raise RPCError("Rules cannot be specified for this token")
-        return self._with_links(
+        return self._with_resolved_links(
             replace(
                 known,
                 description=token.description,
@@ -380,5 +382,5 @@ def _same_time(one: GoTime, other: GoTime | None) -> bool:
     return one.is_zero or (other is not None and unix_ns(one) == unix_ns(other))
 
 
-def _stub(token: ACLToken) -> ACLTokenListStub:
+def _to_list_stub(token: ACLToken) -> ACLTokenListStub:
     return convert_struct(token, ACLTokenListStub, legacy=bool(token.rules))
