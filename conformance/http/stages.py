@@ -181,10 +181,10 @@ def _encoded(address: Address, exchange: Exchange) -> bytes:
 class _Node(Node):
     config_file = ""
 
-    def _sources(self) -> Sources:
+    def _config_sources(self) -> Sources:
         return Sources(flags=self.flags, paths=(self.config_file,))
 
-    def _storage(self, env: Env) -> SimRaftStorage:
+    def _make_raft_storage(self, env: Env) -> SimRaftStorage:
         disk = self.host.disk.store.setdefault(f"raft of {self.name}", RaftDisk())
         assert isinstance(disk, RaftDisk)
         return SimRaftStorage(disk, blocking=env.blocking.worker("raft"))

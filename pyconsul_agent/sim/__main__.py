@@ -23,7 +23,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--seeds", type=int, default=1, help="the number of consecutive seeds to run")
     parser.add_argument("--hours", type=float, default=0.0, help="keep running seeds for this many simulated hours")
     parser.add_argument("--shrink", action="store_true", help="reduce each failing seed to a minimal set of faults")
-    parser.add_argument("--faults", type=_positions, help="inject only the faults at these positions, such as 0,3,4")
+    parser.add_argument(
+        "--faults", type=_parse_positions, help="inject only the faults at these positions, such as 0,3,4"
+    )
     parser.add_argument("--profile", choices=[*sorted(PROFILES), RAFT], default="article")
     parser.add_argument("--history", metavar="FILE", help="write the last seed's operations as JSON lines")
     parser.add_argument("--tls", action="store_true", help="enable TLS everywhere; digests then differ between runs")
@@ -54,10 +56,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
         if given.history:
             with open(given.history, "w", encoding="utf-8") as file:
                 file.write(outcome.history.lines())
-    return _close(count, failed, simulated_s, began)
+    return _print_summary(count, failed, simulated_s, began)
 
 
-def _close(count: int, failed: int, simulated_s: float, began: float) -> int:
+def _print_summary(count: int, failed: int, simulated_s: float, began: float) -> int:
     """Print the summary line and return the exit code.
 
     The speed is based on CPU time, so other load does not skew it.
@@ -77,10 +79,10 @@ def _run_raft_only(first: int, seeds: int, hours: float) -> int:
             failed += 1
             print(f"seed {first + count}: FAILED {type(error).__name__}: {error}", flush=True)
         count += 1
-    return _close(count, failed, simulated_s, began)
+    return _print_summary(count, failed, simulated_s, began)
 
 
-def _positions(text: str) -> tuple[int, ...]:
+def _parse_positions(text: str) -> tuple[int, ...]:
     return tuple(int(part) for part in text.split(",") if part)
 
 

@@ -14,7 +14,7 @@ SETTINGS = {**NAMES, "verify_incoming": True, "verify_server_hostname": True}
 
 
 @functools.cache
-def _pairs() -> tuple[bytes, dict[str, Pair]]:
+def _ca_and_key_pairs() -> tuple[bytes, dict[str, Pair]]:
     """Return the CA certificate, and a certificate and key for each kind of agent."""
     ca, ca_key = make_authority(days=3650, domain="consul")
     kinds = ("server", "client")
@@ -23,7 +23,7 @@ def _pairs() -> tuple[bytes, dict[str, Pair]]:
 
 def enable_tls(cluster: Cluster) -> None:
     """Give all machines certificates, and configure their agents to verify everything."""
-    ca, pairs = _pairs()
+    ca, pairs = _ca_and_key_pairs()
     for node in cluster.nodes.values():
         certificate, key = pairs["server" if node.is_server else "client"]
         files = make_env(cluster.world, node.host).files

@@ -99,7 +99,7 @@ class Node:
         stop, leave = self._stop, self._leave
 
         def read() -> Options:
-            sources = self._sources()
+            sources = self._config_sources()
             return configure(sources, files=env.files, interfaces=env.interfaces.addresses(), hostname=env.hostname)
 
         def storage(options: Options) -> SimRaftStorage:
@@ -108,7 +108,7 @@ class Node:
                 self.host.disk.store.pop("raft", None)
                 env.files.make_dirs(f"{DATA_DIR}/raft")
                 env.files.sync_dir(DATA_DIR)
-            return self._storage(env)
+            return self._make_raft_storage(env)
 
         options = read()
         env.files.make_dirs(DATA_DIR)
@@ -122,7 +122,7 @@ class Node:
 
                 await enroll(options, env, logs.logger(), storage)
             agent = self.agent = Agent(options, env, logs, storage, reread=read)
-            self._watch(agent)
+            self._attach_probes(agent)
             await agent.start()
             self.started = True
             await run_until_first_done(stop.wait(), leave.wait(), agent.finished.wait())
@@ -136,7 +136,7 @@ class Node:
             if agent is not None:
                 await agent.stop()
 
-    def _sources(self) -> Sources:
+    def _config_sources(self) -> Sources:
         return Sources(flags=self.flags, init=self.init, join_token=self.join_token, **self.init_flags)
 
     async def _leave_in_time(self, agent: Agent, stop: asyncio.Event) -> None:
@@ -161,13 +161,13 @@ class Node:
             role="server" if options.server else "client",
         )
 
-    def _storage(self, env: Env) -> SimRaftStorage:
+    def _make_raft_storage(self, env: Env) -> SimRaftStorage:
         disk = self.host.disk.store.setdefault("raft", RaftDisk())
         assert isinstance(disk, RaftDisk)
         worker = SyncingWorker(env.blocking.worker("raft"), self.host.disk)
         return SimRaftStorage(disk, blocking=worker, wall_ns=env.clock.wall_ns)
 
-    def _watch(self, agent: Agent) -> None:
+    def _attach_probes(self, agent: Agent) -> None:
         if not isinstance(agent.delegate, ServerNode):
             return
         probes, machine = self.cluster.probes, agent.delegate.machine
@@ -358,9 +358,9 @@ class Cluster:
 
     def describe(self) -> str:
         """Return a status summary with one line per node."""
-        return "\n".join(self._describe(node) for node in self.nodes.values())
+        return "\n".join(self._describe_node(node) for node in self.nodes.values())
 
-    def _describe(self, node: Node) -> str:
+    def _describe_node(self, node: Node) -> str:
         state = "left" if node.left else "down" if not node.running else "up"
         if node.process.paused:
             state = "paused"

@@ -41,25 +41,27 @@ class ContainerNetwork:
 
     def __init__(self, cluster: Cluster, *, fresh: bool = False, named: bool = True) -> None:
         self._network = cluster.world.network
-        self._fresh = fresh
-        self._named = named
-        self._numbers = itertools.count(FIRST)
-        self._taken: dict[int, Node] = {}
+        self._uses_fresh_addresses = fresh
+        self._has_dns_names = named
+        self._host_numbers = itertools.count(FIRST)
+        self._nodes_by_host_number: dict[int, Node] = {}
 
     def attach(self, node: Node) -> None:
         """Assign an address and name to a node that is about to start."""
         self.detach(node)
-        numbers = self._numbers if self._fresh else itertools.count(FIRST)
-        number = next(number for number in numbers if number not in self._taken)
-        self._taken[number] = node
-        node.ip = f"{UNUSED if self._fresh else USED}.{number >> 8}.{number & 0xFF}"
+        numbers = self._host_numbers if self._uses_fresh_addresses else itertools.count(FIRST)
+        number = next(number for number in numbers if number not in self._nodes_by_host_number)
+        self._nodes_by_host_number[number] = node
+        node.ip = f"{UNUSED if self._uses_fresh_addresses else USED}.{number >> 8}.{number & 0xFF}"
         node.flags.update(bind_addr=node.ip, client_addr=node.ip)
         self._network.move_host(node.host, node.ip)
-        if self._named:
+        if self._has_dns_names:
             self._network.names[node.name] = [node.ip]
 
     def detach(self, node: Node) -> None:
         """Release a stopped node's address and name. Connection attempts to that address get no response."""
-        self._taken = {number: other for number, other in self._taken.items() if other is not node}
+        self._nodes_by_host_number = {
+            number: other for number, other in self._nodes_by_host_number.items() if other is not node
+        }
         self._network.move_host(node.host)
         self._network.names.pop(node.name, None)

@@ -25,8 +25,8 @@ class SimDatagrams:
         self.owner = OWNER.get()
         self.dropped = 0
         self._network = network
-        self._local = local
-        self._receive = receive
+        self._local_address = local
+        self._on_datagram = receive
         self._context = contextvars.copy_context()
         self._inbox: deque[tuple[bytes, Address]] = deque()
         self._drain_scheduled = False
@@ -34,7 +34,7 @@ class SimDatagrams:
 
     @property
     def local(self) -> Address:
-        return self._local
+        return self._local_address
 
     def send(self, data: bytes, to: Address) -> None:
         if self._closed or is_dead(self.owner):
@@ -47,9 +47,9 @@ class SimDatagrams:
             self.dropped += 1
             return
         self._inbox.append((data, from_))
-        self._schedule()
+        self._schedule_drain()
 
-    def _schedule(self) -> None:
+    def _schedule_drain(self) -> None:
         if not self._drain_scheduled:
             self._drain_scheduled = True
             self._network.loop.call_soon(self._drain, context=self._context)
@@ -61,10 +61,10 @@ class SimDatagrams:
                 return
             data, from_ = self._inbox.popleft()
             try:
-                self._receive(data, from_)
+                self._on_datagram(data, from_)
             finally:
                 if self._inbox:
-                    self._schedule()
+                    self._schedule_drain()
 
     def close(self) -> None:
         if not is_dead(self.owner):

@@ -88,9 +88,9 @@ class SimDisk:
         self.sync_delay_s = 0.0
         """How long each sync blocks its thread. Set it to infinity to simulate a hung disk."""
         self._random = rng
-        self._names: dict[str, Inode] = {}
+        self._inodes_by_path: dict[str, Inode] = {}
         self._dirs: dict[str, None] = {"/": None}
-        self._durable_names: dict[str, Inode] = {}
+        self._durable_inodes: dict[str, Inode] = {}
         self._durable_dirs: dict[str, None] = {"/": None}
         self._journal: list[NameChange] = []
         self._faults: list[Fault] = []
@@ -124,19 +124,19 @@ class SimDisk:
         """Simulate a power failure, which loses a random part of the unsynced data."""
         self.crashes += 1
         for _, change in self._journal[: self._random.randint(0, len(self._journal))]:
-            change(self._durable_names, self._durable_dirs)
+            change(self._durable_inodes, self._durable_dirs)
         self._journal.clear()
-        self._names = dict(self._durable_names)
+        self._inodes_by_path = dict(self._durable_inodes)
         self._dirs = dict(self._durable_dirs)
-        for _, inode in sorted(self._names.items(), key=lambda item: item[0]):
+        for _, inode in sorted(self._inodes_by_path.items(), key=lambda item: item[0]):
             inode.crash(self._random)
         for callback in self.on_crash:
             callback(self._random)
 
     def wipe(self) -> None:
         """Erase everything, as if the disk had been replaced."""
-        self._names.clear()
-        self._durable_names.clear()
+        self._inodes_by_path.clear()
+        self._durable_inodes.clear()
         self._dirs = {"/": None}
         self._durable_dirs = {"/": None}
         self._journal.clear()
@@ -161,7 +161,7 @@ class SimDisk:
 
     def change_names(self, directory: str, change: Change) -> None:
         """Apply a directory change, and keep it in the journal until that directory is synced."""
-        change(self._names, self._dirs)
+        change(self._inodes_by_path, self._dirs)
         self._journal.append((directory, change))
 
     def sync_dir(self, path: str) -> None:
@@ -169,7 +169,7 @@ class SimDisk:
         self.check("fsync", path)
         last = max((n for n, (directory, _) in enumerate(self._journal) if directory == path), default=-1)
         for _, change in self._journal[: last + 1]:
-            change(self._durable_names, self._durable_dirs)
+            change(self._durable_inodes, self._durable_dirs)
         del self._journal[: last + 1]
 
     def sync(self, path: str) -> None:
@@ -182,7 +182,7 @@ class SimDisk:
         inode.sync()
 
     def inode(self, path: str) -> Inode:
-        inode = self._names.get(path)
+        inode = self._inodes_by_path.get(path)
         if inode is None:
             number = errno.EISDIR if path in self._dirs else errno.ENOENT
             raise OSError(number, os.strerror(number), path)
@@ -205,7 +205,7 @@ class SimDisk:
         self.change_names(posixpath.dirname(path), lambda names, dirs: dirs.__setitem__(path, None))
 
     def has_file(self, path: str) -> bool:
-        return path in self._names
+        return path in self._inodes_by_path
 
     def has_dir(self, path: str) -> bool:
         return path in self._dirs
@@ -213,9 +213,9 @@ class SimDisk:
     def children(self, path: str) -> list[str]:
         """Return the sorted names of the entries in a directory."""
         if path not in self._dirs:
-            number = errno.ENOTDIR if path in self._names else errno.ENOENT
+            number = errno.ENOTDIR if path in self._inodes_by_path else errno.ENOENT
             raise OSError(number, os.strerror(number), path)
-        everything = [*self._names, *self._dirs]
+        everything = [*self._inodes_by_path, *self._dirs]
         return sorted(
             {posixpath.basename(name) for name in everything if posixpath.dirname(name) == path and name != "/"}
         )

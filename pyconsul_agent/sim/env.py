@@ -58,7 +58,7 @@ class SimWorker:
     def __init__(self, loop: SimLoop, queue_max: int, disk: SimDisk | None = None) -> None:
         self._loop = loop
         self._disk = disk
-        self._slots = asyncio.Semaphore(queue_max)
+        self._queue_slots = asyncio.Semaphore(queue_max)
         self._jobs: deque[Callable[[], None]] = deque()
         self._idle = asyncio.Event()
         self._idle.set()
@@ -67,29 +67,29 @@ class SimWorker:
     async def __call__(self, work: Callable[[], T]) -> T:
         if self._closed:
             raise RuntimeError("the worker is closed")
-        await self._slots.acquire()
+        await self._queue_slots.acquire()
         future: asyncio.Future[T] = self._loop.create_future()
 
         def run() -> None:
             if future.done():  # the caller was cancelled before the job began
-                self._finish(future, None, None)
+                self._finish_job(future, None, None)
                 return
             disk = self._disk
             syncs_before = disk.syncs if disk else 0
             try:
                 result = work()
             except Exception as error:  # like a real thread, pass any exception to the caller
-                self._loop.call_later(self._loop.job_delay(), self._finish, future, None, error)
+                self._loop.call_later(self._loop.job_delay(), self._finish_job, future, None, error)
             else:
                 if disk and disk.sync_delay_s and disk.syncs > syncs_before:
                     self._wait_for_syncs(disk, disk.syncs - syncs_before, self._loop.time(), future, result)
                 else:
-                    self._loop.call_later(self._loop.job_delay(), self._finish, future, result, None)
+                    self._loop.call_later(self._loop.job_delay(), self._finish_job, future, result, None)
 
         self._jobs.append(run)
         if self._idle.is_set():
             self._idle.clear()
-            self._begin()
+            self._start_next_job()
         return await future
 
     def _wait_for_syncs(self, disk: SimDisk, count: int, began: float, future: asyncio.Future[T], result: T) -> None:
@@ -98,17 +98,17 @@ class SimWorker:
         if left_s > SYNC_POLL_S:
             self._loop.call_later(SYNC_POLL_S, self._wait_for_syncs, disk, count, began, future, result)
         else:
-            self._loop.call_later(max(left_s, 0.0), self._finish, future, result, None)
+            self._loop.call_later(max(left_s, 0.0), self._finish_job, future, result, None)
 
-    def _begin(self) -> None:
+    def _start_next_job(self) -> None:
         self._loop.call_later(self._loop.job_delay(), self._jobs[0])
 
-    def _finish(self, future: asyncio.Future[T], result: T | None, error: Exception | None) -> None:
+    def _finish_job(self, future: asyncio.Future[T], result: T | None, error: Exception | None) -> None:
         self._jobs.popleft()
-        self._slots.release()
+        self._queue_slots.release()
         deliver_outcome(future, result, error)
         if self._jobs:
-            self._begin()
+            self._start_next_job()
         else:
             self._idle.set()
 
@@ -142,10 +142,10 @@ class SimBlocking:
         self._loop = loop
         self._disk = disk
         self._workers: list[SimWorker] = []
-        self._shared = self.worker("blocking")
+        self._shared_worker = self.worker("blocking")
 
     async def __call__(self, work: Callable[[], T]) -> T:
-        return await self._shared(work)
+        return await self._shared_worker(work)
 
     def worker(self, name: str, *, queue_max: int = 64) -> SimWorker:
         worker = SimWorker(self._loop, queue_max, self._disk)

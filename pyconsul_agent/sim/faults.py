@@ -136,9 +136,9 @@ class FaultDriver:
         """Inject all faults, and return when the last one is over."""
         async with asyncio.TaskGroup() as group:
             for fault in self._faults:
-                group.create_task(self._one(fault))
+                group.create_task(self._inject_fault(fault))
 
-    async def _one(self, fault: Fault) -> None:
+    async def _inject_fault(self, fault: Fault) -> None:
         await asyncio.sleep(fault.at)
         nodes = [self._cluster.nodes[name] for name in fault.nodes]
         await getattr(self, f"_{fault.kind}")(fault, *nodes)
@@ -250,15 +250,15 @@ class FaultDriver:
         self._network.uncut(one.host, other.host)
 
     async def _loss(self, fault: Fault) -> None:
-        await self._all_links(fault.lasts_s, {"loss": fault.strength, "duplicate": 0.05, "reorder": 0.1})
+        await self._degrade_all_links(fault.lasts_s, {"loss": fault.strength, "duplicate": 0.05, "reorder": 0.1})
 
     async def _slow(self, fault: Fault) -> None:
-        await self._all_links(fault.lasts_s, {"spike": fault.strength, "spike_s_max": 1.0})
+        await self._degrade_all_links(fault.lasts_s, {"spike": fault.strength, "spike_s_max": 1.0})
 
     async def _bytewise(self, fault: Fault) -> None:
-        await self._all_links(min(fault.lasts_s, 1.0), {"segment_bytes_max": 7})
+        await self._degrade_all_links(min(fault.lasts_s, 1.0), {"segment_bytes_max": 7})
 
-    async def _all_links(self, lasts_s: float, changes: dict[str, Any]) -> None:
+    async def _degrade_all_links(self, lasts_s: float, changes: dict[str, Any]) -> None:
         normal = {name: getattr(self._network.link, name) for name in changes}
         hosts = [node.host for node in self._cluster.nodes.values()]
         pairs = [(a, b) for number, a in enumerate(hosts) for b in hosts[number + 1 :]]

@@ -90,13 +90,13 @@ def parse(data: bytes) -> HTTPResponse:
         name, _, value = line.partition(":")
         headers[name.lower()] = value.strip()
     if headers.get("transfer-encoding") == "chunked":
-        body = _unchunked(body)
+        body = _decode_chunked(body)
     elif len(body) != int(headers.get("content-length", "0")):
         raise ValueError("the response body was cut off")
     return HTTPResponse(status, headers, body)
 
 
-def _unchunked(data: bytes) -> bytes:
+def _decode_chunked(data: bytes) -> bytes:
     body = b""
     while True:
         size, separator, data = data.partition(b"\r\n")

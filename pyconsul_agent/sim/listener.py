@@ -31,15 +31,15 @@ class SimListener:
         self.owner = OWNER.get()
         self.backlog = 0
         self._network = network
-        self._local = local
-        self._factory = factory
+        self._local_address = local
+        self._protocol_factory = factory
         self._tls = tls
         self._context = contextvars.copy_context()
         self._closed = False
 
     @property
     def local(self) -> Address:
-        return self._local
+        return self._local_address
 
     def open_end(self, local: Address, peer: Address, kind: str) -> SimTransport:
         """Create the server side of a new connection. `accept` later attaches its protocol."""
@@ -57,7 +57,7 @@ class SimListener:
             return
         if transport.gone:
             return
-        protocol = self._factory()
+        protocol = self._protocol_factory()
         if self._tls is not None:
             nobody: Any = None
             protocol = sslproto.SSLProtocol(self._network.loop, protocol, self._tls, nobody, server_side=True)

@@ -57,10 +57,10 @@ class SimFuture(asyncio.Future[T]):
 
     def __init__(self, *, loop: SimLoop) -> None:
         super().__init__(loop=loop)
-        self._number = loop.next_number()
+        self._serial_number = loop.next_number()
 
     def __hash__(self) -> int:
-        return self._number
+        return self._serial_number
 
     def __eq__(self, other: object) -> bool:
         return self is other
@@ -77,11 +77,11 @@ class SimTask(asyncio.Task[T]):
         name: str | None = None,
         context: contextvars.Context | None = None,
     ) -> None:
-        self._number = loop.next_number()  # set this first, because asyncio hashes the task during construction
+        self._serial_number = loop.next_number()  # set this first, because asyncio hashes the task during construction
         super().__init__(coro, loop=loop, name=name, context=context)
 
     def __hash__(self) -> int:
-        return self._number
+        return self._serial_number
 
     def __eq__(self, other: object) -> bool:
         return self is other
@@ -107,7 +107,7 @@ class SimLoop(asyncio.BaseEventLoop):
         self._random = rng
         self._shuffle = shuffle
         self._steps_max = steps_max
-        self._time_end = START_S + time_max_s
+        self._time_limit = START_S + time_max_s
         self._now = START_S
         self._timers: list[tuple[float, float, int, asyncio.TimerHandle]] = []
         self._timer_count = 0
@@ -182,7 +182,7 @@ class SimLoop(asyncio.BaseEventLoop):
                 if owner.state is State.PAUSED:
                     owner.held.append(handle)
                 continue
-            if self.postponed_steps and self._postpone(handle):
+            if self.postponed_steps and self._maybe_postpone(handle):
                 continue
             self.steps += 1
             handle._run()
@@ -192,7 +192,7 @@ class SimLoop(asyncio.BaseEventLoop):
             self._next_gc = self.steps + GC_STEPS
             gc.collect()
 
-    def _postpone(self, handle: asyncio.Handle) -> bool:
+    def _maybe_postpone(self, handle: asyncio.Handle) -> bool:
         """Randomly postpone a task step by one loop iteration or a short delay. Returns whether it was postponed."""
         task = getattr(handle._callback, "__self__", None)  # type: ignore[attr-defined]
         if not isinstance(task, asyncio.Task | Job) or self._random.random() >= self.postponed_steps:
@@ -212,7 +212,7 @@ class SimLoop(asyncio.BaseEventLoop):
         if not self._timers:
             raise Deadlock(f"nothing is scheduled at virtual second {self._now - START_S:.3f}")
         self._now = max(self._now, self._timers[0][0])
-        if self._now > self._time_end:
+        if self._now > self._time_limit:
             raise LimitExceeded(f"virtual time limit reached after {self.steps} steps")
 
     def _take_due_timers(self) -> None:
@@ -281,7 +281,7 @@ class SimLoop(asyncio.BaseEventLoop):
         """Close an abandoned generator unless its process is dead. It may be collected while any process is running."""
         if is_dead(self._generator_owners.pop(id(agen), None)) or is_dead(OWNER.get()):
             if inspect.iscoroutine(awaited := getattr(agen, "ag_await", None)):
-                _close(awaited)  # closing a task does not reach into the generators that it uses
+                _close_coroutine(awaited)  # closing a task does not reach into the generators that it uses
             return
         super()._asyncgen_finalizer_hook(agen)  # type: ignore[misc]
 
@@ -351,10 +351,10 @@ def discard_task(task: asyncio.Task[Any]) -> None:
     """
     task._log_destroy_pending = False  # type: ignore[attr-defined]
     asyncio.tasks._unregister_task(task)
-    _close(task.get_coro())
+    _close_coroutine(task.get_coro())
 
 
-def _close(coroutine: Any) -> None:
+def _close_coroutine(coroutine: Any) -> None:
     for _ in range(CLOSE_ATTEMPTS_MAX):
         try:
             coroutine.close()

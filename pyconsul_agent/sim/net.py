@@ -60,7 +60,7 @@ class SimNetwork:
         self.loop = loop
         self.random = rng
         self.link = link or LinkOptions()
-        self._draw = draw or random.Random
+        self._make_rng = draw or random.Random
         self.crash_reset_probability = 0.5
         """How often a killed process's connections end by RST rather than FIN."""
         self.names: dict[str, list[str]] = {}
@@ -68,13 +68,13 @@ class SimNetwork:
         self.silent_names: set[str] = set()
         """Host names whose DNS lookups time out."""
         self.hosts: dict[str, SimHost] = {}
-        self._by_ip: dict[str, SimHost] = {}
+        self._hosts_by_ip: dict[str, SimHost] = {}
         self.groups: dict[Address, list[SimDatagrams]] = {}
         """The sockets subscribed to each multicast group. All hosts are on the same network segment."""
         self._links: dict[tuple[str, str], LinkOptions] = {}
-        self._cuts: dict[tuple[str, str], None] = {}
+        self._cut_links: dict[tuple[str, str], None] = {}
         self._blocked_ports: dict[tuple[str, str, int], None] = {}
-        self._group: dict[str, int] = {}
+        self._partition_by_host: dict[str, int] = {}
         self._transports: dict[SimTransport, float | None] = {}  # maps to the time when the path broke, if it has
         self._context = contextvars.Context()
         self._digest = hashlib.sha256()
@@ -86,19 +86,19 @@ class SimNetwork:
         """Add a machine that is reachable at each of the given addresses."""
         name = name or ip
         ips = (ip, *more_ips)
-        if name in self.hosts or any(host_ip in self._by_ip for host_ip in ips):
+        if name in self.hosts or any(host_ip in self._hosts_by_ip for host_ip in ips):
             raise ValueError(f"host {name} exists")
-        host = SimHost(name, ips, disk or SimDisk(self._draw(f"disk/{name}")))
+        host = SimHost(name, ips, disk or SimDisk(self._make_rng(f"disk/{name}")))
         self.hosts[name] = host
         for host_ip in ips:
-            self._by_ip[host_ip] = host
+            self._hosts_by_ip[host_ip] = host
         return host
 
     def find(self, host: str | SimHost) -> SimHost:
         """Return the host with this name or address, creating it if necessary."""
         if isinstance(host, SimHost):
             return host
-        found = self.hosts.get(host) or self._by_ip.get(host)
+        found = self.hosts.get(host) or self._hosts_by_ip.get(host)
         return found if found is not None else self.add_host(host)
 
     def host(self, ip: str | SimHost) -> SimNet:
@@ -109,8 +109,8 @@ class SimNetwork:
         """Change a machine's addresses. Kill its processes first, because open connections keep the old addresses."""
         machine = self.find(host)
         for ip in ips:
-            if self._by_ip.get(ip, machine) is not machine:
-                raise ValueError(f"address {ip} is taken by {self._by_ip[ip].name}")
+            if self._hosts_by_ip.get(ip, machine) is not machine:
+                raise ValueError(f"address {ip} is taken by {self._hosts_by_ip[ip].name}")
         self.move_hosts({machine.name: ips})
 
     def move_hosts(self, places: Mapping[str, Sequence[str]]) -> None:
@@ -118,13 +118,13 @@ class SimNetwork:
         machines = {self.find(name): ips for name, ips in places.items()}
         for machine in machines:
             for ip in machine.ips:
-                del self._by_ip[ip]
+                del self._hosts_by_ip[ip]
         for machine, ips in machines.items():
             machine.ips = list(ips)
             for ip in ips:
-                if ip in self._by_ip:
-                    raise ValueError(f"address {ip} is taken by {self._by_ip[ip].name}")
-                self._by_ip[ip] = machine
+                if ip in self._hosts_by_ip:
+                    raise ValueError(f"address {ip} is taken by {self._hosts_by_ip[ip].name}")
+                self._hosts_by_ip[ip] = machine
 
     def set_link(self, a: str | SimHost, b: str | SimHost, *, one_way: bool = False, **changes: Any) -> None:
         """Change fields of the `LinkOptions` between two hosts."""
@@ -135,16 +135,16 @@ class SimNetwork:
     def cut(self, a: str | SimHost, b: str | SimHost, *, one_way: bool = False) -> None:
         """Drop all traffic from `a` to `b`, and also from `b` to `a` unless `one_way` is set."""
         a, b = self.find(a).name, self.find(b).name
-        self._cuts[a, b] = None
+        self._cut_links[a, b] = None
         if not one_way:
-            self._cuts[b, a] = None
+            self._cut_links[b, a] = None
         self.changed()
 
     def uncut(self, a: str | SimHost, b: str | SimHost) -> None:
         """Undo `cut` in both directions."""
         a, b = self.find(a).name, self.find(b).name
-        self._cuts.pop((a, b), None)
-        self._cuts.pop((b, a), None)
+        self._cut_links.pop((a, b), None)
+        self._cut_links.pop((b, a), None)
         self.changed()
 
     def block_port(self, a: str | SimHost, b: str | SimHost, port: int, *, established: bool = True) -> None:
@@ -162,14 +162,14 @@ class SimNetwork:
 
     def partition(self, groups: Iterable[Iterable[str | SimHost]]) -> None:
         """Partition the network so that hosts can reach only their own group. Unlisted hosts form one more group."""
-        self._group = {self.find(host).name: n for n, group in enumerate(groups) for host in group}
+        self._partition_by_host = {self.find(host).name: n for n, group in enumerate(groups) for host in group}
         self.changed()
 
     def heal(self) -> None:
         """Undo all cuts, blocked ports and partitions."""
         self._blocked_ports.clear()
-        self._cuts.clear()
-        self._group.clear()
+        self._cut_links.clear()
+        self._partition_by_host.clear()
         self.changed()
 
     def set_up(self, host: str | SimHost, up: bool) -> None:
@@ -181,9 +181,11 @@ class SimNetwork:
         """Return whether a packet from `a` can currently reach `b`."""
         if a is b:
             return a.up
-        if not (a.up and b.up) or (a.name, b.name) in self._cuts:
+        if not (a.up and b.up) or (a.name, b.name) in self._cut_links:
             return False
-        return not self._group or self._group.get(a.name, -1) == self._group.get(b.name, -1)
+        return not self._partition_by_host or self._partition_by_host.get(a.name, -1) == self._partition_by_host.get(
+            b.name, -1
+        )
 
     def changed(self) -> None:
         """Handle a topology change by resuming stalled connections and starting timeouts for newly broken ones."""
@@ -198,7 +200,7 @@ class SimNetwork:
             elif broken_since is None:
                 self._transports[transport] = now
                 wait = self.options(transport.host, other.host).dead_after_s
-                self.later(wait, self._give_up, transport, now)
+                self.later(wait, self._time_out_connection, transport, now)
             transport.pipe.retry()
             transport.incoming.retry()
 
@@ -207,7 +209,7 @@ class SimNetwork:
         if not transport.gone and self.reaches(other.host, transport.host):
             transport.receive(RST)
 
-    def _give_up(self, transport: SimTransport, since: float) -> None:
+    def _time_out_connection(self, transport: SimTransport, since: float) -> None:
         if self._transports.get(transport) == since:
             transport.fail(TimeoutError(110, "connection timed out"))
 
@@ -253,7 +255,7 @@ class SimNetwork:
                     delay = self.latency(socket.host, member.host)
                     self.later(delay, self._deliver_to_group, member, data, socket.local, to)
             return
-        source, target = socket.host, self._target(socket.host, to[0])
+        source, target = socket.host, self._target_host(socket.host, to[0])
         ip = socket.local[0] if socket.local[0] not in WILDCARDS else source.source_ip(to[0])
         if target is None or not self.reaches(source, target) or len(data) > DATAGRAM_BYTES_MAX:
             return
@@ -284,8 +286,8 @@ class SimNetwork:
             self.record("udp", from_, to, data)
             member.arrive(data, from_)
 
-    def _target(self, source: SimHost, ip: str) -> SimHost | None:
-        return source if is_loopback(ip) else self._by_ip.get(ip)
+    def _target_host(self, source: SimHost, ip: str) -> SimHost | None:
+        return source if is_loopback(ip) else self._hosts_by_ip.get(ip)
 
     # --- streams ------------------------------------------------------------------------------------------------------
 
@@ -293,7 +295,7 @@ class SimNetwork:
         """Send a SYN for `client`, retransmitting it until `outcome` is done."""
         if outcome.done() or client.joined or attempt >= len(SYN_RETRY_S) or is_dead(client.owner):
             return
-        target = self._target(client.host, client.peer[0])
+        target = self._target_host(client.host, client.peer[0])
         if target is not None and self.reaches(client.host, target):
             self.later(self.latency(client.host, target), self._on_syn, client, target, outcome)
         if attempt + 1 < len(SYN_RETRY_S):

@@ -31,7 +31,7 @@ class Owner:
         self.state = State.RUNNING
         self.held: list[asyncio.Handle] = []
         self._tasks: dict[asyncio.Task[Any], None] = {}
-        self._prune_at = PRUNE_TASKS_MIN
+        self._prune_threshold = PRUNE_TASKS_MIN
 
     @property
     def dead(self) -> bool:
@@ -40,9 +40,9 @@ class Owner:
     def adopt(self, task: asyncio.Task[Any]) -> None:
         """Track a task so that it can be discarded when the process dies."""
         self._tasks[task] = None
-        if len(self._tasks) >= self._prune_at:
+        if len(self._tasks) >= self._prune_threshold:
             self._tasks = {task: None for task in self._tasks if not task.done()}
-            self._prune_at = max(PRUNE_TASKS_MIN, 2 * len(self._tasks))
+            self._prune_threshold = max(PRUNE_TASKS_MIN, 2 * len(self._tasks))
 
     def pending_tasks(self) -> list[asyncio.Task[Any]]:
         """Return the unfinished tasks, oldest first."""

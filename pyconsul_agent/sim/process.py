@@ -42,12 +42,12 @@ class SimProcess:
         self._task: asyncio.Task[object] | None = None
         self._ended: asyncio.Future[None]
         self._error: BaseException | None = None
-        self._calls: dict[asyncio.Future[Any], None] = {}
-        self._well: list[Owner] = []
+        self._pending_calls: dict[asyncio.Future[Any], None] = {}
+        self._clean_exits: list[Owner] = []
 
     def exited_cleanly(self, life: Owner) -> bool:
         """Return whether the given run exited without being killed, and so had a chance to clean up."""
-        return life in self._well
+        return life in self._clean_exits
 
     @property
     def running(self) -> bool:
@@ -87,8 +87,8 @@ class SimProcess:
                 self._world.report(f"process {owner.name} failed with {self._error!r}", self._error)
         self.leftovers += [f"{owner.name}: task {left!r}" for left in owner.pending_tasks()]
         self.leftovers += [f"{owner.name}: {left!r}" for left in self._world.network.sockets_of(owner)]
-        self._well.append(owner)
-        self._end(power_loss=False)
+        self._clean_exits.append(owner)
+        self._finish_run(power_loss=False)
 
     def kill(self, *, power_loss: bool = False) -> None:
         """Kill the process as SIGKILL would. Its cleanup code has no effect, and its sockets are closed.
@@ -97,9 +97,9 @@ class SimProcess:
         """
         if self.running:
             assert OWNER.get() is not self._owner, "a process cannot kill itself"
-            self._end(power_loss=power_loss)
+            self._finish_run(power_loss=power_loss)
 
-    def _end(self, *, power_loss: bool) -> None:
+    def _finish_run(self, *, power_loss: bool) -> None:
         owner = self._owner
         assert owner is not None
         owner.state = State.DEAD
@@ -108,10 +108,10 @@ class SimProcess:
         for task in owner.pending_tasks():
             self._context.run(discard_task, task)
         owner.forget_tasks()
-        for call in list(self._calls):
+        for call in list(self._pending_calls):
             if not call.done():
                 call.set_exception(ProcessKilled(owner.name))
-        self._calls.clear()
+        self._pending_calls.clear()
         if not self._ended.done():
             self._ended.set_result(None)
 
@@ -153,7 +153,7 @@ class SimProcess:
         if not self.running:
             raise ProcessKilled(self.name)
         outcome: asyncio.Future[T] = self._world.loop.create_future()
-        self._calls[outcome] = None
+        self._pending_calls[outcome] = None
 
         async def inside() -> None:
             try:
@@ -169,6 +169,6 @@ class SimProcess:
         try:
             return await outcome
         finally:
-            self._calls.pop(outcome, None)
+            self._pending_calls.pop(outcome, None)
             if not task.done() and self.running:
                 task.cancel()

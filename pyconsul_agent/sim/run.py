@@ -197,10 +197,10 @@ class SeedRun:
     def __init__(self, world: World, drawn: RunPlan, say: Callable[[str], None] | None) -> None:
         self.world = world
         self.drawn = drawn
-        self._say = say
+        self._print_line = say
         self.cluster = Cluster(world, verbose=say)
         containers = PROFILES[drawn.profile].containers
-        image: Mapping[str, Any] = self._containers() if containers else {}
+        image: Mapping[str, Any] = self._set_up_containers() if containers else {}
         self.cluster.add_example(
             servers=drawn.servers,
             **image,
@@ -209,7 +209,7 @@ class SeedRun:
             raft_snapshot_interval="5s",
             raft_trailing_logs=drawn.trailing_logs,
         )
-        self._leader_soon = ElectionDeadlineChecker(self.cluster, within_s=LEADER_WITHIN_S) if containers else None
+        self._election_checker = ElectionDeadlineChecker(self.cluster, within_s=LEADER_WITHIN_S) if containers else None
         if drawn.tls:
             enable_tls(self.cluster)
         self.truth = AppliedLog()
@@ -226,7 +226,7 @@ class SeedRun:
         if say is not None:
             say(drawn.text() + "\n")
 
-    def _containers(self) -> Mapping[str, Any]:
+    def _set_up_containers(self) -> Mapping[str, Any]:
         """Set up the container network and return the agents' settings.
 
         Half of the seeds join by DNS name, and some of those never reuse an address.
@@ -252,12 +252,12 @@ class SeedRun:
         except Violation as error:
             self.violations.append(error)
 
-    async def _watch(self) -> None:
+    async def _monitor_invariants(self) -> None:
         while True:
             await asyncio.sleep(0.5)
             self._raise_violations()
-            if self._leader_soon is not None:
-                self._leader_soon.check(self.world.loop.time())
+            if self._election_checker is not None:
+                self._election_checker.check(self.world.loop.time())
 
     def _raise_violations(self) -> None:
         if self.violations:
@@ -272,7 +272,7 @@ class SeedRun:
 
     async def scenario(self) -> None:
         """Run the whole scenario. Raises Violation, Unmet or SimError."""
-        await run_until_first_done(self._watch(), self._run_scenario())
+        await run_until_first_done(self._monitor_invariants(), self._run_scenario())
 
     async def _run_scenario(self) -> None:
         self.cluster.start()
@@ -288,34 +288,34 @@ class SeedRun:
     async def _inject_faults(self) -> None:
         work = asyncio.get_running_loop().create_task(self.load.run())
         await self.driver.run()
-        self._mark("faults are over")
+        self._log_phase("faults are over")
         self.load.stop()
         await work
         self.cluster.heal()
 
-    def _mark(self, text: str) -> None:
-        if self._say is not None:
-            self._say(f"{self.world.loop.time():10.4f} ===== {text}\n")
+    def _log_phase(self, text: str) -> None:
+        if self._print_line is not None:
+            self._print_line(f"{self.world.loop.time():10.4f} ===== {text}\n")
 
     async def _check_liveness(self) -> None:
         within = LEADER_WITHIN_ELECTIONS * ELECTION_S * self.drawn.raft_multiplier + 10.0
-        if self._leader_soon is not None:
+        if self._election_checker is not None:
             within = LEADER_WITHIN_S
         await self.cluster.ready(within)
-        self._mark("ready")
+        self._log_phase("ready")
         for number in range(WRITES):
             await self._write_one(number)
-        self._mark("written")
+        self._log_phase("written")
         # A server that was declared dead rejoins Raft once gossip finds it (push/pull runs every 30 s).
         await self.cluster.until(
             "all agents see each other as alive", lambda: not self._disagreements(), AGREE_WITHIN_S
         )
-        self._mark("alive")
-        await self.cluster.until("all servers are voters", self._all_vote, VOTE_WITHIN_S)
+        self._log_phase("alive")
+        await self.cluster.until("all servers are voters", self._are_all_voters, VOTE_WITHIN_S)
         await self.cluster.until("equal applied indexes", self._states_equal, EQUAL_WITHIN_S)
-        same_state.check(self._states())
+        same_state.check(self._server_states())
         if self.drawn.seed % PATIENT_EVERY == 0:
-            await self._catalog_agrees()
+            await self._check_catalog_sync()
 
     async def _write_one(self, number: int) -> None:
         loop, nodes = self.world.loop, self.load.nodes
@@ -329,7 +329,7 @@ class SeedRun:
             await asyncio.sleep(0.2)
         raise Unmet(f"write {number} of the liveness phase failed: {done}\n{self.cluster.describe()}")
 
-    async def _catalog_agrees(self) -> None:
+    async def _check_catalog_sync(self) -> None:
         """Check that anti-entropy brings the catalog back in line with the agents within two rounds."""
         deadline = self.world.loop.time() + CATALOG_WITHIN_S
         for node in self.cluster.nodes.values():
@@ -344,7 +344,7 @@ class SeedRun:
                     agreement.check_catalog(node.name, local, catalog or ())
                 await asyncio.sleep(2.0)
 
-    def _all_vote(self) -> bool:
+    def _are_all_voters(self) -> bool:
         leader = self.cluster.leader
         if leader is None:
             return False
@@ -360,7 +360,7 @@ class SeedRun:
             and len({(node.raft.applied_index, node.raft.last_index) for node in servers}) == 1
         )
 
-    def _states(self) -> dict[str, tuple[int, bytes]]:
+    def _server_states(self) -> dict[str, tuple[int, bytes]]:
         return {
             node.name: (node.raft.applied_index, node.server.machine.state_digest()) for node in self.cluster.servers
         }

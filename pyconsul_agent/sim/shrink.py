@@ -21,7 +21,7 @@ def minimal_failing_subset(count: int, fails: Callable[[tuple[int, ...]], bool])
     if fails(()):
         return ()
     while len(kept) >= 2 and tries < TRIES_MAX:
-        for rest in _without_each(kept, parts):
+        for rest in _slice_complements(kept, parts):
             tries += 1
             if fails(rest):
                 kept, parts = rest, max(parts - 1, 2)
@@ -33,7 +33,7 @@ def minimal_failing_subset(count: int, fails: Callable[[tuple[int, ...]], bool])
     return kept
 
 
-def _without_each(positions: Sequence[int], parts: int) -> list[tuple[int, ...]]:
+def _slice_complements(positions: Sequence[int], parts: int) -> list[tuple[int, ...]]:
     """Split `positions` into `parts` slices, and return the complement of each slice."""
     size = -(-len(positions) // parts)
     return [(*positions[:at], *positions[at + size :]) for at in range(0, len(positions), size)]

@@ -45,17 +45,17 @@ class Pipe:
         self.sender = sender
         self.receiver = receiver
         self.unacknowledged = 0
-        self._owed = 0
+        self._window_credit_owed = 0
         self._in_flight: deque[bytes | object] = deque()
         self._last_arrival = 0.0
-        self._stalled = 0
+        self._stalled_count = 0
         self.abandoned = False
         """Whether the sender's machine lost power, which discards in-flight data and its side of the connection."""
 
     def abandon(self) -> None:
         self.abandoned = True
         self._in_flight.clear()
-        self._stalled = 0
+        self._stalled_count = 0
 
     def _is_reachable(self) -> bool:
         return self._network.reaches(self.sender.host, self.receiver.host)
@@ -72,8 +72,8 @@ class Pipe:
     def _arrive(self) -> None:
         if not self._in_flight:  # abandoned
             return
-        if self._stalled or not self._is_reachable():
-            self._stalled += 1
+        if self._stalled_count or not self._is_reachable():
+            self._stalled_count += 1
             return
         self._deliver()
 
@@ -84,24 +84,24 @@ class Pipe:
 
     def retry(self) -> None:
         """Retransmit stalled data and acknowledgements if the path is open again."""
-        if self._owed and self._network.reaches(self.receiver.host, self.sender.host):
+        if self._window_credit_owed and self._network.reaches(self.receiver.host, self.sender.host):
             self._network.later(self._network.latency(self.receiver.host, self.sender.host), self.acknowledge, 0)
-        if self._stalled and self._is_reachable():
+        if self._stalled_count and self._is_reachable():
             self._network.later(self._network.random.uniform(0, RETRANSMIT_S_MAX), self._resume)
 
     def _resume(self) -> None:
         if not self._is_reachable():
             return
-        count, self._stalled = self._stalled, 0
+        count, self._stalled_count = self._stalled_count, 0
         for _ in range(min(count, len(self._in_flight))):
             self._deliver()
 
     def acknowledge(self, count: int) -> None:
         """Acknowledge `count` bytes read by the receiver. The sender's window grows once the return path is open."""
-        self._owed += count
-        if self._owed and self._network.reaches(self.receiver.host, self.sender.host):
-            self.unacknowledged -= self._owed
-            self._owed = 0
+        self._window_credit_owed += count
+        if self._window_credit_owed and self._network.reaches(self.receiver.host, self.sender.host):
+            self.unacknowledged -= self._window_credit_owed
+            self._window_credit_owed = 0
             self.sender.wake_writer()
 
 
@@ -124,8 +124,8 @@ class SimTransport(asyncio.Transport):
         self._network = network
         self._context = contextvars.copy_context()
         self._protocol: asyncio.BaseProtocol | None = None
-        self._out: deque[bytes] = deque()
-        self._out_bytes = 0
+        self._send_buffer: deque[bytes] = deque()
+        self._send_buffer_bytes = 0
         self._high, self._low = WRITE_HIGH_BYTES, WRITE_HIGH_BYTES // 4
         self._writing_paused = False
         self._wake_scheduled = False
@@ -135,7 +135,7 @@ class SimTransport(asyncio.Transport):
         self._eof = False
         self._fin_sent = False
         self._closing = False
-        self._lost = False
+        self._is_connection_lost = False
 
     # --- the operating system's side --------------------------------------------------------------------------------
 
@@ -161,10 +161,10 @@ class SimTransport(asyncio.Transport):
         """Fail the connection with `error`, discarding any unread data."""
         if self.gone:
             return
-        self._vanish()
+        self._detach_from_network()
         self._inbox.clear()
-        self._out.clear()
-        self._out_bytes = 0
+        self._send_buffer.clear()
+        self._send_buffer_bytes = 0
         self.in_process(self._connection_lost, error)
 
     def kill(self, *, reset: bool | None) -> None:
@@ -174,15 +174,15 @@ class SimTransport(asyncio.Transport):
         """
         if self.gone or not self.joined:
             return
-        self._vanish()
+        self._detach_from_network()
         self._inbox.clear()
-        self._out.clear()
+        self._send_buffer.clear()
         if reset is None:
             self.pipe.abandon()
         else:
             self.pipe.transit(RST if reset else FIN)
 
-    def _vanish(self) -> None:
+    def _detach_from_network(self) -> None:
         self.gone = True
         self._network.forget(self)
 
@@ -196,12 +196,12 @@ class SimTransport(asyncio.Transport):
     def _drain(self) -> None:
         """Hand one item to the protocol, as one turn of a real loop would."""
         self._drain_scheduled = False
-        if not self._inbox or self._reading_paused or self._closing or self._lost:
+        if not self._inbox or self._reading_paused or self._closing or self._is_connection_lost:
             return
         item = self._inbox.popleft()
         try:
             if isinstance(item, bytes):
-                self._feed(item)
+                self._feed_protocol(item)
                 self.incoming.acknowledge(len(item))
             elif not self._protocol.eof_received():  # type: ignore[union-attr]
                 self.close()
@@ -213,7 +213,7 @@ class SimTransport(asyncio.Transport):
             return
         self._schedule_drain()
 
-    def _feed(self, data: bytes) -> None:
+    def _feed_protocol(self, data: bytes) -> None:
         protocol = self._protocol
         if isinstance(protocol, asyncio.BufferedProtocol):
             while data:
@@ -242,16 +242,16 @@ class SimTransport(asyncio.Transport):
             raise RuntimeError("Cannot call write() after write_eof()")
         if self._closing or self.gone or is_dead(self.owner) or not data:
             return
-        self._out.append(bytes(data))
-        self._out_bytes += len(data)
-        self._pump()
-        if self._out_bytes > self._high and not self._writing_paused:
+        self._send_buffer.append(bytes(data))
+        self._send_buffer_bytes += len(data)
+        self._flush_send_buffer()
+        if self._send_buffer_bytes > self._high and not self._writing_paused:
             self._writing_paused = True
             self._protocol.pause_writing()  # type: ignore[union-attr]
 
     def wake_writer(self) -> None:
         """Resume writing now that the send window has room."""
-        if (self._out or self._writing_paused) and not self.gone and not self._wake_scheduled:
+        if (self._send_buffer or self._writing_paused) and not self.gone and not self._wake_scheduled:
             self._wake_scheduled = True
             self.in_process(self._on_writable)
 
@@ -259,42 +259,42 @@ class SimTransport(asyncio.Transport):
         self._wake_scheduled = False
         if self.gone:
             return
-        self._pump()
-        if self._writing_paused and self._out_bytes <= self._low:
+        self._flush_send_buffer()
+        if self._writing_paused and self._send_buffer_bytes <= self._low:
             self._writing_paused = False
             self._protocol.resume_writing()  # type: ignore[union-attr]
 
-    def _pump(self) -> None:
-        while self._out and self.pipe.unacknowledged < WINDOW_BYTES:
+    def _flush_send_buffer(self) -> None:
+        while self._send_buffer and self.pipe.unacknowledged < WINDOW_BYTES:
             room = min(
                 WINDOW_BYTES - self.pipe.unacknowledged, self._network.segment_bytes(self.host, self.pipe.receiver.host)
             )
-            data = self._out.popleft()
+            data = self._send_buffer.popleft()
             if len(data) > room:
-                self._out.appendleft(data[room:])
+                self._send_buffer.appendleft(data[room:])
                 data = data[:room]
-            self._out_bytes -= len(data)
+            self._send_buffer_bytes -= len(data)
             self.pipe.transit(data)
-        if self._out or not (self._eof or self._closing):
+        if self._send_buffer or not (self._eof or self._closing):
             return
         if not self._fin_sent:
             self._fin_sent = True
             self.pipe.transit(FIN)
         if self._closing and not self.gone:
-            self._vanish()
+            self._detach_from_network()
             self.in_process(self._connection_lost, None)
 
     def write_eof(self) -> None:
         if self._closing or self._eof or self.gone or is_dead(self.owner):
             return
         self._eof = True
-        self._pump()
+        self._flush_send_buffer()
 
     def can_write_eof(self) -> bool:
         return True
 
     def get_write_buffer_size(self) -> int:
-        return self._out_bytes
+        return self._send_buffer_bytes
 
     def get_write_buffer_limits(self) -> tuple[int, int]:
         return self._low, self._high
@@ -334,7 +334,7 @@ class SimTransport(asyncio.Transport):
         if self._closing or self.gone or is_dead(self.owner):
             return
         self._closing = True
-        self._pump()
+        self._flush_send_buffer()
 
     def abort(self) -> None:
         self._force_close(None)
@@ -344,16 +344,16 @@ class SimTransport(asyncio.Transport):
         if self.gone or is_dead(self.owner):
             return
         self._closing = True
-        self._out.clear()
-        self._out_bytes = 0
-        self._vanish()
+        self._send_buffer.clear()
+        self._send_buffer_bytes = 0
+        self._detach_from_network()
         self.pipe.transit(RST)
         self.in_process(self._connection_lost, error)
 
     def _connection_lost(self, error: Exception | None) -> None:
-        if self._lost or self._protocol is None:
+        if self._is_connection_lost or self._protocol is None:
             return
-        self._lost = True
+        self._is_connection_lost = True
         self._closing = True
         self._protocol.connection_lost(error)
 

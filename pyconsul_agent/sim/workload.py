@@ -75,21 +75,21 @@ class Workload:
     ) -> None:
         self.history = History()
         self._cluster = cluster
-        self._truth = truth
+        self._applied_log = truth
         self._options = options
         self._random = rng
         self._running = True
         self._known: dict[str, int] = {}
         self._env: Env
         self._ready = asyncio.Event()
-        self._end = asyncio.Event()
+        self._finished = asyncio.Event()
         host = cluster.world.network.add_host(ip, name="clients")
         self.process = cluster.world.process(host, self._main, name="clients")
 
     async def _main(self, env: Env) -> None:
         self._env = env
         self._ready.set()
-        await self._end.wait()
+        await self._finished.wait()
 
     async def run(self) -> None:
         """Run the workers until `stop` is called."""
@@ -107,7 +107,7 @@ class Workload:
 
     async def close(self) -> None:
         """Stop the clients' process."""
-        self._end.set()
+        self._finished.set()
         await self.process.wait()
 
     # --- one worker -------------------------------------------------------------------------------------------------
@@ -131,7 +131,7 @@ class Workload:
         """
         operation.number = len(self.history.operations)
         operation.begin = self._env.clock.monotonic()
-        operation.applied_before = self._truth.highest
+        operation.applied_before = self._applied_log.highest
         self.history.operations.append(operation)
         try:
             answer = await request(
@@ -147,7 +147,7 @@ class Workload:
             operation.outcome, operation.detail = "info" if error.sent else "fail", str(error)
             answer = None
         operation.end = self._env.clock.monotonic()
-        operation.applied_after = self._truth.highest
+        operation.applied_after = self._applied_log.highest
         if answer is None:
             return None
         if answer.status in (200, 404):
@@ -221,79 +221,83 @@ class _Worker:
     """One simulated client, with its session, lock and last seen indexes."""
 
     def __init__(self, load: Workload, number: int, rng: random.Random) -> None:
-        self._load = load
+        self._workload = load
         self._number = number
         self._random = rng
         self._count = 0
-        self._indexes: dict[str, int] = {}
-        self._headers: dict[str, int] = {}
+        self._modify_indexes: dict[str, int] = {}
+        self._query_indexes: dict[str, int] = {}
         self._session = ""
         self._held = ""
 
     async def do(self, what: str) -> None:
         """Perform one operation on a random node. A full lock cycle takes several operations."""
-        node = self._random.choice(self._load.nodes)
+        node = self._random.choice(self._workload.nodes)
         await getattr(self, f"_{what}")(node)
 
     def _key(self) -> str:
-        return f"key/{self._random.randrange(self._load.options.keys)}"
+        return f"key/{self._random.randrange(self._workload.options.keys)}"
 
-    def _value(self) -> str:
+    def _next_value(self) -> str:
         self._count += 1
         return f"{self._number}.{self._count:03}"  # fixed length, so that the fast path can learn the request's shape
 
-    def _operation(self, node: Node, f: str, key: str = "", value: str = "") -> Operation:
+    def _new_operation(self, node: Node, f: str, key: str = "", value: str = "") -> Operation:
         return Operation(number=0, worker=self._number, node=node.name, f=f, key=key, value=value)
 
     async def _put(self, node: Node) -> None:
         if self._count % 2:  # only a server that considers itself leader uses the write fast path
-            node = self._random.choice([candidate for candidate in self._load.nodes if candidate.is_leader] or [node])
-        await self._load.put(self._number, node, self._key(), self._value())
+            node = self._random.choice(
+                [candidate for candidate in self._workload.nodes if candidate.is_leader] or [node]
+            )
+        await self._workload.put(self._number, node, self._key(), self._next_value())
 
     async def _get(self, node: Node) -> None:
-        key = self._random.choice((self._key(), self._key(), self._lock_key()))
-        operation = await self._load.get(self._number, node, key, self._random.choice(MODES))
+        key = self._random.choice((self._key(), self._key(), self._random_lock_key()))
+        operation = await self._workload.get(self._number, node, key, self._random.choice(MODES))
         if operation.outcome == "ok":
-            self._indexes[key] = operation.index
+            self._modify_indexes[key] = operation.index
 
     async def _watch(self, node: Node) -> None:
         key = self._key()
-        index = self._headers.get(key, 0)
+        index = self._query_indexes.get(key, 0)
         mode = self._random.choice(("default", "default", "stale"))
-        operation = await self._load.get(self._number, node, key, mode, index=index, wait_s=WATCH_S)
+        operation = await self._workload.get(self._number, node, key, mode, index=index, wait_s=WATCH_S)
         if operation.outcome == "ok":
-            self._headers[key] = operation.header
+            self._query_indexes[key] = operation.header
 
     async def _cas(self, node: Node) -> None:
-        operation = self._operation(node, "cas", self._key(), self._value())
-        operation.guard = self._indexes.get(operation.key, 0)
+        operation = self._new_operation(node, "cas", self._key(), self._next_value())
+        operation.guard = self._modify_indexes.get(operation.key, 0)
         path = f"/v1/kv/{operation.key}?cas={operation.guard}"
-        self._conditional(operation, await self._load.ask(operation, node, "PUT", path, operation.value.encode()))
+        self._record_conditional_result(
+            operation, await self._workload.ask(operation, node, "PUT", path, operation.value.encode())
+        )
 
     async def _delete(self, node: Node) -> None:
-        operation = self._operation(node, "delete", self._key())
-        await self._load.ask(operation, node, "DELETE", f"/v1/kv/{operation.key}")
+        operation = self._new_operation(node, "delete", self._key())
+        await self._workload.ask(operation, node, "DELETE", f"/v1/kv/{operation.key}")
 
-    def _conditional(self, operation: Operation, answer: HTTPResponse | None) -> None:
+    def _record_conditional_result(self, operation: Operation, answer: HTTPResponse | None) -> None:
         if answer is not None and answer.body != b"true":
             operation.outcome, operation.detail = "fail", "refused"
 
     # --- locks ------------------------------------------------------------------------------------------------------
 
-    def _lock_key(self) -> str:
-        return f"lock/{self._random.randrange(self._load.options.locks)}"
+    def _random_lock_key(self) -> str:
+        return f"lock/{self._random.randrange(self._workload.options.locks)}"
 
     async def _lock(self, node: Node) -> None:
         if not self._session:
             await self._create_session(node)
         elif self._held:
-            operation = self._operation(node, "release", self._held, self._value())
+            operation = self._new_operation(node, "release", self._held, self._next_value())
             await self._change_lock(operation, node)
             self._held = ""
         elif self._random.random() < 0.2:
             await self._destroy_session(node)
         else:
-            operation = self._operation(node, "acquire", self._lock_key(), self._value())
+            operation = self._new_operation(node, "acquire", self._random_lock_key(), self._next_value())
             await self._change_lock(operation, node)
             if operation.outcome != "fail":
                 self._held = operation.key
@@ -301,44 +305,46 @@ class _Worker:
     async def _change_lock(self, operation: Operation, node: Node) -> None:
         operation.session = self._session
         path = f"/v1/kv/{operation.key}?{operation.f}={self._session}"
-        self._conditional(operation, await self._load.ask(operation, node, "PUT", path, operation.value.encode()))
+        self._record_conditional_result(
+            operation, await self._workload.ask(operation, node, "PUT", path, operation.value.encode())
+        )
         if "invalid session" in operation.detail:
             operation.outcome, self._session = "fail", ""
 
     async def _create_session(self, node: Node) -> None:
-        operation = self._operation(node, "session")
+        operation = self._new_operation(node, "session")
         body = {
             "TTL": f"{SESSION_TTL_S}s",
             "LockDelay": self._random.choice(("0s", "1s", "5s")),
             "Behavior": self._random.choice(("release", "delete")),
             "NodeChecks": self._random.choice(([], ["serfHealth"])),
         }
-        answer = await self._load.ask(operation, node, "PUT", "/v1/session/create", json.dumps(body).encode())
+        answer = await self._workload.ask(operation, node, "PUT", "/v1/session/create", json.dumps(body).encode())
         if answer is not None:
             self._session = operation.session = json.loads(answer.body)["ID"]
 
     async def _destroy_session(self, node: Node) -> None:
-        operation = self._operation(node, "destroy")
+        operation = self._new_operation(node, "destroy")
         operation.session, self._session = self._session, ""
-        await self._load.ask(operation, node, "PUT", f"/v1/session/destroy/{operation.session}")
+        await self._workload.ask(operation, node, "PUT", f"/v1/session/destroy/{operation.session}")
 
     async def _renew(self, node: Node) -> None:
         if not self._session:
             return
-        operation = self._operation(node, "renew")
+        operation = self._new_operation(node, "renew")
         operation.session = self._session
-        answer = await self._load.ask(operation, node, "PUT", f"/v1/session/renew/{self._session}")
+        answer = await self._workload.ask(operation, node, "PUT", f"/v1/session/renew/{self._session}")
         if answer is not None and answer.status == 404:
             operation.outcome, operation.detail, self._session = "fail", "unknown", ""
 
     # --- services ---------------------------------------------------------------------------------------------------
 
     async def _service(self, node: Node) -> None:
-        name = f"service{self._random.randrange(self._load.options.services)}"
+        name = f"service{self._random.randrange(self._workload.options.services)}"
         if self._random.random() < 0.6:
-            operation = self._operation(node, "register", name, self._value())
+            operation = self._new_operation(node, "register", name, self._next_value())
             body = {"Name": name, "Tags": [operation.value], "Check": {"TTL": "30s", "Status": "passing"}}
-            await self._load.ask(operation, node, "PUT", "/v1/agent/service/register", json.dumps(body).encode())
+            await self._workload.ask(operation, node, "PUT", "/v1/agent/service/register", json.dumps(body).encode())
         else:
-            operation = self._operation(node, "deregister", name)
-            await self._load.ask(operation, node, "PUT", f"/v1/agent/service/deregister/{quote(name)}")
+            operation = self._new_operation(node, "deregister", name)
+            await self._workload.ask(operation, node, "PUT", f"/v1/agent/service/deregister/{quote(name)}")

@@ -15,46 +15,46 @@ class ElectionDeadlineChecker:
 
     def __init__(self, cluster: Cluster, *, within_s: float) -> None:
         self._cluster = cluster
-        self._within_s = within_s
+        self._election_limit_s = within_s
         self._configuration = Configuration()
         self._index = 0
         self._servers: dict[str, Node] = {}
         """The known servers, keyed by Raft ID."""
-        self._states: list[State] = []
+        self._raft_states: list[State] = []
         """The Raft states seen at the last check. A server may have committed a change and stopped since then."""
         self._quorum_members: list[str] = []
-        self._since = 0.0
+        self._waiting_since = 0.0
 
     def check(self, now: float) -> None:
         """Raise Violation if the same quorum has been without a leader for too long."""
         self._record_configuration()
-        there = self._quorum()
+        there = self._connected_quorum()
         leader = self._cluster.leader
         if there != self._quorum_members or not there or (leader is not None and leader.server._leader.ready):
-            self._quorum_members, self._since = there, now
-        elif now - self._since > self._within_s:
+            self._quorum_members, self._waiting_since = there, now
+        elif now - self._waiting_since > self._election_limit_s:
             raise Violation(
-                f"no leader for {now - self._since:.1f} s while {', '.join(there)} are running, a quorum of "
-                f"{[self._name(server.id) for server in voters(self._configuration)]} (entry {self._index})"
+                f"no leader for {now - self._waiting_since:.1f} s while {', '.join(there)} are running, a quorum of "
+                f"{[self._server_name(server.id) for server in voters(self._configuration)]} (entry {self._index})"
             )
 
-    def _name(self, server_id: str) -> str:
+    def _server_name(self, server_id: str) -> str:
         return self._servers[server_id].name if server_id in self._servers else server_id
 
     def _record_configuration(self) -> None:
         """Record the newest committed configuration seen on any server."""
-        before, self._states = self._states, []
+        before, self._raft_states = self._raft_states, []
         for node in self._cluster.servers:
             if node.running:
                 assert node.agent is not None
                 self._servers[node.agent.node_id] = node
-                self._states.append(node.raft._raft._s)
-        for state in (*before, *self._states):
+                self._raft_states.append(node.raft._raft._s)
+        for state in (*before, *self._raft_states):
             index, configuration = committed_configuration(state)
             if index > self._index:
                 self._index, self._configuration = index, configuration
 
-    def _quorum(self) -> list[str]:
+    def _connected_quorum(self) -> list[str]:
         """Return the running voters that can reach each other, or an empty list if they cannot elect a leader.
 
         A membership change takes effect as soon as it is appended, and a server that is now down may have committed it

@@ -13,14 +13,14 @@ class ApplyOrderChecker:
 
     def __init__(self) -> None:
         self._seen: dict[int, tuple[str, bytes, str]] = {}
-        self._last: dict[tuple[str, int], int] = {}
+        self._last_applied_index: dict[tuple[str, int], int] = {}
 
     def applied(self, server: str, life: int, entry: LogEntry, result: object) -> None:
         """Check an entry that a server has applied. `life` is the server's start count. Raises Violation."""
-        before = self._last.get((server, life), 0)
+        before = self._last_applied_index.get((server, life), 0)
         if entry.index <= before:
             raise Violation(f"I5 applied index goes backwards: {server} applies {entry.index} after {before}")
-        self._last[server, life] = entry.index
+        self._last_applied_index[server, life] = entry.index
         content = hashlib.sha256(b"%d %d " % (entry.term, entry.type))
         for part in (entry.data or b"", entry.extensions or b""):
             content.update(b"%d " % len(part) + part)

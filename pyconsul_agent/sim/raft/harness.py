@@ -106,7 +106,7 @@ class Simulation:
             node.start(self.config, random.Random(self.rng.random()), self.now)  # noqa: S311
             self.wake(node)
         for node in self.nodes[:voters]:
-            self.at(self.rng.random() * 0.05, self._bootstrapper(node, configuration))
+            self.at(self.rng.random() * 0.05, self._bootstrap_callback(node, configuration))
 
     @property
     def elapsed_s(self) -> float:
@@ -176,11 +176,11 @@ class Simulation:
                 self.answered(node, answer)
             if ready.must_sync:
                 node.storing = ready
-                self.at(self.rng.random() * self.weather.sync_s, self._syncer(node, node.life))
+                self.at(self.rng.random() * self.weather.sync_s, self._sync_callback(node, node.life))
         self.judge.check_node(node, self.now)
         self.wake(node)
 
-    def _syncer(self, node: Node, life: int) -> Callable[[], None]:
+    def _sync_callback(self, node: Node, life: int) -> Callable[[], None]:
         def done() -> None:
             if node.life == life and node.raft is not None:
                 self.synced(node)
@@ -239,15 +239,15 @@ class Simulation:
             node.streams.pop(effect.token, None)
             answer: RaftResponse | str | None = effect.error or effect.message
             heartbeat = isinstance(request, AppendEntriesRequest) and not request.prev_log_entry
-            self._schedule_delivery(node, asker, heartbeat, self._replier(asker, life, sequence, answer))
+            self._schedule_delivery(node, asker, heartbeat, self._reply_callback(asker, life, sequence, answer))
             return
         target = self.by_id[effect.to.id]
         stream = node.disk.state.copy() if effect.snapshot_id else None
         life, sequence = node.life, effect.sequence
         if not self._schedule_delivery(
-            node, target, effect.heartbeat, self._deliverer(node, life, target, effect, stream)
+            node, target, effect.heartbeat, self._delivery_callback(node, life, target, effect, stream)
         ):
-            self.at(self.CALL_TIMEOUT_S, self._replier(node, life, sequence, None))
+            self.at(self.CALL_TIMEOUT_S, self._reply_callback(node, life, sequence, None))
 
     def _schedule_delivery(self, source: Node, target: Node, heartbeat: bool, action: Callable[[], None]) -> bool:
         broken = frozenset((source.id, target.id)) in self.cut
@@ -260,12 +260,12 @@ class Simulation:
         self.at(arrival - self.now, action)
         return True
 
-    def _deliverer(
+    def _delivery_callback(
         self, source: Node, life: int, target: Node, request: Request, stream: Machine | None
     ) -> Callable[[], None]:
         def deliver() -> None:
             if target.raft is None:
-                self._replier(source, life, request.sequence, None)()
+                self._reply_callback(source, life, request.sequence, None)()
                 return
             self.counter += 1
             token = self.counter
@@ -275,12 +275,14 @@ class Simulation:
             target.raft.receive(token, request.message, self.now)
 
             # Time out the call in case its reply is lost. Any later reply is ignored.
-            self.at(self.CALL_TIMEOUT_S, lambda: self._replier(source, life, request.sequence, None)())
+            self.at(self.CALL_TIMEOUT_S, lambda: self._reply_callback(source, life, request.sequence, None)())
             self.pump(target)
 
         return deliver
 
-    def _replier(self, node: Node, life: int, sequence: int, answer: RaftResponse | str | None) -> Callable[[], None]:
+    def _reply_callback(
+        self, node: Node, life: int, sequence: int, answer: RaftResponse | str | None
+    ) -> Callable[[], None]:
         def deliver() -> None:
             if node.raft is not None and node.life == life:
                 node.raft.received_reply(sequence, answer, self.now)
@@ -288,7 +290,7 @@ class Simulation:
 
         return deliver
 
-    def _bootstrapper(self, node: Node, configuration: Configuration) -> Callable[[], None]:
+    def _bootstrap_callback(self, node: Node, configuration: Configuration) -> Callable[[], None]:
         def boot() -> None:
             if node.raft is not None and node.raft.term == 0 and node.raft.last_index == 0:
                 node.raft.bootstrap(configuration, self.now)
@@ -309,7 +311,7 @@ class Simulation:
         node.raft, node.storing = None, None
         node.life += 1
         for other in self.nodes:
-            self.at(self.rng.random() * 0.05, self._suspecter(other, node.id))
+            self.at(self.rng.random() * 0.05, self._suspicion_callback(other, node.id))
 
     def restart(self, node: Node) -> None:
         """Restart a crashed node from its disk."""
@@ -317,7 +319,7 @@ class Simulation:
             node.start(self.config, random.Random(self.rng.random()), self.now)  # noqa: S311
             self.wake(node)
 
-    def _suspecter(self, node: Node, suspect: str) -> Callable[[], None]:
+    def _suspicion_callback(self, node: Node, suspect: str) -> Callable[[], None]:
         def suspicion() -> None:
             if node.raft is not None:
                 node.raft.peer_refused(suspect, self.now)
@@ -436,7 +438,7 @@ class Simulation:
 
     def _inject_suspicion(self) -> None:
         node, suspect = self.rng.choice(self.nodes), self.rng.choice(self.nodes)
-        self._suspecter(node, suspect.id)()
+        self._suspicion_callback(node, suspect.id)()
 
     def _inject_read(self) -> None:
         for node in self.running():

@@ -85,7 +85,7 @@ class Disk(MutableRecord):
         self.log, self.first, self.last = {}, 0, 0
         self.snapshot, self.state = meta, state
 
-    def _revert(self) -> None:
+    def _revert_to_kept_state(self) -> None:
         kept = self.kept
         assert kept is not None
         self.log, self.first, self.last = kept.log, kept.first, kept.last
@@ -129,7 +129,7 @@ class Disk(MutableRecord):
         if ready.settle:
             self.kept = None
         if ready.revert:
-            self._revert()
+            self._revert_to_kept_state()
         if ready.install is not None:
             assert received is not None
             meta = replace(ready.install.meta, id=f"s{received.index}")
