@@ -85,7 +85,7 @@ def put_token(txn: Txn, token: ACLToken, rules: TokenRules) -> None:
         if _is_modern(existing):
             raise RPCError("failed inserting acl token: cannot use legacy endpoint to modify a non-legacy token")
         token = replace(token, accessor_id=existing.accessor_id)
-    token = _linked_token(txn, token, rules)
+    token = _with_link_names(txn, token, rules)
     if existing is not None and existing.accessor_id and token.accessor_id != existing.accessor_id:
         raise RPCError("The ACL Token AccessorID field is immutable")
     digest = token_hash(token) if token.hash is None else token.hash
@@ -99,14 +99,16 @@ def _is_modern(token: ACLToken) -> bool:
     return not token.type or token.expiration_time is not None or any(links)
 
 
-def _linked_token(txn: Txn, token: ACLToken, rules: TokenRules) -> ACLToken:
+def _with_link_names(txn: Txn, token: ACLToken, rules: TokenRules) -> ACLToken:
     """Return the token with the names of its linked policies and roles filled in."""
     policies = [
-        ACLTokenPolicyLink(id=link.id, name=_name(txn.tables.acl_policies, link.id, link.name, "policies", rules))
+        ACLTokenPolicyLink(
+            id=link.id, name=_resolve_link_name(txn.tables.acl_policies, link.id, link.name, "policies", rules)
+        )
         for link in token.policies or ()
     ]
     roles = [
-        ACLTokenRoleLink(id=link.id, name=_name(txn.tables.acl_roles, link.id, link.name, "roles", rules))
+        ACLTokenRoleLink(id=link.id, name=_resolve_link_name(txn.tables.acl_roles, link.id, link.name, "roles", rules))
         for link in token.roles or ()
     ]
     method = txn.tables.acl_auth_methods.get(fold(token.auth_method))
@@ -128,7 +130,9 @@ def _linked_token(txn: Txn, token: ACLToken, rules: TokenRules) -> ACLToken:
     )
 
 
-def _name(table: Table[ACLPolicy] | Table[ACLRole], link_id: str, old: str, what: str, rules: TokenRules) -> str:
+def _resolve_link_name(
+    table: Table[ACLPolicy] | Table[ACLRole], link_id: str, old: str, what: str, rules: TokenRules
+) -> str:
     if not link_id:
         raise RPCError(f"Encountered a Token with {what} linked by Name in the state store")
     row = table.get(row_id(link_id))
@@ -190,7 +194,7 @@ def token_hash(token: ACLToken) -> bytes:
     parts = [token.description, token.type, token.rules, "local" if token.local else "global"]
     parts += [link.id for link in token.policies or ()]
     parts += [link.id for link in token.roles or ()]
-    return _hash(parts + _identity_parts(token))
+    return _hash(parts + _identity_hash_parts(token))
 
 
 def policy_hash(policy: ACLPolicy) -> bytes:
@@ -201,10 +205,10 @@ def policy_hash(policy: ACLPolicy) -> bytes:
 def role_hash(role: ACLRole) -> bytes:
     """Return the hash that replication uses to detect a changed role."""
     links = [link.id for link in role.policies or ()]
-    return _hash([role.name, role.description, *links, *_identity_parts(role)])
+    return _hash([role.name, role.description, *links, *_identity_hash_parts(role)])
 
 
-def _identity_parts(owner: ACLToken | ACLRole) -> list[str]:
+def _identity_hash_parts(owner: ACLToken | ACLRole) -> list[str]:
     parts: list[str] = []
     for service in owner.service_identities or ():
         parts += [service.service_name, *(service.datacenters or ())]

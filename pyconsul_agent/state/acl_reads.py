@@ -33,12 +33,12 @@ LinkT = TypeVar("LinkT", ACLTokenPolicyLink, ACLTokenRoleLink, ACLRolePolicyLink
 
 def token_by_secret(store: Store, watch: WatchSet, secret_id: str) -> tuple[int, ACLToken | None]:
     """Look up a token by its secret."""
-    return _token(store, watch, store.tables.acl_tokens.get(exact_key(secret_id)))
+    return _token_result(store, watch, store.tables.acl_tokens.get(exact_key(secret_id)))
 
 
 def token_by_accessor(store: Store, watch: WatchSet, accessor_id: str) -> tuple[int, ACLToken | None]:
     """Look up a token by its accessor ID. Raises RPCError if the ID is not a UUID."""
-    return _token(store, watch, store.tables.acl_tokens.first("accessor", _uuid(accessor_id, "token")))
+    return _token_result(store, watch, store.tables.acl_tokens.first("accessor", _parse_uuid(accessor_id, "token")))
 
 
 def tokens(store: Store, watch: WatchSet, wanted: Callable[[ACLToken], bool]) -> tuple[int, list[ACLToken]]:
@@ -50,7 +50,7 @@ def tokens(store: Store, watch: WatchSet, wanted: Callable[[ACLToken], bool]) ->
 def policy(store: Store, watch: WatchSet, policy_id: str) -> tuple[int, ACLPolicy | None]:
     """Look up a policy by ID. Raises RPCError if the ID is not a UUID."""
     watch.table(POLICIES)
-    return store.index(POLICIES), store.tables.acl_policies.get(_uuid(policy_id, "policy"))
+    return store.index(POLICIES), store.tables.acl_policies.get(_parse_uuid(policy_id, "policy"))
 
 
 def policy_by_name(store: Store, watch: WatchSet, name: str) -> tuple[int, ACLPolicy | None]:
@@ -67,12 +67,12 @@ def policies(store: Store, watch: WatchSet, ids: Iterable[str] | None = None) ->
 
 def role(store: Store, watch: WatchSet, role_id: str) -> tuple[int, ACLRole | None]:
     """Look up a role by ID. Raises RPCError if the ID is not a UUID."""
-    return _role(store, watch, store.tables.acl_roles.get(_uuid(role_id, "role")))
+    return _role_result(store, watch, store.tables.acl_roles.get(_parse_uuid(role_id, "role")))
 
 
 def role_by_name(store: Store, watch: WatchSet, name: str) -> tuple[int, ACLRole | None]:
     """Look up a role by name."""
-    return _role(store, watch, store.tables.acl_roles.first("name", fold(name)))
+    return _role_result(store, watch, store.tables.acl_roles.first("name", fold(name)))
 
 
 def roles(store: Store, watch: WatchSet, ids: Iterable[str] | None = None) -> tuple[int, list[ACLRole]]:
@@ -84,7 +84,7 @@ def roles(store: Store, watch: WatchSet, ids: Iterable[str] | None = None) -> tu
 def binding_rule(store: Store, watch: WatchSet, rule_id: str) -> tuple[int, ACLBindingRule | None]:
     """Look up a binding rule by ID. Raises RPCError if the ID is not a UUID."""
     watch.table(BINDING_RULES)
-    return store.index(BINDING_RULES), store.tables.acl_binding_rules.get(_uuid(rule_id, "binding rule"))
+    return store.index(BINDING_RULES), store.tables.acl_binding_rules.get(_parse_uuid(rule_id, "binding rule"))
 
 
 def binding_rules(store: Store, watch: WatchSet, method: str = "") -> tuple[int, list[ACLBindingRule]]:
@@ -117,7 +117,7 @@ def _rows(table: Table[RowT], ids: Iterable[str] | None) -> list[RowT]:
     return [row for link_id in dict.fromkeys(ids) if (row := table.get(row_id(link_id))) is not None]
 
 
-def _uuid(text: str, what: str) -> bytes:
+def _parse_uuid(text: str, what: str) -> bytes:
     try:
         return uuid_key(text)
     except ValueError as error:
@@ -152,7 +152,7 @@ def _roles_index(store: Store, watch: WatchSet, rows: Sequence[ACLRole]) -> int:
     return max(store.index(ROLES), linked_index(store, watch, store.tables.acl_policies, policy_ids))
 
 
-def _token(store: Store, watch: WatchSet, row: ACLToken | None) -> tuple[int, ACLToken | None]:
+def _token_result(store: Store, watch: WatchSet, row: ACLToken | None) -> tuple[int, ACLToken | None]:
     return _tokens_index(store, watch, [row] if row else []), row and with_names(store, row)
 
 
@@ -161,23 +161,25 @@ def with_names(store: Store, token: ACLToken) -> ACLToken:
     if not token.policies and not token.roles:
         return token
     tables = store.tables
-    policies, roles = _links(tables.acl_policies, token.policies), _links(tables.acl_roles, token.roles)
+    policies, roles = _refresh_links(tables.acl_policies, token.policies), _refresh_links(tables.acl_roles, token.roles)
     if policies is token.policies and roles is token.roles:
         return token
     return replace(token, policies=policies, roles=roles)
 
 
-def _role(store: Store, watch: WatchSet, row: ACLRole | None) -> tuple[int, ACLRole | None]:
+def _role_result(store: Store, watch: WatchSet, row: ACLRole | None) -> tuple[int, ACLRole | None]:
     return _roles_index(store, watch, [row] if row else []), row and role_with_names(store, row)
 
 
 def role_with_names(store: Store, role: ACLRole) -> ACLRole:
     """Return the role with the current names of its policies."""
-    policies = _links(store.tables.acl_policies, role.policies)
+    policies = _refresh_links(store.tables.acl_policies, role.policies)
     return role if policies is role.policies else replace(role, policies=policies)
 
 
-def _links(table: Table[ACLPolicy] | Table[ACLRole], links: tuple[LinkT, ...] | None) -> tuple[LinkT, ...] | None:
+def _refresh_links(
+    table: Table[ACLPolicy] | Table[ACLRole], links: tuple[LinkT, ...] | None
+) -> tuple[LinkT, ...] | None:
     """Return the links with current names and without deleted targets, or the same object if nothing changed."""
     found: list[LinkT] = []
     for link in links or ():

@@ -57,9 +57,9 @@ def pending_writes(tables: Tables, now: GoTime, rule_problems: RuleProblems) -> 
     A gateway's status comes first, because Consul's agents must see a conflict before they see its second route.
     The routes come last, so that a route reports `Bound` only when it is.
     """
-    gateways = {entry.name: _Gateway(entry, tables) for entry in _entries(tables, API_GATEWAY)}
-    stored_bindings = {entry.name.lower(): entry for entry in _entries(tables, BOUND_API_GATEWAY)}
-    routes: list[Route] = [*_entries(tables, HTTP_ROUTE), *_entries(tables, TCP_ROUTE)]
+    gateways = {entry.name: _GatewayBinding(entry, tables) for entry in _entries_of_kind(tables, API_GATEWAY)}
+    stored_bindings = {entry.name.lower(): entry for entry in _entries_of_kind(tables, BOUND_API_GATEWAY)}
+    routes: list[Route] = [*_entries_of_kind(tables, HTTP_ROUTE), *_entries_of_kind(tables, TCP_ROUTE)]
     routes.sort(key=lambda route: route.create_index)  # the older route wins a tie between matches
 
     chains: Chains = {}
@@ -87,7 +87,7 @@ def pending_writes(tables: Tables, now: GoTime, rule_problems: RuleProblems) -> 
     return writes
 
 
-def _entries(tables: Tables, kind: str) -> list[Any]:
+def _entries_of_kind(tables: Tables, kind: str) -> list[Any]:
     return tables.config_entries.scan(config_entry.entry_key(kind, ""))
 
 
@@ -95,7 +95,7 @@ def _condition(kind: str, holds: bool, reason: str, message: str, about: Resourc
     return Condition(type=kind, status=str(holds), reason=reason, message=message, resource=about)
 
 
-def _reference(route: Route) -> ResourceReference:
+def _route_reference(route: Route) -> ResourceReference:
     return ResourceReference(kind=route.KIND, name=route.name)
 
 
@@ -180,11 +180,11 @@ def _service_problems(protocol: str, names: Sequence[str], tables: Tables, chain
             yield f"route protocol does not match targeted service protocol: {detail}"
 
 
-def _parent_condition(route: Route, parent: ResourceReference, gateways: Mapping[str, _Gateway]) -> Condition:
+def _parent_condition(route: Route, parent: ResourceReference, gateways: Mapping[str, _GatewayBinding]) -> Condition:
     if parent.name not in gateways:
         return _condition("Bound", False, "GatewayNotFound", "gateway was not found", parent)
     gateway = gateways[parent.name]
-    if refusal := gateway.refusals.get((_reference(route), parent)):
+    if refusal := gateway.refusals.get((_route_reference(route), parent)):
         return _condition("Bound", False, "FailedToBind", refusal, parent)
     message = "successfully bound route"
     for listener in gateway.listeners_named_by(parent):
@@ -196,7 +196,7 @@ def _parent_condition(route: Route, parent: ResourceReference, gateways: Mapping
 # --- gateways ---------------------------------------------------------------------------------------------------
 
 
-class _Gateway:
+class _GatewayBinding:
     """A gateway's state during route binding. `refusals` has the reason for each route and parent that failed."""
 
     def __init__(self, entry: APIGatewayConfigEntry, tables: Tables) -> None:
@@ -205,7 +205,7 @@ class _Gateway:
         self._listeners = entry.listeners or ()
         self._routes: dict[str, dict[ResourceReference, None]] = {listener.name: {} for listener in self._listeners}
         self._services: dict[str, dict[ResourceReference, None]] = {}
-        self._missing = {
+        self._missing_certificates = {
             certificate
             for listener in self._listeners
             for certificate in listener.tls.certificates or ()
@@ -218,21 +218,21 @@ class _Gateway:
     def bind(self, route: Route, parent: ResourceReference, *, is_accepted: bool) -> None:
         """Attach a route to each compatible listener that the parent reference selects."""
         named = self.listeners_named_by(parent)
-        refusals = [self._refusal(route, listener, is_accepted) for listener in named]
+        refusals = [self._binding_refusal(route, listener, is_accepted) for listener in named]
         fitting = [listener for listener, refusal in zip(named, refusals, strict=True) if refusal is None]
         if not fitting:
             unknown = f"failed to bind route {route.name} to gateway {self.entry.name}"
             unknown += f" with listener '{parent.section_name}'"
-            self.refusals[_reference(route), parent] = "; ".join(dict.fromkeys(filter(None, refusals))) or unknown
+            self.refusals[_route_reference(route), parent] = "; ".join(dict.fromkeys(filter(None, refusals))) or unknown
             return
         for listener in fitting:
-            self._routes[listener.name][_reference(route)] = None
+            self._routes[listener.name][_route_reference(route)] = None
         for service in route_services(route):
-            self._services.setdefault(service.name, {})[_reference(route)] = None
+            self._services.setdefault(service.name, {})[_route_reference(route)] = None
 
-    def _refusal(self, route: Route, listener: APIGatewayListener, is_accepted: bool) -> str | None:
+    def _binding_refusal(self, route: Route, listener: APIGatewayListener, is_accepted: bool) -> str | None:
         failed = f"failed to bind route to gateway {self.entry.name}"
-        if self._missing.intersection(listener.tls.certificates or ()):
+        if self._missing_certificates.intersection(listener.tls.certificates or ()):
             return f"{failed}: gateway has not been accepted, because listener {listener.name} lacks a certificate"
         if not is_accepted:
             return f"{failed}: route has not been accepted"
@@ -251,13 +251,15 @@ class _Gateway:
         return len({route for other_listener in sharing for route in self._routes[other_listener.name]}) > 1
 
     def conditions(self) -> list[Condition]:
-        if self._missing:
+        if self._missing_certificates:
             found = [_condition("Accepted", False, "InvalidCertificates", "gateway references invalid certificates")]
         else:
             found = [_condition("Accepted", True, "Accepted", "gateway is valid")]
         for listener in self._listeners:
             about = ResourceReference(kind=API_GATEWAY, name=self.entry.name, section_name=listener.name)
-            if missing := [reference for reference in listener.tls.certificates or () if reference in self._missing]:
+            if missing := [
+                reference for reference in listener.tls.certificates or () if reference in self._missing_certificates
+            ]:
                 message = "; ".join(f"certificate {quote(reference.name)} not found" for reference in missing)
                 found.append(_condition("ResolvedRefs", False, "InvalidCertificateRef", message, about))
             else:
@@ -273,7 +275,9 @@ class _Gateway:
         listeners = []
         for listener in self._listeners:
             present = tuple(
-                reference for reference in listener.tls.certificates or () if reference not in self._missing
+                reference
+                for reference in listener.tls.certificates or ()
+                if reference not in self._missing_certificates
             )
             routes = tuple(self._routes[listener.name])
             listeners.append(
@@ -288,7 +292,7 @@ class _Gateway:
 # --- comparing with what is stored ------------------------------------------------------------------------------
 
 
-def _subject(condition: Condition) -> tuple[str, str, str, str]:
+def _condition_key(condition: Condition) -> tuple[str, str, str, str]:
     about = condition.resource or WHOLE_ENTRY
     return condition.type, about.kind, about.name, about.section_name
 
@@ -298,11 +302,11 @@ def _status_write(entry: ControlledEntry, conditions: Sequence[Condition], now: 
 
     A condition keeps `LastTransitionTime` while its status and reason are unchanged.
     """
-    stored = sorted(entry.status.conditions or (), key=_subject)
-    previous = {_subject(condition): condition for condition in stored}
+    stored = sorted(entry.status.conditions or (), key=_condition_key)
+    previous = {_condition_key(condition): condition for condition in stored}
     wanted = []
-    for condition in sorted(conditions, key=_subject):
-        before = previous.get(_subject(condition))
+    for condition in sorted(conditions, key=_condition_key):
+        before = previous.get(_condition_key(condition))
         if before is not None and (before.status, before.reason) == (condition.status, condition.reason):
             wanted.append(replace(before, message=condition.message))
         else:

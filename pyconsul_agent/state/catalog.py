@@ -150,9 +150,9 @@ def instances(
         floor, gateways = gateway_instances(store, watch, name, TERMINATING_GATEWAY)
         rows = rows + gateways
     hidden = [service_name for service_name in store.hidden_services if connect or fold(service_name) == fold(name)]
-    indexes = _service_indexes(rows) + [f"service.{service_name}" for service_name in hidden]
+    indexes = _service_index_names(rows) + [f"service.{service_name}" for service_name in hidden]
     if not indexes:
-        own = _service_indexes(store.tables.services.lookup("name", fold(name)))
+        own = _service_index_names(store.tables.services.lookup("name", fold(name)))
         return store.index(EXTINCTION) or store.index(*own) or store.index(*missing), []
     for entry in indexes:
         watch.row(INDEX, exact_key(entry))
@@ -168,7 +168,7 @@ def connect_index(store: Store, index: int) -> int:
     return max(index, store.index(GATEWAY_SERVICES, EXTINCTION, UNLINKED))
 
 
-def _service_indexes(rows: Iterable[ServiceRow]) -> list[str]:
+def _service_index_names(rows: Iterable[ServiceRow]) -> list[str]:
     """Return the index entry names for these instances, one for each spelling of a service name."""
     return [f"service.{name}" for name in sorted({row.service.service for row in rows})]
 

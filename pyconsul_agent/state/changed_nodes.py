@@ -24,16 +24,16 @@ class ChangedNodes:
     def __init__(self) -> None:
         self.position = 0
         """The total number of recorded changes, counting one per node per commit. It never decreases."""
-        self._latest: deque[bytes] = deque(maxlen=CHANGES_MAX)
+        self._recent_node_keys: deque[bytes] = deque(maxlen=CHANGES_MAX)
         """The node keys of the last `min(position, CHANGES_MAX)` changes, newest first."""
 
     def record_commit(self, touched: Iterable[ChangedKey]) -> None:
         """Record the nodes that a commit touched."""
         nodes = {node_of(key) for table, key in touched if table in _KEYED_BY_NODE}
-        self._latest.extendleft(nodes)
+        self._recent_node_keys.extendleft(nodes)
         self.position += len(nodes)
 
     def since(self, position: int, at_most: int) -> list[bytes] | None:
         """Return the nodes changed since `position`, sorted, or None if the changes exceed `at_most` or the history."""
         count = self.position - position
-        return sorted(set(islice(self._latest, count))) if count <= min(at_most, CHANGES_MAX) else None
+        return sorted(set(islice(self._recent_node_keys, count))) if count <= min(at_most, CHANGES_MAX) else None

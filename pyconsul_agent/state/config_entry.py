@@ -91,7 +91,7 @@ def by_kind(store: Store, watch: WatchSet, kind: str) -> tuple[int, list[ConfigE
     return store.index(CONFIG_ENTRIES), store.tables.config_entries.scan(prefix)
 
 
-def _of_kind(tables: Tables, kind: str) -> list[ConfigEntry]:
+def _entries_of_kind(tables: Tables, kind: str) -> list[ConfigEntry]:
     return tables.config_entries.scan(join(fold(kind), b""))
 
 
@@ -110,14 +110,14 @@ def put(txn: Txn, entry: ConfigEntry, *, with_status: bool = False) -> None:
     entry = replace(entry, create_index=created, modify_index=txn.index)
     if not with_status:
         entry = with_status_of(entry, existing)
-    _note_spelling(txn, entry)
-    _validate_graph(txn.tables, entry_kind(entry), entry_name(entry), _as_validated(entry))
+    _record_case_mismatch(txn, entry)
+    _validate_graph(txn.tables, entry_kind(entry), entry_name(entry), _form_to_validate(entry))
     virtual_ip.entry_written(txn, entry, existing)
     insert(txn, entry)
     txn.met_unknown |= bool(unserved_parts(entry))
 
 
-def _note_spelling(txn: Txn, entry: ConfigEntry) -> None:
+def _record_case_mismatch(txn: Txn, entry: ConfigEntry) -> None:
     if mixed_servers.other_spelling(txn.tables, entry):
         mixed_servers.store_differences(txn, mixed_servers.MISSPELLED_ENTRY)
 
@@ -136,7 +136,7 @@ def to_stored_form(entry: EntryT) -> EntryT:
     return entry
 
 
-def _as_validated(entry: ConfigEntry) -> ConfigEntry:
+def _form_to_validate(entry: ConfigEntry) -> ConfigEntry:
     """Return the entry in the form to validate.
 
     compat: a Consul 1.16.4 leader logs an empty `Protocol`, and Consul servers use that value instead of `Config`.
@@ -208,7 +208,7 @@ def delete(txn: Txn, kind: str, name: str) -> None:
         return
     if kind in (INGRESS_GATEWAY, TERMINATING_GATEWAY):
         gateway.unlink_gateway(txn, name, kind)
-    _note_spelling(txn, existing)
+    _record_case_mismatch(txn, existing)
     _validate_graph(txn.tables, kind, name, None)
     txn.delete(txn.tables.config_entries, row_key)
     txn.set_index(CONFIG_ENTRIES)
@@ -246,12 +246,12 @@ def _with_legacy_fields(
 def _validate_graph(tables: Tables, kind: str, name: str, entry: ConfigEntry | None) -> None:
     """Reject a change that would break a chain, a gateway or an intention. `entry` is None for a deletion."""
     if kind == INGRESS_GATEWAY:
-        _refuse_clash(tables, kind, name, TERMINATING_GATEWAY)
+        _reject_name_clash(tables, kind, name, TERMINATING_GATEWAY)
     elif kind == TERMINATING_GATEWAY:
-        _refuse_clash(tables, kind, name, INGRESS_GATEWAY)
+        _reject_name_clash(tables, kind, name, INGRESS_GATEWAY)
     _check_references(tables, kind, name, entry)
     if kind == EXPORTED_SERVICES and entry is not None:
-        for service in _exported(tables, entry):
+        for service in _exported_services(tables, entry):
             _check_exportable(service, chain_entries(tables, service)[0])
     if kind == MESH or kind not in REFERENCE_KINDS or (kind == PROXY_DEFAULTS and name != PROXY_GLOBAL):
         return
@@ -262,7 +262,7 @@ def _validate_graph(tables: Tables, kind: str, name: str, entry: ConfigEntry | N
     protocols, tops = {}, {}
     # This selects the name format in errors. If virtual IPs are enabled, all servers are newer than 1.10.
     is_later = bool(enabled_at(tables, VIRTUAL_IPS))
-    exported = _exported(tables, tables.config_entries.get(entry_key(EXPORTED_SERVICES, "default")), overrides)
+    exported = _exported_services(tables, tables.config_entries.get(entry_key(EXPORTED_SERVICES, "default")), overrides)
     for service in sorted(concerned.chains.values()):
         entries = chain_entries(tables, service, overrides)[0]
         chain = compile_chain(
@@ -283,13 +283,13 @@ def _check_references(tables: Tables, kind: str, name: str, entry: ConfigEntry |
     """Raise RPCError if a referenced JWT provider would be missing, or the mesh forbids permissive mutual TLS."""
     table = tables.config_entries
     if isinstance(entry, ServiceIntentionsConfigEntry) and (named := jwt_providers(entry)):
-        if missing := sorted(named - {entry_name(provider) for provider in _of_kind(tables, JWT_PROVIDER)}):
+        if missing := sorted(named - {entry_name(provider) for provider in _entries_of_kind(tables, JWT_PROVIDER)}):
             raise combine_problems(
                 [f"Referenced JWT Provider does not exist. Provider Name: {provider_name}" for provider_name in missing]
             )
     elif kind == JWT_PROVIDER and entry is None:
         provider = entry_name(table.rows[entry_key(kind, name)])
-        for intentions in _of_kind(tables, SERVICE_INTENTIONS):
+        for intentions in _entries_of_kind(tables, SERVICE_INTENTIONS):
             if isinstance(intentions, ServiceIntentionsConfigEntry) and provider in jwt_providers(intentions):
                 raise RPCError(
                     "cannot delete jwt provider config entry referenced by an intention. "
@@ -309,7 +309,7 @@ def is_permissive(entry: ConfigEntry | None) -> bool:
     return isinstance(entry, ServiceConfigEntry | ProxyConfigEntry) and entry.mutual_tls_mode == "permissive"
 
 
-def _exported(tables: Tables, exports: ConfigEntry | None, overrides: Overrides | None = None) -> list[str]:
+def _exported_services(tables: Tables, exports: ConfigEntry | None, overrides: Overrides | None = None) -> list[str]:
     if exports is None:
         return []
     from pyconsul_agent.state import config_exports
@@ -332,7 +332,7 @@ def _check_same_targets(tables: Tables, service: str, entries: ChainEntries) -> 
     )
 
 
-def _refuse_clash(tables: Tables, kind: str, name: str, other: str) -> None:
+def _reject_name_clash(tables: Tables, kind: str, name: str, other: str) -> None:
     if tables.config_entries.get(entry_key(other, name)) is not None:
         raise RPCError(
             f"cannot create a {quote(kind)} config entry with name {quote(name)}, "
@@ -349,32 +349,32 @@ class _AffectedEntries:
         self.intentions: list[ServiceIntentionsConfigEntry] = []
         if kind == PROXY_DEFAULTS:
             for graph_kind in GRAPH_KINDS:
-                self._take(_of_kind(tables, graph_kind))
-            self._take(_of_kind(tables, INGRESS_GATEWAY))
-            self._take(_of_kind(tables, SERVICE_INTENTIONS))
+                self._add_entries(_entries_of_kind(tables, graph_kind))
+            self._add_entries(_entries_of_kind(tables, INGRESS_GATEWAY))
+            self._add_entries(_entries_of_kind(tables, SERVICE_INTENTIONS))
         elif kind in (SERVICE_INTENTIONS, INGRESS_GATEWAY):
-            self._take([entry] if entry is not None else [])
+            self._add_entries([entry] if entry is not None else [])
         else:
-            self._take(_of_kind(tables, SERVICE_INTENTIONS))
-            self._chain(name)
-            self._take(tables.config_entries.lookup("link", fold(name)))
+            self._add_entries(_entries_of_kind(tables, SERVICE_INTENTIONS))
+            self._add_chain(name)
+            self._add_entries(tables.config_entries.lookup("link", fold(name)))
         for ingress in self.ingresses:
             for service in related_services(ingress):
-                self._chain(service)
+                self._add_chain(service)
         for intentions in self.intentions:
-            self._chain(intentions.name)
+            self._add_chain(intentions.name)
 
-    def _chain(self, service: str) -> None:
+    def _add_chain(self, service: str) -> None:
         self.chains.setdefault(key(service), service)
 
-    def _take(self, entries: Iterable[ConfigEntry]) -> None:
+    def _add_entries(self, entries: Iterable[ConfigEntry]) -> None:
         for entry in entries:
             if isinstance(entry, IngressGatewayConfigEntry):
                 self.ingresses.append(entry)
             elif isinstance(entry, ServiceIntentionsConfigEntry):
                 self.intentions.append(entry)
             else:
-                self._chain(entry_name(entry))
+                self._add_chain(entry_name(entry))
 
 
 def _check_ingress(
@@ -409,7 +409,7 @@ def _check_intentions(intentions: ServiceIntentionsConfigEntry, protocols: Mappi
 # --- chains -----------------------------------------------------------------------------------------------------
 
 
-class _Reader:
+class _ProposedEntryReader:
     """Reads entries as they would be after a proposed change."""
 
     def __init__(self, tables: Tables, overrides: Overrides) -> None:
@@ -424,7 +424,7 @@ class _Reader:
 
 def chain_entries(tables: Tables, service: str, overrides: Overrides | None = None) -> tuple[ChainEntries, set[bytes]]:
     """Return all entries that a service's chain may use, and the keys that were looked up."""
-    reader = _Reader(tables, overrides or {})
+    reader = _ProposedEntryReader(tables, overrides or {})
     found = ChainEntries()
     asked: set[bytes] = set()
 
@@ -488,7 +488,7 @@ def discovery_chain(store: Store, watch: WatchSet, asked: CompileRequest) -> tup
 
 def service_protocol(tables: Tables, service: str) -> str:
     """Return a service's protocol, based only on its service-defaults and the proxy-defaults."""
-    reader = _Reader(tables, {})
+    reader = _ProposedEntryReader(tables, {})
     entries = ChainEntries(proxy=reader.get(PROXY_DEFAULTS, PROXY_GLOBAL, ProxyConfigEntry))
     defaults = reader.get(SERVICE_DEFAULTS, service, ServiceConfigEntry)
     if defaults is not None:

@@ -45,11 +45,11 @@ def consumers(exports: kinds.ConfigEntry | None, service: str) -> set[str]:
 
 def check_local(service: str, entries: ChainEntries) -> None:
     """Raise RPCError if the chain of an exported service leaves this datacenter."""
-    if problem := _leaves(entries):
+    if problem := _nonlocal_target_problem(entries):
         raise RPCError(f"peer exported service {quote(service)} contains {problem}")
 
 
-def _leaves(entries: ChainEntries) -> str:
+def _nonlocal_target_problem(entries: ChainEntries) -> str:
     for resolver in entries.resolvers.values():
         if resolver.redirect is not None and resolver.redirect.datacenter:
             return "cross-datacenter resolver redirect"
@@ -65,8 +65,8 @@ def check_targets(old: CompiledDiscoveryChain, new: CompiledDiscoveryChain) -> N
     """Raise RPCError if an exported TCP service would route to an identity that its peers do not expect."""
     if is_http_like(new.protocol):
         return
-    known = _identities(old)
-    for identity, target in _identities(new).items():
+    known = _target_identities(old)
+    for identity, target in _target_identities(new).items():
         if identity not in known:
             raise RPCError(
                 f"peer exported service {quote(new.service_name)} uses protocol={quote(new.protocol)} "
@@ -74,7 +74,7 @@ def check_targets(old: CompiledDiscoveryChain, new: CompiledDiscoveryChain) -> N
             )
 
 
-def _identities(chain: CompiledDiscoveryChain) -> dict[tuple[str, str, str], str]:
+def _target_identities(chain: CompiledDiscoveryChain) -> dict[tuple[str, str, str], str]:
     resolvers = [node.resolver for node in (chain.nodes or {}).values() if node.resolver is not None]
     spare = {
         name for resolver in resolvers if resolver.failover is not None for name in resolver.failover.targets or ()

@@ -45,7 +45,7 @@ def plan_indirect_writes(here: Entries, there: Entries) -> Steps[list[Write]]:
     """Plan writes from `here` to `there` when the differences have no valid order. Raises RPCError if that fails."""
     names = _affected_names(differences(here, there), [*here.values(), *there.values()])
     concerned = [entry for entry in here.values() if entry_name(entry) in names]
-    scratch = _Scratch()
+    scratch = _ScratchStore()
     yield from map_in_slices(list(here.values()), scratch.insert)
     yield from scratch.write_all([write for entry in concerned for write in _removal_writes(entry)])
     if any(map(config_entry.is_permissive, (entry for _, entry in differences(here, there)))):
@@ -57,7 +57,7 @@ def plan_indirect_writes(here: Entries, there: Entries) -> Steps[list[Write]]:
     defaults = (kinds.SERVICE_DEFAULTS, kinds.PROXY_DEFAULTS)
     yield from scratch.write_all([write for write in scratch.missing(there) if entry_kind(write[1]) in defaults])
     resolvers = [write for op, write in scratch.missing(there) if op == UPSERT]
-    yield from scratch.write_all([write for resolver in resolvers for write in _bare(resolver)])
+    yield from scratch.write_all([write for resolver in resolvers for write in _resolver_unlink_writes(resolver)])
     yield from scratch.write_all(scratch.missing(there))
     return scratch.written
 
@@ -77,20 +77,20 @@ def _removal_writes(entry: ConfigEntry) -> list[Write]:
     """Return the writes that temporarily remove an entry. Intentions stay, with their L7 sources set to deny."""
     if isinstance(entry, ServiceIntentionsConfigEntry):
         return [(UPSERT, replace(entry, sources=tuple(map(_without_permissions, entry.sources or ()))))]
-    return _bare(entry) + [(DELETE, entry)] * (entry_kind(entry) in DEPENDENT_KINDS)
+    return _resolver_unlink_writes(entry) + [(DELETE, entry)] * (entry_kind(entry) in DEPENDENT_KINDS)
 
 
 def _without_permissions(source: SourceIntention) -> SourceIntention:
     return replace(source, action="deny", permissions=None) if source.permissions else source
 
 
-def _bare(entry: ConfigEntry) -> list[Write]:
+def _resolver_unlink_writes(entry: ConfigEntry) -> list[Write]:
     if isinstance(entry, ServiceResolverConfigEntry) and (entry.failover or entry.redirect):
         return [(UPSERT, replace(entry, failover=None, redirect=None))]
     return []
 
 
-class _Scratch:
+class _ScratchStore:
     """A scratch state that contains only config entries and records the writes that it has accepted."""
 
     def __init__(self) -> None:

@@ -48,7 +48,7 @@ LOAD_BALANCER_POLICIES = frozenset(["", "random", "round_robin", "least_request"
 HASH_BASED = frozenset(["ring_hash", "maglev"])
 HASH_FIELDS = frozenset(["header", "cookie", "query_parameter"])
 SUBSET_LENGTH_MAX = 63
-_SUBSET = patterns.pattern(r"[a-z0-9]([a-z0-9-]*[a-z0-9])?")
+_SUBSET_NAME_PATTERN = patterns.pattern(r"[a-z0-9]([a-z0-9-]*[a-z0-9])?")
 
 
 def validate_entry(entry: EntryT, presented: Presented = DEFAULT) -> EntryT:
@@ -246,7 +246,7 @@ def _validate_resolver(entry: ServiceResolverConfigEntry) -> None:
 def _subset_problem(name: str) -> str | None:
     if len(name) > SUBSET_LENGTH_MAX:
         return "must be non-empty and 63 characters or fewer"
-    if not _SUBSET.fullmatch(name):
+    if not _SUBSET_NAME_PATTERN.fullmatch(name):
         return (
             "must be 63 characters or fewer, begin or end with lower case alphanumeric characters, "
             "and contain lower case alphanumeric characters or '-' in between"

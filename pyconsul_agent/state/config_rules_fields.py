@@ -32,7 +32,7 @@ EXTENSIONS = ("builtin/lua", "builtin/aws/lambda", "builtin/property-override", 
 UINT32_MAX = 0xFFFF_FFFF
 PORT_MAX = 65535
 ENTERPRISE = "requires Consul Enterprise"
-_CONSTRAINT = patterns.pattern(r"\s*(?:=|!=|>=?|<=?|~>)?\s*v?\d+(?:\.\d+)*(?:[-+][0-9A-Za-z.+~-]+)?\s*")
+_VERSION_CONSTRAINT = patterns.pattern(r"\s*(?:=|!=|>=?|<=?|~>)?\s*v?\d+(?:\.\d+)*(?:[-+][0-9A-Za-z.+~-]+)?\s*")
 
 
 def raise_first(problems: Problems) -> None:
@@ -140,7 +140,7 @@ def _extension_problems(extensions: tuple[EnvoyExtension, ...]) -> Problems:
         elif extension.name not in EXTENSIONS:
             yield f"{where}[{extension.name}]: name {quote(extension.name)} is not a built-in extension"
         for name, text in (("EnvoyVersion", extension.envoy_version), ("ConsulVersion", extension.consul_version)):
-            if text and not all(map(_CONSTRAINT.fullmatch, text.split(","))):
+            if text and not all(map(_VERSION_CONSTRAINT.fullmatch, text.split(","))):
                 yield f"{where}.{name}: Malformed constraint: {text}"
 
 
@@ -221,13 +221,13 @@ def _ingress_problems(entry: entries.IngressGatewayConfigEntry) -> Problems:
         for service in listener.services or ():
             where = f"(service {quote(service.name)} on listener on port {listener.port})"
             for name, headers in (("request", service.request_headers), ("response", service.response_headers)):
-                if listener.protocol == "tcp" and _changes_any(headers):
+                if listener.protocol == "tcp" and _modifies_headers(headers):
                     yield f"{name} headers only valid for http, http2 and grpc protocols {where}"
             yield from _limit_problems(service)
             yield from _sds_problems(entry, listener, service, where)
 
 
-def _changes_any(headers: HTTPHeaderModifiers | None) -> bool:
+def _modifies_headers(headers: HTTPHeaderModifiers | None) -> bool:
     return headers is not None and bool(headers.add or headers.set or headers.remove)
 
 

@@ -19,8 +19,8 @@ from pyconsul_agent.wire.go.gotypes import base64_problem, quote
 
 CLOCK_SKEW_S = 30
 DISCOVERY_TYPES = ("", "STRICT_DNS", "STATIC", "LOGICAL_DNS", "EDS", "ORIGINAL_DST")
-_LABEL = patterns.pattern(r"[a-z0-9](?:[-a-z0-9]*[a-z0-9])?")
-_URI = patterns.pattern(r"(?:[A-Za-z][A-Za-z0-9+.-]*:|/)[^\x00-\x1f\x7f]*")
+_DNS_LABEL_PATTERN = patterns.pattern(r"[a-z0-9](?:[-a-z0-9]*[a-z0-9])?")
+_URI_PATTERN = patterns.pattern(r"(?:[A-Za-z][A-Za-z0-9+.-]*:|/)[^\x00-\x1f\x7f]*")
 
 
 def _normalized_gateway(entry: api.APIGatewayConfigEntry) -> api.APIGatewayConfigEntry:
@@ -121,7 +121,7 @@ def _gateway_problems(entry: api.APIGatewayConfigEntry) -> Problems:
     by_port: dict[int, api.APIGatewayListener] = {}
     for listener in entry.listeners or ():
         name = quote(listener.name)
-        if not all(map(_LABEL.fullmatch, listener.name.split("."))):
+        if not all(map(_DNS_LABEL_PATTERN.fullmatch, listener.name.split("."))):
             rule = "must be at least 1 character and contain only letters, numbers, or dashes"
             yield f"listener name {name} is invalid, {rule}"
         if listener.name in names:
@@ -221,7 +221,7 @@ def _certificate_file_problems(entry: api.FileSystemCertificateConfigEntry) -> P
 # --- JWT providers ----------------------------------------------------------------------------------------------
 
 
-def _is_one(*given: object) -> bool:
+def _is_exactly_one_set(*given: object) -> bool:
     return sum(map(bool, given)) == 1
 
 
@@ -231,11 +231,11 @@ def _provider_problems(entry: jwt.JWTProviderConfigEntry) -> Problems:
         yield "Name is required"
     if keys is None:
         yield "JSONWebKeySet is required"
-    elif not _is_one(keys.local, keys.remote):
+    elif not _is_exactly_one_set(keys.local, keys.remote):
         yield "must specify exactly one of Local or Remote JSON Web key set"
     elif keys.remote is not None:
         yield from _remote_key_problems(keys.remote)
-    elif keys.local is not None and not _is_one(keys.local.filename, keys.local.jwks):
+    elif keys.local is not None and not _is_exactly_one_set(keys.local.filename, keys.local.jwks):
         yield "must specify exactly one of String or filename for local keyset"
     elif keys.local is not None and base64_problem(keys.local.jwks):
         yield "JWKS must be valid base64 encoded string"
@@ -247,7 +247,7 @@ def _provider_problems(entry: jwt.JWTProviderConfigEntry) -> Problems:
 def _remote_key_problems(remote: jwt.RemoteJWKS) -> Problems:
     if not remote.uri:
         yield "Remote JWKS URI is required"
-    if not _URI.fullmatch(remote.uri):
+    if not _URI_PATTERN.fullmatch(remote.uri):
         yield f"Remote JWKS URI is invalid: parse {quote(remote.uri)}: invalid URI for request, uri: {remote.uri}"
     pause = remote.retry_policy.retry_policy_back_off if remote.retry_policy is not None else None
     if pause is not None and pause.max_interval and pause.base_interval > pause.max_interval:
@@ -257,10 +257,12 @@ def _remote_key_problems(remote: jwt.RemoteJWKS) -> Problems:
         yield f"unsupported jwks cluster discovery type: {quote(cluster.discovery_type)}"
     if (tls := cluster.tls_certificates) is None:
         return
-    if not _is_one(tls.ca_certificate_provider_instance, tls.trusted_ca):
+    if not _is_exactly_one_set(tls.ca_certificate_provider_instance, tls.trusted_ca):
         yield "must specify exactly one of: CaCertificateProviderInstance or TrustedCA for JKWS' TLSCertificates"
     ca = tls.trusted_ca
-    if ca is not None and not _is_one(ca.filename, ca.environment_variable, ca.inline_string, ca.inline_bytes):
+    if ca is not None and not _is_exactly_one_set(
+        ca.filename, ca.environment_variable, ca.inline_string, ca.inline_bytes
+    ):
         sources = "Filename, EnvironmentVariable, InlineString or InlineBytes"
         yield f"must specify exactly one of: {sources} for JWKS' TrustedCA"
 
@@ -272,7 +274,7 @@ def _location_problems(locations: tuple[jwt.JWTLocation, ...]) -> Problems:
             "query param": location.query_param,
             "cookie": location.cookie,
         }
-        if not _is_one(*places.values()):
+        if not _is_exactly_one_set(*places.values()):
             yield "must set exactly one of: JWT location header, query param or cookie"
         elif unnamed := [name for name, place in places.items() if place is not None and not place.name]:
             yield f"JWT location {unnamed[0]} name must be specified"

@@ -118,42 +118,42 @@ class _Compiler:
     def __init__(self, asked: CompileRequest, entries: ChainEntries) -> None:
         self._request = asked
         self._entries = entries
-        self._plain = asked.protocol != "" and not is_http_like(asked.protocol)
+        self._has_non_http_override = asked.protocol != "" and not is_http_like(asked.protocol)
         self._protocol = ""
         self._nodes: dict[str, _Node] = {}
         self._splitters: dict[str, _Node] = {}
-        self._resolved: dict[str, _Node] = {}
+        self._resolver_nodes: dict[str, _Node] = {}
         self._targets: dict[str, DiscoveryTarget] = {}
-        self._retained: set[str] = set()
-        self._routed = False
-        self._customized: set[str] = set()
+        self._retained_target_ids: set[str] = set()
+        self._uses_l7_routing = False
+        self._applied_overrides: set[str] = set()
         self._depth = 0
         self._partition = NAMESPACE if asked.with_partitions else ""
         self._tenancy = f"{NAMESPACE}.{NAMESPACE}" if asked.with_partitions else NAMESPACE
 
     def compile(self) -> CompiledDiscoveryChain:
-        start = self._assemble()
+        start = self._assemble_chain()
         self._reject_cycles(start)
         self._flatten_splitters()
         self._drop_unused(start)
         asked = self._request
-        if self._routed and not is_http_like(self._protocol):
+        if self._uses_l7_routing and not is_http_like(self._protocol):
             raise RPCError(
                 f"discovery chain {quote(asked.service)} uses a protocol {quote(self._protocol)} "
                 "that does not permit advanced routing or splitting behavior"
             )
         if asked.protocol and asked.protocol != self._protocol:
             self._protocol = asked.protocol
-            self._customized.add("protocol")
+            self._applied_overrides.add("protocol")
         chain = CompiledDiscoveryChain(
             service_name=asked.service,
             namespace=NAMESPACE,
             datacenter=asked.datacenter,
-            customization_hash=_customization_hash(asked, self._customized),
+            customization_hash=_customization_hash(asked, self._applied_overrides),
             protocol=self._protocol,
             start_node=start,
             nodes={place: _to_graph_node(node, asked.with_partitions) for place, node in sorted(self._nodes.items())},
-            targets={name: self._targets[name] for name in sorted(self._retained)},
+            targets={name: self._targets[name] for name in sorted(self._retained_target_ids)},
         )
         return self._to_newer_format(chain) if asked.with_partitions else chain
 
@@ -176,22 +176,22 @@ class _Compiler:
 
     # --- nodes ----------------------------------------------------------------------------------------------------
 
-    def _assemble(self) -> str:
+    def _assemble_chain(self) -> str:
         service = self._request.service
         router = self._entries.routers.get(key(service))
-        if router is not None and self._plain:
+        if router is not None and self._has_non_http_override:
             router = None
-            self._customized.add("protocol")
+            self._applied_overrides.add("protocol")
         if router is None:
             return self._splitter_or_resolver(service).place
         node = _Node("router", f"{router.name}.{self._tenancy}")
-        self._routed = True
+        self._uses_l7_routing = True
         self._record_protocol(router.name)
         for route in router.routes or ():
             destination = route.destination or ServiceRouteDestination(service=service)
             to = destination.service or service
             if destination.service_subset:
-                next_node = self._resolver(self._target(to, destination.service_subset))
+                next_node = self._resolve_target(self._ensure_target(to, destination.service_subset))
             else:
                 next_node = self._splitter_or_resolver(to)
             node.routes.append((route, next_node.place))
@@ -204,16 +204,16 @@ class _Compiler:
         return node.place
 
     def _splitter_or_resolver(self, service: str) -> _Node:
-        return self._splitter(service) or self._resolver(self._target(service))
+        return self._splitter_node(service) or self._resolve_target(self._ensure_target(service))
 
-    def _splitter(self, service: str) -> _Node | None:
+    def _splitter_node(self, service: str) -> _Node | None:
         name = f"{service}.{self._tenancy}"
         if name in self._splitters:
             return self._splitters[name]
         entry = self._entries.splitters.get(key(service))
-        if entry is not None and self._plain:
+        if entry is not None and self._has_non_http_override:
             entry = None
-            self._customized.add("protocol")
+            self._applied_overrides.add("protocol")
         if entry is None:
             return None
         node = _Node("splitter", name)
@@ -226,23 +226,23 @@ class _Compiler:
             to = split.service or service
             next_node = None
             if key(to) != key(service) and not split.service_subset:
-                next_node = self._splitter(to)
+                next_node = self._splitter_node(to)
             if next_node is None:
-                next_node = self._resolver(self._target(to, split.service_subset))
+                next_node = self._resolve_target(self._ensure_target(to, split.service_subset))
                 if node.balancer is None and _is_hash_based(next_node.balancer):
                     node.balancer = next_node.balancer
             node.splits.append(
                 DiscoverySplit(definition=split, weight=to_float32(split.weight), next_node=next_node.place)
             )
-        self._routed = True
+        self._uses_l7_routing = True
         self._depth -= 1
         return node
 
-    def _resolver(self, target: DiscoveryTarget, *, for_failover: bool = False) -> _Node:
+    def _resolve_target(self, target: DiscoveryTarget, *, for_failover: bool = False) -> _Node:
         history: list[str] = []
         while True:
-            if target.id in self._resolved:
-                return self._resolved[target.id]
+            if target.id in self._resolver_nodes:
+                return self._resolver_nodes[target.id]
             if not target.peer:
                 self._record_protocol(target.service)
             found = self._entries.resolvers.get(key(target.service))
@@ -271,22 +271,25 @@ class _Compiler:
         timeout = entry.connect_timeout if entry.connect_timeout >= 1 else CONNECT_TIMEOUT
         if self._request.connect_timeout > 0 and timeout != self._request.connect_timeout:
             timeout = self._request.connect_timeout
-            self._customized.add("timeout")
+            self._applied_overrides.add("timeout")
         target = self._configure_target(target, entry, timeout)
         self._targets[target.id] = target
-        self._retained.add(target.id)
+        self._retained_target_ids.add(target.id)
         resolver = DiscoveryResolver(
-            connect_timeout=timeout, request_timeout=entry.request_timeout, default=_is_default(entry), target=target.id
+            connect_timeout=timeout,
+            request_timeout=entry.request_timeout,
+            default=_is_default_resolver(entry),
+            target=target.id,
         )
         node = _Node("resolver", target.id, resolver=resolver, balancer=entry)
         if for_failover:
             return node
-        self._resolved[target.id] = self._nodes[node.place] = node
+        self._resolver_nodes[target.id] = self._nodes[node.place] = node
         rules: Mapping[str, ServiceResolverFailover] = entry.failover or {}
         rule = rules.get(target.service_subset) or rules.get(WILDCARD)
         if rule is not None and (others := self._failover_targets(target, rule)):
             policy = rule.policy or (self._entries.proxy.failover_policy if self._entries.proxy else None)
-            names = [self._resolver(other, for_failover=True).name for other in others]
+            names = [self._resolve_target(other, for_failover=True).name for other in others]
             node.resolver = replace(resolver, failover=DiscoveryFailover(targets=tuple(names), policy=policy))
         return node
 
@@ -308,7 +311,7 @@ class _Compiler:
 
     # --- targets --------------------------------------------------------------------------------------------------
 
-    def _target(self, service: str, subset: str = "", datacenter: str = "", peer: str = "") -> DiscoveryTarget:
+    def _ensure_target(self, service: str, subset: str = "", datacenter: str = "", peer: str = "") -> DiscoveryTarget:
         """Return a target, creating it if needed. A target at a peer has no datacenter or SNI."""
         datacenter = "" if peer else datacenter or self._request.datacenter
         start = f"{subset}.{service}" if subset else service
@@ -332,7 +335,7 @@ class _Compiler:
         self, target: DiscoveryTarget, service: str, subset: str, datacenter: str, peer: str = ""
     ) -> DiscoveryTarget:
         kept = target.service_subset if service in ("", target.service) else ""
-        return self._target(service or target.service, subset or kept, datacenter or target.datacenter, peer)
+        return self._ensure_target(service or target.service, subset or kept, datacenter or target.datacenter, peer)
 
     def _configure_target(
         self, target: DiscoveryTarget, entry: ServiceResolverConfigEntry, timeout: Duration
@@ -368,7 +371,7 @@ class _Compiler:
             mode = self._entries.proxy.mesh_gateway.mode
         if self._request.mesh_gateway and mode != self._request.mesh_gateway:
             mode = self._request.mesh_gateway
-            self._customized.add("gateway")
+            self._applied_overrides.add("gateway")
         return replace(target, mesh_gateway=MeshGatewayConfig(mode=mode))
 
     def _record_protocol(self, service: str) -> None:
@@ -468,7 +471,7 @@ def proxy_protocol(proxy: ProxyConfigEntry | None) -> str:
     return ""
 
 
-def _is_default(entry: ServiceResolverConfigEntry) -> bool:
+def _is_default_resolver(entry: ServiceResolverConfigEntry) -> bool:
     return not (
         entry.default_subset
         or entry.subsets

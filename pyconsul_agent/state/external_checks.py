@@ -33,9 +33,9 @@ class Runners:
         self._reports: dict[str, Report | None] = {}
         for entry in store.tables.kvs.scan(PREFIX):
             if entry.session:
-                self._sessions[_name(entry.key, PREFIX)] = entry.session
+                self._sessions[_name_from_key(entry.key, PREFIX)] = entry.session
             elif entry.key.startswith(REPORTS):
-                self._reports[_name(entry.key, REPORTS)] = _decode_report(entry.value)
+                self._reports[_name_from_key(entry.key, REPORTS)] = _decode_report(entry.value)
         self.agents = tuple(self._sessions)
         """The agents that currently run external checks."""
         self.gone = tuple(agent for agent in self._reports if agent not in self._sessions)
@@ -47,7 +47,7 @@ class Runners:
         runs = ((report.last_runs.get(name, 0), agent) for agent, report in self._reports.items() if report)
         last_s, last_agent = max(runs, default=(0, ""))
         agent = external.owner(node.node, self.agents) if self.agents and external.is_external(node) else ""
-        state, reason = self._state(node, agent, name)
+        state, reason = self._run_state(node, agent, name)
         return ExternalCheck(
             node=check.node,
             check_id=check.check_id,
@@ -62,7 +62,7 @@ class Runners:
             last_run_by=last_agent if last_s else "",
         )
 
-    def _state(self, node: Node, agent: str, name: str) -> tuple[str, str]:
+    def _run_state(self, node: Node, agent: str, name: str) -> tuple[str, str]:
         if not external.is_external(node):
             return UNATTENDED, f'the node lacks the metadata "{EXTERNAL_NODE}": "true"'
         if not agent:
@@ -80,7 +80,7 @@ class Runners:
         return (RUNNING, "") if report.last_runs[name] else (UNKNOWN, f"agent {agent} has not run the check yet")
 
 
-def _name(key: bytes, prefix: bytes) -> str:
+def _name_from_key(key: bytes, prefix: bytes) -> str:
     return key.removeprefix(prefix).decode(errors="surrogateescape")
 
 

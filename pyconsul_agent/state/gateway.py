@@ -90,10 +90,10 @@ def link_gateway(txn: Txn, gateway: str, kind: str, rows: Iterable[GatewayServic
     _delete_links(txn, gateway, kind)
     for row in rows:
         if row.service.name == WILDCARD:
-            _link_all(txn, row)
+            _expand_wildcard(txn, row)
         else:
-            known_as = _kind_of(txn.tables, row.service.name) if kind == TERMINATING_GATEWAY else ""
-            _put(txn, replace(row, service_kind=known_as))
+            known_as = _service_kind(txn.tables, row.service.name) if kind == TERMINATING_GATEWAY else ""
+            _put_link(txn, replace(row, service_kind=known_as))
     txn.raise_index(GATEWAY_SERVICES)
 
 
@@ -112,7 +112,7 @@ def _delete_links(txn: Txn, gateway: str, kind: str) -> None:
         txn.raise_index(MESH_TOPOLOGY)
 
 
-def _link_all(txn: Txn, wildcard: GatewayService) -> None:
+def _expand_wildcard(txn: Txn, wildcard: GatewayService) -> None:
     """Link every service that a wildcard covers and that is not listed explicitly.
 
     Store the wildcard for new services.
@@ -124,8 +124,8 @@ def _link_all(txn: Txn, wildcard: GatewayService) -> None:
     for name in sorted(names):
         row = _wildcard_link(tables, wildcard, name)
         if row is not None and tables.gateway_services.get(_key(row)) is None:
-            _put(txn, row)
-    _put(txn, wildcard)
+            _put_link(txn, row)
+    _put_link(txn, wildcard)
 
 
 def _wildcard_link(tables: Tables, wildcard: GatewayService, name: bytes) -> GatewayService | None:
@@ -139,20 +139,20 @@ def _wildcard_link(tables: Tables, wildcard: GatewayService, name: bytes) -> Gat
     for row in tables.services.each("name", name):
         if not row.service.kind and row.service.service != CONSUL and (is_ingress or not row.service.connect.native):
             return replace(wildcard, service=ServiceName(name=row.service.service), from_wildcard=True)
-    if not is_ingress and (defaults := _destination(tables, name)):
+    if not is_ingress and (defaults := _destination_defaults(tables, name)):
         return replace(wildcard, service=ServiceName(name=defaults.name), from_wildcard=True, service_kind=DESTINATION)
     return None
 
 
-def _destination(tables: Tables, name: bytes) -> ServiceConfigEntry | None:
+def _destination_defaults(tables: Tables, name: bytes) -> ServiceConfigEntry | None:
     defaults = tables.config_entries.get(join(fold(SERVICE_DEFAULTS), name))
     return defaults if isinstance(defaults, ServiceConfigEntry) and defaults.destination is not None else None
 
 
-def _kind_of(tables: Tables, name: str) -> str:
+def _service_kind(tables: Tables, name: str) -> str:
     if tables.services.first("name", fold(name)) is not None:
         return SERVICE
-    return DESTINATION if _destination(tables, fold(name)) else ""
+    return DESTINATION if _destination_defaults(tables, fold(name)) else ""
 
 
 def update_wildcard_links(txn: Txn, name: str, kind: str = "") -> None:
@@ -163,7 +163,7 @@ def update_wildcard_links(txn: Txn, name: str, kind: str = "") -> None:
         if existing is not None and not existing.from_wildcard:
             continue
         if (row := _wildcard_link(txn.tables, wildcard, fold(name))) is not None:
-            _put(txn, replace(row, service_kind=row.service_kind or kind or (existing or row).service_kind))
+            _put_link(txn, replace(row, service_kind=row.service_kind or kind or (existing or row).service_kind))
         elif existing is not None:
             _drop_mapping(txn, existing)
 
@@ -175,22 +175,22 @@ def _set_service_kind(txn: Txn, name: str, kind: str) -> None:
     """
     first = txn.tables.gateway_services.first("service", fold(name))
     if first is not None and name != WILDCARD:
-        _put(txn, replace(first, service_kind=kind))
+        _put_link(txn, replace(first, service_kind=kind))
 
 
 def destination_changed(txn: Txn, name: str) -> None:
     """Update the links after a service-defaults entry with a `Destination` was written or deleted."""
-    kind = _kind_of(txn.tables, name)
+    kind = _service_kind(txn.tables, name)
     update_wildcard_links(txn, name, kind)
     _set_service_kind(txn, name, kind)
 
 
-def _put(txn: Txn, row: GatewayService) -> None:
+def _put_link(txn: Txn, row: GatewayService) -> None:
     existing = txn.tables.gateway_services.get(_key(row))
     created = existing.create_index if existing is not None else txn.index
     if not enabled_at(txn.tables, VIRTUAL_IPS):  # there may be 1.10 servers, which do not update a link for its kind
         row = replace(row, service_kind="")
-    if existing is not None and _same(existing, row):
+    if existing is not None and _same_link(existing, row):
         return
     row = replace(row, create_index=created, modify_index=txn.index)
     txn.put(txn.tables.gateway_services, _key(row), row)
@@ -201,7 +201,7 @@ def _put(txn: Txn, row: GatewayService) -> None:
         txn.raise_index(MESH_TOPOLOGY)
 
 
-def _same(one: GatewayService, other: GatewayService) -> bool:
+def _same_link(one: GatewayService, other: GatewayService) -> bool:
     def bare(row: GatewayService) -> GatewayService:
         return replace(row, create_index=0, modify_index=0, hosts=row.hosts or None)
 
@@ -211,7 +211,7 @@ def _same(one: GatewayService, other: GatewayService) -> bool:
 # --- from registrations -----------------------------------------------------------------------------------------
 
 
-def _names(service: NodeService) -> list[str]:
+def _affected_service_names(service: NodeService) -> list[str]:
     """Return the names of the services whose links depend on this instance."""
     if service.kind == CONNECT_PROXY:
         return [service.proxy.destination_service_name]
@@ -221,11 +221,11 @@ def _names(service: NodeService) -> list[str]:
 def service_registered(txn: Txn, node: str, service: NodeService, existing: NodeService | None) -> None:
     """Update the wildcard links and a proxy's upstream links after an instance was written."""
     if len(txn.tables.gateway_services):
-        for name in _names(service):
+        for name in _affected_service_names(service):
             update_wildcard_links(txn, name, SERVICE)
         if not service.kind and service.service != CONSUL:
             _set_service_kind(txn, service.service, SERVICE)
-        for name in _names(existing) if existing is not None else ():
+        for name in _affected_service_names(existing) if existing is not None else ():
             update_wildcard_links(txn, name)
     if service.kind == CONNECT_PROXY:
         _link_proxy(txn, service_key(node, service.id), service, existing)
@@ -258,7 +258,7 @@ def service_removed(txn: Txn, row: ServiceRow) -> None:
         for link in txn.tables.mesh_topology.lookup("downstream", fold(row.service.proxy.destination_service_name)):
             if instance in link.instances:
                 _drop_instance(txn, link, instance)
-    for name in _names(row.service):
+    for name in _affected_service_names(row.service):
         update_wildcard_links(txn, name)
         if name != row.service.service and txn.tables.services.first("connect", fold(name)) is None:
             _mark_if_named(txn, name)
@@ -267,7 +267,7 @@ def service_removed(txn: Txn, row: ServiceRow) -> None:
 
 def _mark_if_named(txn: Txn, name: str) -> None:
     if not all(link.from_wildcard for link in txn.tables.gateway_services.lookup("service", fold(name))):
-        _set_service_kind(txn, name, _kind_of(txn.tables, name))
+        _set_service_kind(txn, name, _service_kind(txn.tables, name))
 
 
 def _drop_instance(txn: Txn, link: MeshLink, instance: bytes) -> None:

@@ -35,7 +35,7 @@ def service_checks(
     """List the checks of all instances of a service, excluding node checks."""
     watch.lookup(CHECKS, "service", fold(name))
     rows = yield from store.tables.checks.lookup_in_steps("service", fold(name))
-    return (yield from _on_nodes(store, watch, rows, filters))
+    return (yield from _filter_by_node_meta(store, watch, rows, filters))
 
 
 def checks_in_state(
@@ -48,10 +48,10 @@ def checks_in_state(
     else:
         watch.lookup(CHECKS, "status", exact_key(state))
         rows = yield from store.tables.checks.lookup_in_steps("status", exact_key(state))
-    return (yield from _on_nodes(store, watch, rows, filters))
+    return (yield from _filter_by_node_meta(store, watch, rows, filters))
 
 
-def _on_nodes(
+def _filter_by_node_meta(
     store: Store, watch: WatchSet, rows: list[HealthCheck], filters: Filters
 ) -> Steps[tuple[int, list[HealthCheck]]]:
     if not filters:
@@ -121,7 +121,7 @@ def node_info(store: Store, watch: WatchSet, name: str) -> tuple[int, list[NodeI
         watch.prefix(table, node_prefix(name))
     watch.row(NODES, fold(name))
     node = store.tables.nodes.get(fold(name))
-    return store.index(NODES, SERVICES, CHECKS), [] if node is None else [_dump(store, node)]
+    return store.index(NODES, SERVICES, CHECKS), [] if node is None else [_build_node_info(store, node)]
 
 
 def node_dump(store: Store, watch: WatchSet) -> Steps[tuple[int, list[NodeInfo]]]:
@@ -131,7 +131,7 @@ def node_dump(store: Store, watch: WatchSet) -> Steps[tuple[int, list[NodeInfo]]
     dump: list[NodeInfo] = []
     count = 0
     for node in (yield from store.tables.nodes.scan_in_steps()):
-        dump.append(_dump(store, node))
+        dump.append(_build_node_info(store, node))
         count += count_rows(dump[-1])
         if count > LARGE_ROW_COUNT:
             count = 0
@@ -139,7 +139,7 @@ def node_dump(store: Store, watch: WatchSet) -> Steps[tuple[int, list[NodeInfo]]
     return store.index(NODES, SERVICES, CHECKS), dump
 
 
-def _dump(store: Store, node: Node) -> NodeInfo:
+def _build_node_info(store: Store, node: Node) -> NodeInfo:
     prefix = node_prefix(node.node)
     return convert_struct(
         node,

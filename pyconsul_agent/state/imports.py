@@ -70,7 +70,7 @@ class ImportedNode:
         self._checks = txn.tables.imported_checks
         self._peer = peer
         self._name = name
-        self._node_index = node_index.PREFIX + name.lower()
+        self._node_index_name = node_index.PREFIX + name.lower()
 
     def put(self, node: Node, *, keep_existing: bool) -> None:
         """Insert, update or rename the node. Raises RPCError."""
@@ -80,10 +80,10 @@ class ImportedNode:
         if old is not None and (keep_existing or equal_ignoring_indexes(old, node)):
             return
         if node.id and (old is None or old.id.lower() != node.id.lower()):
-            old = self._take_id(node, old)
+            old = self._claim_node_id(node, old)
         self._txn.put(self._nodes, self._key(), self._with_indexes(node, old))
-        self._raise_indexes(NODES, self._node_index)
-        self._raise_services()
+        self._raise_indexes(NODES, self._node_index_name)
+        self._raise_service_indexes()
 
     def put_service(self, service: NodeService) -> None:
         """Insert or update an instance. Raises RPCError."""
@@ -98,7 +98,9 @@ class ImportedNode:
         ):
             return
         self._txn.put(self._services, self._key(service.id), ServiceRow(self._name, self._with_indexes(service, old)))
-        self._raise_indexes(SERVICES, NODES, self._node_index, service_index(service.service), kind_index(service.kind))
+        self._raise_indexes(
+            SERVICES, NODES, self._node_index_name, service_index(service.service), kind_index(service.kind)
+        )
         if old is not None:
             self._on_instance_removed(old)
 
@@ -117,9 +119,9 @@ class ImportedNode:
             return
         self._txn.put(self._checks, self._key(check.check_id), self._with_indexes(check, old))
         self._raise_indexes(CHECKS)
-        self._raise_services(check.service_id)
+        self._raise_service_indexes(check.service_id)
         if old is not None and old.service_id != check.service_id:
-            self._raise_services(old.service_id)
+            self._raise_service_indexes(old.service_id)
 
     def delete(self) -> None:
         """Delete the node along with its services and checks."""
@@ -130,7 +132,7 @@ class ImportedNode:
         for check in self._checks.scan(self._key("")):
             self.delete_check(check.check_id)
         self._txn.delete(self._nodes, self._key())
-        self._txn.delete_index(peer_index(self._peer, self._node_index))
+        self._txn.delete_index(peer_index(self._peer, self._node_index_name))
         self._raise_indexes(NODES, node_index.EXTINCTION)
 
     def delete_service(self, service_id: str) -> None:
@@ -141,7 +143,7 @@ class ImportedNode:
         for check in self._checks.lookup("node_service", self._key(service_id)):
             self.delete_check(check.check_id)
         self._txn.delete(self._services, self._key(service_id))
-        self._raise_indexes(CHECKS, SERVICES, NODES, self._node_index)
+        self._raise_indexes(CHECKS, SERVICES, NODES, self._node_index_name)
         if not self._on_instance_removed(row.service):
             virtual_ip.release(self._txn, row.service.service, peer=self._peer)
 
@@ -151,12 +153,12 @@ class ImportedNode:
         if check is None:
             return
         self._txn.delete(self._checks, self._key(check_id))
-        self._raise_services(check.service_id)
+        self._raise_service_indexes(check.service_id)
         self._raise_indexes(CHECKS)
         if not check.service_id:
             self._raise_indexes(SERVICES)
 
-    def _take_id(self, node: Node, old: Node | None) -> Node | None:
+    def _claim_node_id(self, node: Node, old: Node | None) -> Node | None:
         """Delete the node that had this ID under another name. Return the row that `node` replaces."""
         renamed = self._nodes.first("id", peer_key(self._peer, node.id))
         health = self._checks.get(self._key(registration.SERF_HEALTH))
@@ -191,7 +193,7 @@ class ImportedNode:
     def _raise_indexes(self, *names: str) -> None:
         self._txn.raise_index(*(peer_index(self._peer, name) for name in names))
 
-    def _raise_services(self, service_id: str = "") -> None:
+    def _raise_service_indexes(self, service_id: str = "") -> None:
         """Raise the indexes of one service instance, or of all instances on the node."""
         one = self._services.get(self._key(service_id)) if service_id else None
         for row in self._services.scan(self._key("")) if one is None else [one]:

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 def bump_outdated_indexes(txn: Txn) -> None:
     """Apply the index rules to every row that a transaction has written, just before it commits."""
     for table, key, old in txn.replaced():
-        if (rule := _RULES.get(table.name)) is not None:
+        if (rule := _RULES_BY_TABLE.get(table.name)) is not None:
             rule(txn, old, table.get(key))
 
 
@@ -84,16 +84,16 @@ def _on_destination_lost_proxy(txn: Txn, destination: bytes) -> None:
 
 def _registered_or_not(txn: Txn, name: str) -> None:
     """Raise the gateway index if needed: a service is shown as a destination only while it has no instance."""
-    if _is_terminated(txn, name) and has_destination(catalog.service_defaults(txn.tables, name)):
+    if _has_terminating_gateway(txn, name) and has_destination(catalog.service_defaults(txn.tables, name)):
         txn.raise_index(GATEWAY_SERVICES)
 
 
-def _is_terminated(txn: Txn, name: str) -> bool:
+def _has_terminating_gateway(txn: Txn, name: str) -> bool:
     mappings = txn.tables.gateway_services.lookup("service", fold(name))
     return any(mapping.gateway_kind == TERMINATING_GATEWAY for mapping in mappings)
 
 
-def _check(txn: Txn, old: HealthCheck | None, new: HealthCheck | None) -> None:
+def _on_check_change(txn: Txn, old: HealthCheck | None, new: HealthCheck | None) -> None:
     txn.raise_index(catalog.CHECKS)
     if old is not None and (new is None or old.service_id != new.service_id):
         instance = txn.tables.services.get(service_key(old.node, old.service_id)) if old.service_id else None
@@ -110,7 +110,7 @@ def _on_mapping_change(txn: Txn, old: GatewayService | None, new: GatewayService
 
 
 def _on_entry_change(txn: Txn, old: ConfigEntry | None, new: ConfigEntry | None) -> None:
-    if old is not None and has_destination(old) and _is_terminated(txn, entry_name(old)):
+    if old is not None and has_destination(old) and _has_terminating_gateway(txn, entry_name(old)):
         txn.raise_index(GATEWAY_SERVICES)
 
 
@@ -125,10 +125,10 @@ def _on_authority_change(txn: Txn, old: CAConfiguration | None, new: CAConfigura
         txn.raise_index(connect_ca.TRUST_DOMAIN)
 
 
-_RULES: dict[str, Callable[[Txn, Any, Any], None]] = {
+_RULES_BY_TABLE: dict[str, Callable[[Txn, Any, Any], None]] = {
     catalog.NODES: _on_node_change,
     catalog.SERVICES: _on_instance_change,
-    catalog.CHECKS: _check,
+    catalog.CHECKS: _on_check_change,
     COORDINATES: _on_coordinate_change,
     GATEWAY_SERVICES: _on_mapping_change,
     CONFIG_ENTRIES: _on_entry_change,

@@ -134,20 +134,20 @@ def mutate(txn: Txn, op: str, mutation: IntentionMutation) -> None:
     if not in_config_entries(txn.tables):
         raise RPCError("state: IntentionMutation() is not allowed when intentions are not stored in config entries")
     if op == "create":
-        _create(txn, mutation)
+        _create_source(txn, mutation)
     elif op == "update":
-        _update(txn, mutation)
+        _update_source(txn, mutation)
     elif op == "delete" and mutation.id:
         _delete_by_id(txn, mutation.id)
     elif op == "delete":
         _delete_by_name(txn, mutation)
     elif op == "upsert":
-        _upsert(txn, mutation)
+        _upsert_source(txn, mutation)
     else:
         raise RPCError(f"Invalid Intention mutation operation '{op}'")
 
 
-def _entry(txn: Txn, name: str) -> ServiceIntentionsConfigEntry | None:
+def _find_entry(txn: Txn, name: str) -> ServiceIntentionsConfigEntry | None:
     row = txn.tables.config_entries.get(config_entry.entry_key(SERVICE_INTENTIONS, name))
     return row if isinstance(row, ServiceIntentionsConfigEntry) else None
 
@@ -163,7 +163,7 @@ def _store(txn: Txn, entry: ServiceIntentionsConfigEntry, *, legacy: bool) -> No
     config_entry.put(txn, entry)
 
 
-def _value(mutation: IntentionMutation) -> SourceIntention:
+def _mutation_source(mutation: IntentionMutation) -> SourceIntention:
     return mutation.value or SourceIntention()
 
 
@@ -176,13 +176,13 @@ def _refuse_if_edited(entry: ServiceIntentionsConfigEntry) -> None:
         )
 
 
-def _create(txn: Txn, mutation: IntentionMutation) -> None:
-    entry = _entry(txn, mutation.destination.name)
+def _create_source(txn: Txn, mutation: IntentionMutation) -> None:
+    entry = _find_entry(txn, mutation.destination.name)
     if entry is None:
         entry = ServiceIntentionsConfigEntry(kind=SERVICE_INTENTIONS, name=mutation.destination.name)
     else:
         _refuse_if_edited(entry)
-    _store(txn, replace(entry, sources=(*(entry.sources or ()), _value(mutation))), legacy=True)
+    _store(txn, replace(entry, sources=(*(entry.sources or ()), _mutation_source(mutation))), legacy=True)
 
 
 def _entry_with_id(txn: Txn, intention_id: str, verb: str) -> ServiceIntentionsConfigEntry:
@@ -197,9 +197,11 @@ def _entry_with_id(txn: Txn, intention_id: str, verb: str) -> ServiceIntentionsC
     raise RPCError(f"Cannot {verb} non-existent intention: '{intention_id}'")
 
 
-def _update(txn: Txn, mutation: IntentionMutation) -> None:
+def _update_source(txn: Txn, mutation: IntentionMutation) -> None:
     entry = _entry_with_id(txn, mutation.id, "modify")
-    sources = _replace_source(entry, lambda source: row_id(source.legacy_id) == row_id(mutation.id), _value(mutation))
+    sources = _replace_source(
+        entry, lambda source: row_id(source.legacy_id) == row_id(mutation.id), _mutation_source(mutation)
+    )
     _store(txn, replace(entry, sources=sources), legacy=True)
 
 
@@ -216,7 +218,7 @@ def _delete_by_id(txn: Txn, intention_id: str) -> None:
 
 
 def _delete_by_name(txn: Txn, mutation: IntentionMutation) -> None:
-    entry = _entry(txn, mutation.destination.name)
+    entry = _find_entry(txn, mutation.destination.name)
     if entry is None:
         return
     sources = list(entry.sources or ())
@@ -233,13 +235,13 @@ def _source_position(sources: list[SourceIntention], name: str) -> int:
     return next((position for position, source in enumerate(sources) if source.name == name), len(sources))
 
 
-def _upsert(txn: Txn, mutation: IntentionMutation) -> None:
-    entry = _entry(txn, mutation.destination.name)
+def _upsert_source(txn: Txn, mutation: IntentionMutation) -> None:
+    entry = _find_entry(txn, mutation.destination.name)
     if entry is None:
         entry = ServiceIntentionsConfigEntry(kind=SERVICE_INTENTIONS, name=mutation.destination.name)
     sources = list(entry.sources or ())
     place = _source_position(sources, mutation.source.name)
-    sources[place : place + 1] = [_value(mutation)]
+    sources[place : place + 1] = [_mutation_source(mutation)]
     _store(txn, replace(entry, sources=tuple(sources)), legacy=False)
 
 

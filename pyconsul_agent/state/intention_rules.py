@@ -62,14 +62,14 @@ def _normalized_source(destination: str, source: SourceIntention, legacy: bool) 
         source,
         type=source.type or CONSUL,
         precedence=precedence(destination, source.name),
-        permissions=None if source.permissions is None else tuple(map(_upper_methods, source.permissions)),
+        permissions=None if source.permissions is None else tuple(map(_uppercase_methods, source.permissions)),
     )
     if legacy:
         return replace(source, legacy_meta={} if source.legacy_meta is None else source.legacy_meta)
     return replace(source, legacy_id="", legacy_create_time=None, legacy_update_time=None)
 
 
-def _upper_methods(permission: IntentionPermission) -> IntentionPermission:
+def _uppercase_methods(permission: IntentionPermission) -> IntentionPermission:
     if permission.http is None or not permission.http.methods:
         return permission
     methods = tuple(method.upper() for method in permission.http.methods)

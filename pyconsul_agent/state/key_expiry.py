@@ -33,7 +33,7 @@ class KeyExpiries:
     def __init__(self) -> None:
         self.rows: dict[bytes, Expiry] = {}
         self._deadlines: dict[bytes, float] = {}
-        self._heap: list[tuple[float, bytes]] = []
+        self._deadline_heap: list[tuple[float, bytes]] = []
 
     def update(self, changes: Mapping[bytes, Expiry | None], now: float) -> None:
         """Start the timers of these keys. None removes a key's timer."""
@@ -43,8 +43,8 @@ class KeyExpiries:
                 continue
             self.rows[key] = expiry
             self._deadlines[key] = deadline = now + seconds(expiry.left)
-            heapq.heappush(self._heap, (deadline, key))
-        if len(self._heap) > 2 * len(self.rows) + HEAP_SLACK:
+            heapq.heappush(self._deadline_heap, (deadline, key))
+        if len(self._deadline_heap) > 2 * len(self.rows) + HEAP_SLACK:
             self._rebuild_heap()
 
     def discard(self, key: bytes) -> None:
@@ -73,14 +73,14 @@ class KeyExpiries:
     def due(self, now: float, limit: int) -> list[bytes]:
         """Return up to `limit` expired keys, oldest first. Their timers remain until the keys are deleted."""
         found: dict[bytes, float] = {}
-        while self._heap and self._heap[0][0] <= now and len(found) < limit:
-            deadline, key = heapq.heappop(self._heap)
+        while self._deadline_heap and self._deadline_heap[0][0] <= now and len(found) < limit:
+            deadline, key = heapq.heappop(self._deadline_heap)
             if self._deadlines.get(key) == deadline:
                 found[key] = deadline
         for key, deadline in found.items():
-            heapq.heappush(self._heap, (deadline, key))
+            heapq.heappush(self._deadline_heap, (deadline, key))
         return list(found)
 
     def _rebuild_heap(self) -> None:
-        self._heap = [(deadline, key) for key, deadline in self._deadlines.items()]
-        heapq.heapify(self._heap)
+        self._deadline_heap = [(deadline, key) for key, deadline in self._deadlines.items()]
+        heapq.heapify(self._deadline_heap)

@@ -12,7 +12,7 @@ class LockDelays:
     def __init__(self) -> None:
         self._expires_at: dict[bytes, float] = {}
         """Key -> monotonic time at which its delay expires. Expired entries may remain, and have no effect."""
-        self._sweep_at = _SWEEP_AT
+        self._sweep_size = _SWEEP_AT
         """The size at which expired entries are swept: twice what the last sweep left, and at least `_SWEEP_AT`."""
 
     def __len__(self) -> int:
@@ -20,9 +20,9 @@ class LockDelays:
 
     def note(self, key: bytes, until: float, now: float) -> None:
         """Refuse locks on `key` until `until`. Expired entries are swept occasionally to keep the table small."""
-        if len(self._expires_at) >= self._sweep_at:
+        if len(self._expires_at) >= self._sweep_size:
             self._expires_at = {held: end for held, end in self._expires_at.items() if end > now}
-            self._sweep_at = max(_SWEEP_AT, 2 * len(self._expires_at))
+            self._sweep_size = max(_SWEEP_AT, 2 * len(self._expires_at))
         self._expires_at[key] = until
 
     def remaining_s(self, key: bytes, now: float) -> float:

@@ -50,9 +50,9 @@ def unsupported_features(store: Store, defined: Iterable[ServiceDefinition] = ()
     found: dict[str, dict[str, None]] = {line: {} for line in dropped_data.describe_records(store)}
     for entry in tables.config_entries.scan():
         for line in unserved_features(entry):
-            found.setdefault(line, {})[_name(entry)] = None
+            found.setdefault(line, {})[_entry_label(entry)] = None
         if isinstance(entry, Route) and api_gateway.is_newly_refused(entry, tables):
-            found.setdefault(REFUSED_ROUTES, {})[_name(entry)] = None
+            found.setdefault(REFUSED_ROUTES, {})[_entry_label(entry)] = None
     for line, names in ((CATALOG_SYNC, _synced_from_kubernetes(tables)), (OTHER_PRECEDENCE, _ambiguous_calls(store))):
         for name in names:
             found.setdefault(line, {})[name] = None
@@ -77,7 +77,7 @@ def uncertain_features(store: Store) -> list[str]:
     return [line for line, applies in is_possible.items() if applies]
 
 
-def _name(entry: ConfigEntry) -> str:
+def _entry_label(entry: ConfigEntry) -> str:
     return f"{entry_kind(entry)}/{entry_name(entry)}"
 
 
@@ -105,7 +105,7 @@ def _ambiguous_calls(store: Store) -> Iterator[str]:
 def _check_rows(tables: Tables) -> Iterator[tuple[Unsupported, str]]:
     instances = tables.services.scan()
     for entry in tables.config_entries.scan():
-        yield from ((row, _name(entry)) for row in chain(_check_entry(entry), _check_jwts(tables, entry)))
+        yield from ((row, _entry_label(entry)) for row in chain(_check_entry(entry), _check_jwts(tables, entry)))
     for instance in instances:
         service, node = instance.service, tables.nodes.get(fold(instance.node))
         address = service.address or (node.address if node else "")

@@ -27,7 +27,7 @@ def unmergeable_splitters(tables: Tables, entry: ServiceSplitterConfigEntry) -> 
             if outer.request_headers is None and outer.response_headers is None:
                 continue
             for name, inner in _nested_splits(splitters, splitter.name, outer):
-                if _lacks(outer.request_headers, inner.request_headers) or _lacks(
+                if _lacks_header_map(outer.request_headers, inner.request_headers) or _lacks_header_map(
                     inner.response_headers, outer.response_headers
                 ):
                     return f'"{splitter.name}" and "{name}"'
@@ -48,7 +48,7 @@ def _nested_splits(
             yield from ((splitter.name, inner) for inner in splitter.splits or ())
 
 
-def _lacks(base: HTTPHeaderModifiers | None, merged: HTTPHeaderModifiers | None) -> bool:
+def _lacks_header_map(base: HTTPHeaderModifiers | None, merged: HTTPHeaderModifiers | None) -> bool:
     if base is None or merged is None or not (base.add or base.set or base.remove):
         return False
     return bool((merged.add and not base.add) or (merged.set and not base.set))

@@ -14,7 +14,7 @@ from pyconsul_agent.structs.slices import Steps
 RowT = TypeVar("RowT")
 
 CATALOG_TABLES = ("nodes", "services", "checks")
-_EMPTY = Tables()
+_EMPTY_TABLES = Tables()
 
 
 class _PeerRows(Generic[RowT]):
@@ -51,7 +51,7 @@ class _PeerTables:
     """A substitute for `Tables`. Local gateways and config entries do not apply to a peer, so they appear empty."""
 
     def __init__(self, tables: Tables, peer: str, *, is_hidden: bool) -> None:
-        source, prefix = _EMPTY if is_hidden else tables, peer_key(peer, "")
+        source, prefix = _EMPTY_TABLES if is_hidden else tables, peer_key(peer, "")
         self.nodes = _PeerRows(source.imported_nodes, prefix)
         self.services = _PeerRows(source.imported_services, prefix)
         self.checks = _PeerRows(source.imported_checks, prefix)
@@ -59,7 +59,7 @@ class _PeerTables:
         self.system_metadata = tables.system_metadata
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(_EMPTY, name)
+        return getattr(_EMPTY_TABLES, name)
 
 
 class _PeerStore:

@@ -54,10 +54,10 @@ class TableReads:
 class ReadLog:
     """The reads of one query, by the name of each table's attribute in `Tables`."""
 
-    __slots__ = ("_generation", "tables")
+    __slots__ = ("_store_generation", "tables")
 
     def __init__(self, store: Store) -> None:
-        self._generation = store.generation
+        self._store_generation = store.generation
         self.tables: dict[str, TableReads] = {}
 
     @property
@@ -67,7 +67,7 @@ class ReadLog:
 
     def is_current(self, store: Store) -> bool:
         """Return whether the query would read the same now. Only the reads of changed tables are repeated."""
-        if store.generation != self._generation:
+        if store.generation != self._store_generation:
             return False
         for name, reads in self.tables.items():
             table = getattr(store.tables, name)

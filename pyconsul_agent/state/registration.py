@@ -89,7 +89,7 @@ def put_node(txn: Txn, node: Node) -> None:
     elif existing is not None and equal_ignoring_indexes(existing, replace(node, locality=existing.locality)):
         mixed_servers.note_difference(txn, mixed_servers.UNSEEN_CHANGE)
     row = replace(node, create_index=existing.create_index if existing else txn.index, modify_index=txn.index)
-    _respell(txn, row.node)
+    _update_node_name_case(txn, row.node)
     txn.put(txn.tables.nodes, fold(row.node), row)
     txn.set_index(NODES)
     _touch_services_of(txn, row.node)
@@ -106,7 +106,7 @@ def _refuse_taken_name(txn: Txn, node: Node, words: str, *, anonymous_too: bool)
         )
 
 
-def _respell(txn: Txn, node: str) -> None:
+def _update_node_name_case(txn: Txn, node: str) -> None:
     """Update the node name in a node's services and checks to the capitalization of its latest registration.
 
     compat: 1.10 keeps the old spelling and then can neither deregister the node nor restore its own snapshots.
@@ -210,7 +210,7 @@ def put_check(txn: Txn, check: HealthCheck) -> None:
     if changed:
         touch_check_services(txn, row, service)
     if row.status == CRITICAL:
-        _end_sessions(txn, key)
+        _invalidate_sessions(txn, key)
     if changed:
         created = existing.create_index if existing else txn.index
         txn.put(txn.tables.checks, key, replace(row, create_index=created, modify_index=txn.index))
@@ -225,7 +225,7 @@ def touch_check_services(txn: Txn, check: HealthCheck, service: ServiceRow | Non
         _touch_services_of(txn, check.node)
 
 
-def _end_sessions(txn: Txn, key: bytes) -> None:
+def _invalidate_sessions(txn: Txn, key: bytes) -> None:
     """Invalidate the sessions of a failed check, and of the checks that fail as a result."""
     failed = [key]
     while failed:
@@ -237,7 +237,7 @@ def _end_sessions(txn: Txn, key: bytes) -> None:
 def session_changed(txn: Txn, session: Session) -> None:
     """Update the checks of type `session` that refer to a session that was created or destroyed."""
     for key in _set_session_checks(txn, session):
-        _end_sessions(txn, key)
+        _invalidate_sessions(txn, key)
 
 
 def _set_session_checks(txn: Txn, session: Session) -> list[bytes]:
@@ -341,4 +341,4 @@ def delete_check(txn: Txn, node: str, check_id: str) -> None:
         txn.raise_index(SERVICES)
     txn.delete(txn.tables.checks, key)
     txn.set_index(CHECKS)
-    _end_sessions(txn, key)
+    _invalidate_sessions(txn, key)

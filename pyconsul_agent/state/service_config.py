@@ -32,7 +32,7 @@ from pyconsul_agent.structs.virtual_ip import PeeredServiceName
 
 def resolve(store: Store, watch: WatchSet, request: ServiceConfigRequest) -> ServiceConfigResponse:
     """Return the merged configuration of a service. Raises RPCError if the global protocol is not a string."""
-    reader = _Reader(store, watch)
+    reader = _EntryReader(store, watch)
     proxy, service = reader.proxy(), reader.service(request.name)
     reply = ServiceConfigResponse(index=store.index(CONFIG_ENTRIES))
     protocol = ""
@@ -50,14 +50,14 @@ def resolve(store: Store, watch: WatchSet, request: ServiceConfigRequest) -> Ser
             envoy_extensions=proxy.envoy_extensions,
         )
     if service is not None:
-        reply = _with_service(reply, service)
+        reply = _with_service_defaults(reply, service)
     asked = _requested_upstreams(request)
     is_later = request.upstream_service_names is not None and request.upstreams is None and not request.upstream_ids
     if is_later and service is not None:
         reply = replace(reply, meta=service.meta)
     if not asked and TRANSPARENT not in (request.mode, reply.mode):
         return reply
-    configs = _upstreams(reader, service, asked, protocol, request.mesh_gateway)
+    configs = _upstream_configs(reader, service, asked, protocol, request.mesh_gateway)
     if is_later:
         for config in configs.values():
             if check := config.get("passive_health_check"):
@@ -91,7 +91,7 @@ def _named_upstream_configs(
     return tuple(rows) or None
 
 
-class _Reader:
+class _EntryReader:
     """Reads config entries and adds them to a watch set."""
 
     def __init__(self, store: Store, watch: WatchSet) -> None:
@@ -123,7 +123,7 @@ def _protocol(proxy: ProxyConfigEntry) -> str:
     return value
 
 
-def _with_service(reply: ServiceConfigResponse, service: ServiceConfigEntry) -> ServiceConfigResponse:
+def _with_service_defaults(reply: ServiceConfigResponse, service: ServiceConfigEntry) -> ServiceConfigResponse:
     expose, own = reply.expose, service.expose
     expose = replace(expose, checks=expose.checks or own.checks, paths=own.paths or expose.paths)
     transparent, asked = reply.transparent_proxy, service.transparent_proxy
@@ -154,8 +154,8 @@ def _with_service(reply: ServiceConfigResponse, service: ServiceConfigEntry) -> 
     )
 
 
-def _upstreams(
-    reader: _Reader,
+def _upstream_configs(
+    reader: _EntryReader,
     service: ServiceConfigEntry | None,
     asked: Iterable[PeeredName],
     protocol: str,

@@ -31,7 +31,7 @@ from pyconsul_agent.structs.slices import LARGE_ROW_COUNT
 
 RowT = TypeVar("RowT")
 
-_BULK_PART = 64
+_BULK_DIVISOR = 64
 """A bulk deletion rebuilds its table, which is worthwhile above 1/_BULK_PART of the rows."""
 
 
@@ -147,11 +147,11 @@ class Txn:
     """A write transaction. Finish it with `commit` or `abort`. As a context manager, it aborts on an exception."""
 
     __slots__ = (
-        "_cleared",
-        "_delays",
-        "_expiries",
-        "_touched",
-        "_undo",
+        "_bulk_deletions",
+        "_key_expiries",
+        "_lock_delays",
+        "_touched_keys",
+        "_undo_log",
         "index",
         "met_unknown",
         "now",
@@ -175,21 +175,21 @@ class Txn:
         """Whether the command contained data that only a later version understands."""
         self.splits: tuple[str, ...] = ()
         """The ways in which Consul servers will diverge from pyconsul servers if this transaction commits."""
-        self._undo: list[ReplacedRow] = []
+        self._undo_log: list[ReplacedRow] = []
         """The undo log: every individual write in order, with the row that it replaced.
 
-        Replaying it in reverse, together with `_cleared`, restores the tables to their state at `begin`.
+        Replaying it in reverse, together with `_bulk_deletions`, restores the tables to their state at `begin`.
         """
-        self._touched: set[ChangedKey] = set()
+        self._touched_keys: set[ChangedKey] = set()
         """The (table, key) of every write.
 
         A bulk deletion records only its first key. The set is empty if and only if nothing was written.
         """
-        self._cleared: list[ClearedRows] = []
-        """Bulk deletions, each with the length of `_undo` at that point."""
-        self._delays: list[tuple[bytes, float]] = []
+        self._bulk_deletions: list[ClearedRows] = []
+        """Bulk deletions, each with the length of `_undo_log` at that point."""
+        self._lock_delays: list[tuple[bytes, float]] = []
         """The lock delays to start on commit, as (key, seconds) pairs. Each is at most `LOCK_DELAY_MAX_S`."""
-        self._expiries: dict[bytes, Expiry | None] = {}
+        self._key_expiries: dict[bytes, Expiry | None] = {}
         """The timers that the commit starts or removes."""
 
     def __enter__(self) -> Txn:
@@ -203,30 +203,30 @@ class Txn:
 
     def put(self, table: Table[RowT], key: bytes, row: RowT) -> None:
         """Insert or replace a row."""
-        self._undo.append((table, key, table.put(key, row)))
-        self._touched.add((table.name, key))
+        self._undo_log.append((table, key, table.put(key, row)))
+        self._touched_keys.add((table.name, key))
 
     def delete(self, table: Table[Any], key: bytes) -> None:
         """Delete a row if it exists."""
         old = table.remove(key)
         if old is not None:
-            self._undo.append((table, key, old))
-            self._touched.add((table.name, key))
+            self._undo_log.append((table, key, old))
+            self._touched_keys.add((table.name, key))
 
     def delete_prefix(self, table: Table[Any], prefix: bytes) -> None:
         """Delete all rows with `prefix` from a table without watched indexes."""
         assert table.name not in WATCHED_INDEXES
-        if table.count(prefix) > max(LARGE_ROW_COUNT, len(table) // _BULK_PART):
+        if table.count(prefix) > max(LARGE_ROW_COUNT, len(table) // _BULK_DIVISOR):
             keys, rows = table.remove_prefix(prefix)
-            self._cleared.append((table, keys, rows, len(self._undo)))
-            self._touched.add((table.name, keys[0]))
+            self._bulk_deletions.append((table, keys, rows, len(self._undo_log)))
+            self._touched_keys.add((table.name, keys[0]))
         else:
             for key in table.keys(prefix):
                 self.delete(table, key)
 
     def replaced(self) -> list[ReplacedRow]:
         """Return the writes so far, excluding bulk deletions."""
-        return self._undo.copy()
+        return self._undo_log.copy()
 
     def set_index(self, name: str, value: int | None = None) -> None:
         """Set an entry of the index table, by default to this transaction's index."""
@@ -246,46 +246,46 @@ class Txn:
     def delay_lock(self, key: bytes, delay: Duration) -> None:
         """Start a lock delay for `key` when this transaction commits."""
         if delay > 0:
-            self._delays.append((key, min(seconds(delay), LOCK_DELAY_MAX_S)))
+            self._lock_delays.append((key, min(seconds(delay), LOCK_DELAY_MAX_S)))
 
     def expire(self, key: bytes, after: Duration) -> None:
         """Start an expiry timer for `key` when this transaction commits."""
-        self._expiries[key] = Expiry(after, after, self.index)
+        self._key_expiries[key] = Expiry(after, after, self.index)
 
     def cancel_expiry(self, key: bytes) -> None:
         """Cancel the expiry timer for `key` when this transaction commits."""
         if key in self.store.expiries.rows:
-            self._expiries[key] = None
+            self._key_expiries[key] = None
 
     def commit(self) -> Changes:
         """Commit the transaction and wake the watchers."""
-        for key, delay_s in self._delays:
+        for key, delay_s in self._lock_delays:
             self.store.lock_delays.note(key, self.now + delay_s, self.now)
         self.store._closed()
-        if self._touched:
-            self.store.changed_nodes.record_commit(self._touched)
+        if self._touched_keys:
+            self.store.changed_nodes.record_commit(self._touched_keys)
             if self.store.on_commit is not None:
-                self.store.on_commit(self.index, self._undo)
+                self.store.on_commit(self.index, self._undo_log)
             if self.store.recorder is not None:
-                self.store.recorder.committed(self.index, self._undo, self._cleared)
-        if self._expiries:  # after the recorder, which reads the timers of the replaced versions
-            self.store.expiries.update(self._expiries, self.now)
-        if not self._touched:
-            return Changes(self.index, self._touched)
+                self.store.recorder.committed(self.index, self._undo_log, self._bulk_deletions)
+        if self._key_expiries:  # after the recorder, which reads the timers of the replaced versions
+            self.store.expiries.update(self._key_expiries, self.now)
+        if not self._touched_keys:
+            return Changes(self.index, self._touched_keys)
         if self.store.watchers:
             self._touch_indexes()
-        cleared = [(table.name, keys) for table, keys, _, _ in self._cleared] if self._cleared else ()
-        changes = Changes(self.index, self._touched, cleared)
+        cleared = [(table.name, keys) for table, keys, _, _ in self._bulk_deletions] if self._bulk_deletions else ()
+        changes = Changes(self.index, self._touched_keys, cleared)
         self.store.watchers.notify(changes)
         return changes
 
     def _touch_indexes(self) -> None:
         """Mark the old and new secondary index keys of the changed rows as touched."""
-        for table, key, old in self._undo:
+        for table, key, old in self._undo_log:
             for index in WATCHED_INDEXES.get(table.name, ()):
                 for row in (old, table.get(key)):
                     if row is not None:
-                        self._touched.update((f"{table.name}.{index}", at) for at in table.keys_of(index, row))
+                        self._touched_keys.update((f"{table.name}.{index}", at) for at in table.keys_of(index, row))
 
     def abort(self) -> None:
         """Roll back and close the transaction without waking any watcher."""
@@ -294,16 +294,16 @@ class Txn:
 
     def undo(self) -> None:
         """Roll back all writes so far, keeping the transaction open."""
-        for table, keys, rows, at in reversed(self._cleared):
+        for table, keys, rows, at in reversed(self._bulk_deletions):
             self._undo_to(at)
             table.put_all(keys, rows)
         self._undo_to(0)
-        self._touched, self._cleared, self._delays, self.splits = set(), [], [], ()
-        self._expiries = {}
+        self._touched_keys, self._bulk_deletions, self._lock_delays, self.splits = set(), [], [], ()
+        self._key_expiries = {}
 
     def _undo_to(self, length: int) -> None:
-        while len(self._undo) > length:
-            table, key, old = self._undo.pop()
+        while len(self._undo_log) > length:
+            table, key, old = self._undo_log.pop()
             if old is None:
                 table.remove(key)
             else:

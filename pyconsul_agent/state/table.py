@@ -46,7 +46,7 @@ def prefix_end(prefix: bytes) -> bytes | None:
 class Table(Generic[RowT]):
     """A table of rows of one type. `indexes` maps each index name to a function that returns a row's index keys."""
 
-    __slots__ = ("__weakref__", "_frozen", "_index_functions", "_indexes", "_key_order", "name", "rows", "version")
+    __slots__ = ("__weakref__", "_frozen_view", "_index_functions", "_indexes", "_key_order", "name", "rows", "version")
 
     def __init__(self, name: str, indexes: Mapping[str, Callable[[RowT], Iterable[bytes]]] | None = None) -> None:
         self.name = name
@@ -65,7 +65,7 @@ class Table(Generic[RowT]):
 
         No entry is empty.
         """
-        self._frozen: weakref.ref[Table[RowT]] | None = None
+        self._frozen_view: weakref.ref[Table[RowT]] | None = None
         """The view that `frozen` has returned since the last write.
 
         It shares `rows`, `_key_order` and `_indexes` with this table, so every write first gives it copies (`_detach`).
@@ -76,15 +76,15 @@ class Table(Generic[RowT]):
 
         They are copied only if a write occurs while the view is in use.
         """
-        found = None if self._frozen is None else self._frozen()
+        found = None if self._frozen_view is None else self._frozen_view()
         if found is None:
             found = copy(self)
-            self._frozen = weakref.ref(found)
+            self._frozen_view = weakref.ref(found)
         return found
 
     def _detach(self) -> None:
         """Give the frozen view, if any, its own copy of the data. Must be called before each write."""
-        reader, self._frozen = None if self._frozen is None else self._frozen(), None
+        reader, self._frozen_view = None if self._frozen_view is None else self._frozen_view(), None
         if reader is not None:
             reader.rows, reader._key_order = self.rows.copy(), self._key_order.copy()
             reader._indexes = {
@@ -170,7 +170,7 @@ class Table(Generic[RowT]):
 
     def put(self, key: bytes, row: RowT) -> RowT | None:
         """Insert or replace a row, and return the previous one."""
-        if self._frozen is not None:
+        if self._frozen_view is not None:
             self._detach()
         self.version += 1
         old = self.rows.get(key)
@@ -182,8 +182,8 @@ class Table(Generic[RowT]):
             if before == after:
                 continue
             entries = self._indexes[index]
-            _unindex(entries, key, before)
-            _index(entries, key, after)
+            _remove_from_index(entries, key, before)
+            _add_to_index(entries, key, after)
         return old
 
     def put_all(self, keys: list[bytes], rows: list[RowT]) -> None:
@@ -195,18 +195,18 @@ class Table(Generic[RowT]):
         for index, function in self._index_functions.items():
             for key, row in zip(keys, rows, strict=True):
                 if under := function(row):
-                    _index(self._indexes[index], key, under)
+                    _add_to_index(self._indexes[index], key, under)
 
     def remove(self, key: bytes) -> RowT | None:
         """Delete a row and return it, or None if it did not exist."""
-        if self._frozen is not None:
+        if self._frozen_view is not None:
             self._detach()
         old = self.rows.pop(key, None)
         if old is not None:
             self.version += 1
             self._key_order.remove(key)
             for index, function in self._index_functions.items():
-                _unindex(self._indexes[index], key, function(old))
+                _remove_from_index(self._indexes[index], key, function(old))
         return old
 
     def remove_prefix(self, prefix: bytes) -> tuple[list[bytes], list[RowT]]:
@@ -227,7 +227,7 @@ class Table(Generic[RowT]):
         return keys, rows
 
 
-def _index(entries: Index, key: bytes, under: Iterable[bytes]) -> None:
+def _add_to_index(entries: Index, key: bytes, under: Iterable[bytes]) -> None:
     for found in under:
         keys = entries.get(found, ())
         if not isinstance(keys, tuple):
@@ -236,7 +236,7 @@ def _index(entries: Index, key: bytes, under: Iterable[bytes]) -> None:
             entries[found] = tuple(sorted((*keys, key))) if len(keys) < FEW_MAX else SortedList((*keys, key))
 
 
-def _unindex(entries: Index, key: bytes, under: Iterable[bytes]) -> None:
+def _remove_from_index(entries: Index, key: bytes, under: Iterable[bytes]) -> None:
     for found in under:
         keys = entries[found]
         if len(keys) == 1:

@@ -60,10 +60,10 @@ class Mesh:
         A neighbor that `shows` rejects is included only by name, so that the response filter can report an omission.
         Its instances are not read, and the chains of its other upstreams are not compiled.
         """
-        upstreams, downstreams = self._by_intentions(name)
+        upstreams, downstreams = self._links_from_intentions(name)
         every = self._store.tables.mesh_topology.scan()
         links = [link for link in every if name in (link.upstream, link.downstream) or shows(link.downstream)]
-        targets = {upstream: self._targets(upstream) for upstream in sorted({link.upstream for link in links})}
+        targets = {upstream: self._upstream_targets(upstream) for upstream in sorted({link.upstream for link in links})}
         for link in links:
             if link.downstream == name:
                 upstreams |= dict.fromkeys(targets[link.upstream], REGISTRATION)
@@ -80,8 +80,8 @@ class Mesh:
         return ServiceTopology(
             upstreams=self._instances(filter(shows, upstreams)),
             downstreams=self._instances(filter(shows, downstreams)),
-            upstream_decisions={other: self._decision(name, other) for other in upstreams},
-            downstream_decisions={other: self._decision(other, name) for other in downstreams},
+            upstream_decisions={other: self._intention_decision(name, other) for other in upstreams},
+            downstream_decisions={other: self._intention_decision(other, name) for other in downstreams},
             metrics_protocol=self._protocol(name, kind),
             transparent_proxy=modes == {"transparent"},
             upstream_sources=upstreams,
@@ -92,7 +92,7 @@ class Mesh:
         """Return each API gateway with the services that its bound routes ultimately target."""
         bindings: list[Any] = config_entry.by_kind(self._store, self._watch, BOUND_API_GATEWAY)[1]
         return [
-            (binding.name, [target for service in binding.services or () for target in self._targets(service)])
+            (binding.name, [target for service in binding.services or () for target in self._upstream_targets(service)])
             for binding in bindings
         ]
 
@@ -103,31 +103,31 @@ class Mesh:
         called = {row.service.service for row in self._store.tables.services.lookup("kind", b"")}
         addressed = (row.service for row in self._store.tables.virtual_ips.scan())
         called |= {service.service_name.name for service in addressed if not service.peer}
-        return {other: why for other in sorted(called - {CONSUL, name}) if (why := self._reason(name, other))}
+        return {other: why for other in sorted(called - {CONSUL, name}) if (why := self._allow_reason(name, other))}
 
     def allowed_destinations(self, name: str) -> list[str]:
         """Return the external services, defined by a `Destination` in their defaults, that `name` may call."""
         _, defaults = config_entry.by_kind(self._store, self._watch, SERVICE_DEFAULTS)
         external = [entry.name for entry in defaults if isinstance(entry, ServiceConfigEntry) and entry.destination]
-        return [other for other in external if other != name and self._reason(name, other)]
+        return [other for other in external if other != name and self._allow_reason(name, other)]
 
-    def _by_intentions(self, name: str) -> tuple[dict[str, str], dict[str, str]]:
+    def _links_from_intentions(self, name: str) -> tuple[dict[str, str], dict[str, str]]:
         """Return the upstreams and downstreams implied by intentions for transparent proxies, each with its reason."""
         callers = {proxy.destination_service_name for proxy in self._proxies if proxy.mode == "transparent"}
         return (
             self.allowed_upstreams(name) if name in callers else {},
-            {other: why for other in sorted(callers - {name}) if (why := self._reason(other, name))},
+            {other: why for other in sorted(callers - {name}) if (why := self._allow_reason(other, name))},
         )
 
-    def _reason(self, source: str, destination: str) -> str:
-        decision = self._decision(source, destination)
+    def _allow_reason(self, source: str, destination: str) -> str:
+        decision = self._intention_decision(source, destination)
         if not (decision.allowed or decision.has_permissions):
             return ""
         if decision.has_exact:
             return "specific-intention"
         return "default-allow" if self._default_allow else "wildcard-intention"
 
-    def _decision(self, source: str, destination: str) -> IntentionDecisionSummary:
+    def _intention_decision(self, source: str, destination: str) -> IntentionDecisionSummary:
         by_precedence = [(a, b) for b in (destination.lower(), WILDCARD) for a in (source.lower(), WILDCARD)]
         for pair in by_precedence:
             if (row := self._intentions.get(pair)) is not None:
@@ -140,7 +140,7 @@ class Mesh:
                 )
         return IntentionDecisionSummary(default_allow=self._default_allow, allowed=self._default_allow)
 
-    def _targets(self, upstream: str) -> list[str]:
+    def _upstream_targets(self, upstream: str) -> list[str]:
         """Return the services in this datacenter that traffic to an upstream ultimately reaches.
 
         compat: if an upstream's chain does not compile, the upstream itself is returned. Consul returns no topology for

@@ -74,7 +74,7 @@ def _run_one(txn: Txn, op: TxnOp) -> Sequence[TxnResult | DirEntry]:
     if op.service is not None:
         return _apply_service_op(txn, op.service)
     if op.check is not None:
-        return _check(txn, op.check)
+        return _run_check_op(txn, op.check)
     if op.session is not None:
         return _apply_session_op(txn, op.session)
     if op.intention is not None:
@@ -191,7 +191,7 @@ _KV_VERBS: dict[str, Callable[[Txn, DirEntry], DirEntry | None]] = {
 # --- catalog --------------------------------------------------------------------------------------------------
 
 
-def _is_stale(stored: int | None, wanted: int) -> bool:
+def _is_cas_stale(stored: int | None, wanted: int) -> bool:
     """Return whether a compare-and-set must fail. `stored` is None for a missing row, which `wanted` 0 requires."""
     return stored is not None if wanted == 0 else stored != wanted
 
@@ -206,7 +206,7 @@ def _apply_node_op(txn: Txn, op: TxnNodeOp) -> list[Node]:
             raise RPCError(f'node "{name}" doesn\'t exist')
         return [found]
     if op.verb in ("set", "cas"):
-        if op.verb == "cas" and _is_stale(stored, wanted):
+        if op.verb == "cas" and _is_cas_stale(stored, wanted):
             raise RPCError(f'failed to set node "{name}", index is stale')
         registration.put_node(txn, op.node)
         found = registration.find_node(txn, op.node)
@@ -229,7 +229,7 @@ def _apply_service_op(txn: Txn, op: TxnServiceOp) -> list[TxnResult]:
             raise RPCError(f"{words} doesn't exist")
         return [TxnResult(service=existing.service)]
     if op.verb in ("set", "cas"):
-        if op.verb == "cas" and _is_stale(stored, wanted):
+        if op.verb == "cas" and _is_cas_stale(stored, wanted):
             raise RPCError(f"failed to set {words}, index is stale")
         registration.put_service(txn, op.node, op.service)
         return [TxnResult(service=txn.tables.services.rows[key].service)]
@@ -241,7 +241,7 @@ def _apply_service_op(txn: Txn, op: TxnServiceOp) -> list[TxnResult]:
     raise RPCError(f'unknown Service verb "{op.verb}"')
 
 
-def _check(txn: Txn, op: TxnCheckOp) -> list[TxnResult]:
+def _run_check_op(txn: Txn, op: TxnCheckOp) -> list[TxnResult]:
     key, wanted = check_key(op.check.node, op.check.check_id), op.check.modify_index
     words = f'check "{op.check.check_id}" on node "{op.check.node}"'
     existing = txn.tables.checks.get(key)
@@ -251,7 +251,7 @@ def _check(txn: Txn, op: TxnCheckOp) -> list[TxnResult]:
             raise RPCError(f"{words} doesn't exist")
         return [TxnResult(check=existing)]
     if op.verb in ("set", "cas"):
-        if op.verb == "cas" and _is_stale(stored, wanted):
+        if op.verb == "cas" and _is_cas_stale(stored, wanted):
             raise RPCError(f"failed to set {words}, index is stale")
         registration.put_check(txn, op.check)
         return [TxnResult(check=txn.tables.checks.rows[key])]

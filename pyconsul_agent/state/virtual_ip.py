@@ -51,7 +51,7 @@ def row_key(name: str, peer: str = "") -> bytes:
 def address_of(tables: Tables, name: str, peer: str = "") -> str:
     """Return the virtual IP of a service, or an empty string."""
     row = tables.virtual_ips.get(row_key(name, peer))
-    return "" if row is None else ".".join(map(str, (NETWORK | _offset(row.ip)).to_bytes(4)))
+    return "" if row is None else ".".join(map(str, (NETWORK | _ip_offset(row.ip)).to_bytes(4)))
 
 
 def get(store: Store, watch: WatchSet, name: str) -> tuple[int, ServiceVirtualIP | None]:
@@ -61,7 +61,7 @@ def get(store: Store, watch: WatchSet, name: str) -> tuple[int, ServiceVirtualIP
     return store.index(TABLE) if row is None else row.modify_index, row
 
 
-def _offset(ip: bytes) -> int:
+def _ip_offset(ip: bytes) -> int:
     return int.from_bytes(ip[-4:])
 
 
@@ -71,7 +71,7 @@ def _raise_indexes(txn: Txn, peer: str) -> None:
         txn.raise_index(f"{TABLE}.imported")
 
 
-def _assign(txn: Txn, name: str, peer: str = "") -> str:
+def _assign_ip(txn: Txn, name: str, peer: str = "") -> str:
     if txn.tables.virtual_ips.get(row_key(name, peer)) is None:
         service = PeeredServiceName(service_name=ServiceName(name=name), peer=peer)
         row = ServiceVirtualIP(service=service, ip=_allocate_ip(txn), create_index=txn.index, modify_index=txn.index)
@@ -85,7 +85,7 @@ def _allocate_ip(txn: Txn) -> bytes:
     if released := free.get(RELEASED):
         txn.delete(free, RELEASED)
         return released.ip
-    offset = _offset((free.get(COUNTER) or FreeVirtualIP()).ip) + 1
+    offset = _ip_offset((free.get(COUNTER) or FreeVirtualIP()).ip) + 1
     if offset >= OFFSET_END:
         raise RPCError("cannot allocate any more unique service virtual IPs")
     ip = IPV4_IN_IPV6 + offset.to_bytes(4)
@@ -121,7 +121,7 @@ def with_addresses(txn: Txn, service: NodeService, peer: str = "") -> NodeServic
     is_proxy = service.kind == CONNECT_PROXY
     name = service.proxy.destination_service_name if is_proxy else service.service
     if (is_proxy or service.connect.native) and name and enabled_at(txn.tables, VIRTUAL_IPS):
-        added[VIRTUAL_TAG] = ServiceAddress(address=_assign(txn, name, peer), port=service.port)
+        added[VIRTUAL_TAG] = ServiceAddress(address=_assign_ip(txn, name, peer), port=service.port)
     if service.kind == kinds.TERMINATING_GATEWAY and not peer and enabled_at(txn.tables, GATEWAY_VIRTUAL_IPS):
         added |= _linked_addresses(txn, txn.tables.config_entries.get(join(fold(service.kind), fold(name))))
     return replace(service, tagged_addresses={**(service.tagged_addresses or {}), **added}) if added else service
@@ -134,7 +134,7 @@ def _linked_services(entry: kinds.ConfigEntry | None) -> list[str]:
 
 
 def _linked_addresses(txn: Txn, entry: kinds.ConfigEntry | None) -> dict[str, ServiceAddress]:
-    return {f"{VIRTUAL_TAG}:{name}": ServiceAddress(address=_assign(txn, name)) for name in _linked_services(entry)}
+    return {f"{VIRTUAL_TAG}:{name}": ServiceAddress(address=_assign_ip(txn, name)) for name in _linked_services(entry)}
 
 
 def entry_has_address(kind: str, name: str) -> bool:
@@ -146,20 +146,20 @@ def entry_written(txn: Txn, entry: kinds.ConfigEntry, existing: kinds.ConfigEntr
     """Assign and release virtual IPs for a config entry that is about to replace `existing`. Raises RPCError."""
     name = kinds.entry_name(entry)
     if entry_has_address(kinds.entry_kind(entry), name) and enabled_at(txn.tables, VIRTUAL_IPS):
-        _assign(txn, name)
+        _assign_ip(txn, name)
     if not isinstance(entry, TerminatingGatewayConfigEntry) or not enabled_at(txn.tables, GATEWAY_VIRTUAL_IPS):
         return
     if isinstance(existing, TerminatingGatewayConfigEntry) and existing.services == entry.services:
         return
     addresses = _linked_addresses(txn, entry)
     for row in txn.tables.services.lookup("name", fold(name)):
-        _readdress(txn, row, addresses)
+        _update_tagged_addresses(txn, row, addresses)
     for service in _linked_services(existing):
-        if f"{VIRTUAL_TAG}:{service}" not in addresses and not _is_reachable(txn.tables, service):
+        if f"{VIRTUAL_TAG}:{service}" not in addresses and not _has_mesh_instance(txn.tables, service):
             release(txn, service, gateway=name)
 
 
-def _is_reachable(tables: Tables, name: str) -> bool:
+def _has_mesh_instance(tables: Tables, name: str) -> bool:
     """Return whether any instance serves this service in the mesh.
 
     compat: an instance of the gateway that is dropping the service counts too.
@@ -171,7 +171,7 @@ def _is_reachable(tables: Tables, name: str) -> bool:
     )
 
 
-def _readdress(txn: Txn, row: ServiceRow, addresses: dict[str, ServiceAddress]) -> None:
+def _update_tagged_addresses(txn: Txn, row: ServiceRow, addresses: dict[str, ServiceAddress]) -> None:
     old = row.service.tagged_addresses
     tagged = {tag: address for tag, address in (old or {}).items() if not tag.startswith(f"{VIRTUAL_TAG}:")} | addresses
     if tagged != old:

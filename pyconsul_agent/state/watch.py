@@ -105,7 +105,7 @@ class WatchRegistry:
         self._rows: dict[ChangedKey, set[int]] = {}
         """The inverse of `_watchers`: row -> tokens, as `_prefixes` is for prefixes. Neither holds an empty set."""
         self._prefixes: dict[ChangedKey, set[int]] = {}
-        self._lengths: dict[str, dict[int, int]] = {}
+        self._prefix_length_counts: dict[str, dict[int, int]] = {}
         """The number of registered prefixes, by table and prefix length. Zero counts are removed."""
         self._journals: dict[int, list[Changes]] = {}
         """For each open `journal`, the commits since it was opened, in order."""
@@ -137,7 +137,7 @@ class WatchRegistry:
             self._rows.setdefault(touch, set()).add(token)
         for table, prefix in watch.prefixes:
             self._prefixes.setdefault((table, prefix), set()).add(token)
-            lengths = self._lengths.setdefault(table, {})
+            lengths = self._prefix_length_counts.setdefault(table, {})
             lengths[len(prefix)] = lengths.get(len(prefix), 0) + 1
         return token
 
@@ -148,10 +148,10 @@ class WatchRegistry:
             return
         rows, prefixes, _ = found
         for touch in rows:
-            _discard(self._rows, touch, token)
+            _discard_token(self._rows, touch, token)
         for table, prefix in prefixes:
-            _discard(self._prefixes, (table, prefix), token)
-            lengths = self._lengths[table]
+            _discard_token(self._prefixes, (table, prefix), token)
+            lengths = self._prefix_length_counts[table]
             lengths[len(prefix)] -= 1
             if not lengths[len(prefix)]:
                 del lengths[len(prefix)]
@@ -161,12 +161,12 @@ class WatchRegistry:
         found: set[int] = set()
         prefixes: set[ChangedKey] = set()
         for table, key in touched:
-            found |= self._rows.get((table, key), _NONE)
-            for length in self._lengths.get(table, ()):
+            found |= self._rows.get((table, key), _NO_TOKENS)
+            for length in self._prefix_length_counts.get(table, ()):
                 if length <= len(key):
                     prefixes.add((table, key[:length]))
         for prefix in prefixes:  # once, however many keys were touched under it
-            found |= self._prefixes.get(prefix, _NONE)
+            found |= self._prefixes.get(prefix, _NO_TOKENS)
         for table, keys in cleared:
             for watched, meets in ((self._rows, bytes.__eq__), (self._prefixes, bytes.startswith)):
                 for (name, key), tokens in watched.items():
@@ -179,7 +179,7 @@ class WatchRegistry:
         for journal in self._journals.values():
             journal.append(changes)
         for touch in changes.touched:  # most commits affect no watcher
-            if touch in self._rows or self._lengths.get(touch[0]) or changes.cleared:
+            if touch in self._rows or self._prefix_length_counts.get(touch[0]) or changes.cleared:
                 self._wake_watchers(self.match(changes.touched, changes.cleared))
                 return
 
@@ -192,10 +192,10 @@ class WatchRegistry:
             self._watchers[token][2]()
 
 
-_NONE: frozenset[int] = frozenset()
+_NO_TOKENS: frozenset[int] = frozenset()
 
 
-def _discard(table: dict[ChangedKey, set[int]], touch: ChangedKey, token: int) -> None:
+def _discard_token(table: dict[ChangedKey, set[int]], touch: ChangedKey, token: int) -> None:
     tokens = table[touch]
     tokens.discard(token)
     if not tokens:
