@@ -34,10 +34,10 @@ def route_hosts(route: HTTPRouteConfigEntry, listener: APIGatewayListener) -> li
     if not route.hostnames:
         return [allowed]
     hosts = dict.fromkeys(host.lower() for host in route.hostnames)
-    return [host for host in hosts if _covers(allowed, host)]
+    return [host for host in hosts if _covers_host(allowed, host)]
 
 
-def _covers(allowed: str, host: str) -> bool:
+def _covers_host(allowed: str, host: str) -> bool:
     if allowed == WILDCARD:
         return True
     if allowed.startswith("*."):

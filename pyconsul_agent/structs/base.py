@@ -125,17 +125,17 @@ def write_condition(field_: Field, hint: Any, mark: str) -> str:
 def convert_struct(source: Any, form: type[ClassT], **fields_: Any) -> ClassT:
     """Return a `form` struct built from `fields_`, taking the other fields from those of the same name in `source`."""
     kind: Any = type(source)
-    shared = {name: getattr(source, name) for name in _shared_names(kind, cast(type, form))}
+    shared = {name: getattr(source, name) for name in _shared_field_names(kind, cast(type, form))}
     return form(**(shared | fields_))
 
 
 @cache
-def _shared_names(kind: type, form: type) -> tuple[str, ...]:
+def _shared_field_names(kind: type, form: type) -> tuple[str, ...]:
     return tuple({spec.name for spec in fields(kind)} & {spec.name for spec in fields(form)})
 
 
 @cache
-def _values(kind: type, *left_out: str) -> Callable[[Any], Any]:
+def _field_values_getter(kind: type, *left_out: str) -> Callable[[Any], Any]:
     """Return a function that extracts a struct's field values for comparison and hashing."""
     names = [spec.name for spec in fields(kind) if spec.name not in left_out]
     return attrgetter(*names) if names else lambda value: ()
@@ -144,7 +144,7 @@ def _values(kind: type, *left_out: str) -> Callable[[Any], Any]:
 def equal_ignoring_indexes(one: ClassT, other: ClassT) -> bool:
     """Return whether two rows are equal apart from their Raft indexes. Nil and empty maps are not equal."""
     kind: Any = type(one)
-    values = _values(kind, "create_index", "modify_index")
+    values = _field_values_getter(kind, "create_index", "modify_index")
     return bool(values(one) == values(other))
 
 

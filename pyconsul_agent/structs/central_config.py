@@ -57,7 +57,7 @@ def merged_proxy(
     server's response, so their unset fields are null over RPC.
     """
     proxy = _merge_proxy(own, central)
-    configs = _by_name(central)
+    configs = _upstream_configs_by_name(central)
     if inherit_gateway:
         configs = with_gateway_modes(configs, own.mesh_gateway, central)
     return replace(
@@ -78,7 +78,7 @@ def with_gateway_modes(configs: Configs, own: MeshGatewayConfig, central: Servic
     return {key: config for key, config in merged.items() if config or (key == ANY and ANY in configs)}
 
 
-def _by_name(central: ServiceConfigResponse) -> Configs:
+def _upstream_configs_by_name(central: ServiceConfigResponse) -> Configs:
     """Return the upstream configurations from whichever form the server's response uses."""
     named = central.named_upstream_configs or ()
     found = (

@@ -109,15 +109,15 @@ def _no_problem(check: CheckType) -> str | None:
 
 
 def _python_problem(check: CheckType) -> str | None:
-    return None if _PYTHON.fullmatch(check.python) else "python must be 'module:function'"
+    return None if _PYTHON_TARGET_PATTERN.fullmatch(check.python) else "python must be 'module:function'"
 
 
-def _unit_problem(check: CheckType) -> str | None:
-    return None if _UNIT.fullmatch(check.os_service) else "os_service must be the name of a systemd unit"
+def _os_service_problem(check: CheckType) -> str | None:
+    return None if _UNIT_NAME_PATTERN.fullmatch(check.os_service) else "os_service must be the name of a systemd unit"
 
 
-_PYTHON = patterns.pattern(r"[A-Za-z_]\w*(\.[A-Za-z_]\w*)*:[A-Za-z_]\w*(\.[A-Za-z_]\w*)*")
-_UNIT = patterns.pattern(r"[A-Za-z0-9_][A-Za-z0-9:_.\\@-]{0,250}")
+_PYTHON_TARGET_PATTERN = patterns.pattern(r"[A-Za-z_]\w*(\.[A-Za-z_]\w*)*:[A-Za-z_]\w*(\.[A-Za-z_]\w*)*")
+_UNIT_NAME_PATTERN = patterns.pattern(r"[A-Za-z0-9_][A-Za-z0-9:_.\\@-]{0,250}")
 
 
 class CheckKind(Record):
@@ -156,7 +156,7 @@ KINDS = (
     ALIAS,
     # Consul 1.10 lacks these kinds. UDP was added in 1.13, and the others are pyconsul extensions.
     CheckKind("udp", ("udp",)),
-    CheckKind("os_service", ("os_service",), problem=_unit_problem),
+    CheckKind("os_service", ("os_service",), problem=_os_service_problem),
     CheckKind("python", ("python",), runs_code=True, problem=_python_problem),
 )
 

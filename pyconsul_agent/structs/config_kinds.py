@@ -141,7 +141,7 @@ def _ingress_targets(entry: IngressGatewayConfigEntry) -> set[str]:
     return names - {WILDCARD}
 
 
-_ROWS = (
+_ENTRY_KINDS = (
     EntryKind(
         name=SERVICE_DEFAULTS,
         form=ServiceConfigEntry,
@@ -268,12 +268,12 @@ _ROWS = (
         needs="later_entries",
     ),
 )
-KINDS = {row.name: row for row in _ROWS}
+KINDS = {row.name: row for row in _ENTRY_KINDS}
 
-REFERENCE_KINDS = tuple(row.name for row in _ROWS if not row.needs)
+REFERENCE_KINDS = tuple(row.name for row in _ENTRY_KINDS if not row.needs)
 """The config entry kinds that exist in Consul 1.10, which every server can store."""
 
-_KIND_OF = {row.form: row.name for row in _ROWS if isinstance(row.form, type)}
+_KIND_BY_CLASS = {row.form: row.name for row in _ENTRY_KINDS if isinstance(row.form, type)}
 
 
 def struct_for_kind(kind: str) -> type[ConfigEntry] | None:
@@ -298,7 +298,7 @@ def rights_for_kind(kind: str) -> Rights:
 
 def entry_kind(entry: Any) -> str:
     """Return an entry's kind. Its `Kind` field is used only for unknown kinds."""
-    return _KIND_OF.get(type(entry)) or getattr(entry, "KIND", "") or str(entry.kind)
+    return _KIND_BY_CLASS.get(type(entry)) or getattr(entry, "KIND", "") or str(entry.kind)
 
 
 def entry_name(entry: ConfigEntry) -> str:

@@ -39,7 +39,7 @@ def for_earlier_agents(source: Source) -> Source:
     if not newer_header_field(source.permissions or ()):
         return source
     try:
-        return replace(source, permissions=tuple(_rewritten(source.permissions or ())))
+        return replace(source, permissions=tuple(_rewrite_permissions(source.permissions or ())))
     except ValueError:
         return replace(source, action="deny", permissions=None)
 
@@ -51,7 +51,7 @@ def entry_for_earlier_agents(entry: ConfigEntry) -> ConfigEntry:
     return replace(entry, sources=tuple(map(for_earlier_agents, entry.sources)))
 
 
-def _rewritten(permissions: Iterable[IntentionPermission]) -> Iterable[IntentionPermission]:
+def _rewrite_permissions(permissions: Iterable[IntentionPermission]) -> Iterable[IntentionPermission]:
     for permission in permissions:
         if permission.http is not None and permission.http.header:
             yield replace(
@@ -70,13 +70,13 @@ def _as_regex(header: IntentionHTTPHeaderPermission) -> IntentionHTTPHeaderPermi
         raise ValueError(text)
     before = ANY_BYTES if header.suffix or header.contains else ""
     after = ANY_BYTES if header.prefix or header.contains else ""
-    literal = "".join(_character(character, ignore_case=header.ignore_case) for character in text)
+    literal = "".join(_character_regex(character, ignore_case=header.ignore_case) for character in text)
     return replace(
         header, exact="", prefix="", suffix="", contains="", ignore_case=False, regex=before + literal + after
     )
 
 
-def _character(character: str, *, ignore_case: bool) -> str:
+def _character_regex(character: str, *, ignore_case: bool) -> str:
     """Return the regex for one character.
 
     Envoy folds only ASCII case, while `(?i)` also matches `k` to the Kelvin sign.

@@ -135,25 +135,25 @@ def enforceable_intentions(rows: Iterable[Intention]) -> list[Intention]:
 
     Sources at a peer are omitted. An intention or permission with a JWT or an unknown condition denies.
     """
-    return [_denying(row) for row in rows if not (row.source_peer or row.source_sameness_group)]
+    return [_deny_if_unenforceable(row) for row in rows if not (row.source_peer or row.source_sameness_group)]
 
 
 def deny_if_unknown(row: Intention) -> Intention:
     """Return the intention, or a deny intention if it has an unknown field that might be a condition."""
-    if row.unknown or any(map(_has_unknown, row.permissions or ())):
-        return _denial(row)
+    if row.unknown or any(map(_has_unknown_fields, row.permissions or ())):
+        return _as_denial(row)
     return row
 
 
-def _denial(row: Intention) -> Intention:
+def _as_denial(row: Intention) -> Intention:
     return replace(row, action="deny", permissions=None, jwt=None, unknown=None)
 
 
-def _denying(row: Intention) -> Intention:
+def _deny_if_unenforceable(row: Intention) -> Intention:
     row = deny_if_unknown(row)
     permissions = row.permissions or ()
     if needs_jwt(row):
-        return _denial(row)
+        return _as_denial(row)
     if any(map(needs_jwt, permissions)):
         denying = (
             replace(permission, action="deny", jwt=None) if needs_jwt(permission) else permission
@@ -188,7 +188,7 @@ def local_sources(rows: Iterable[Intention]) -> list[Intention]:
     return [deny_if_unknown(row) for row in rows if not (row.source_peer or row.source_sameness_group)]
 
 
-def _has_unknown(permission: IntentionPermission) -> bool:
+def _has_unknown_fields(permission: IntentionPermission) -> bool:
     http = permission.http or IntentionHTTPPermission()
     # A server that does not know a match operator, such as `Contains` in Consul 1.16, returns the header without one.
     is_incomplete = any(not header.comparisons for header in http.header or ())

@@ -162,7 +162,7 @@ class Where(enum.Enum):
     """Handled by any server in the requested datacenter, and never forwarded to the leader."""
 
 
-_UNSHARED = ("Internal.EventFire", "PreparedQuery.Execute", "ACL.Bootstrap")
+_UNSHAREABLE_READS = ("Internal.EventFire", "PreparedQuery.Execute", "ACL.Bootstrap")
 """Methods that look like reads but have side effects or shuffle their rows, so their replies cannot be shared."""
 
 
@@ -192,7 +192,7 @@ class Method(Record, Generic[RequestT, ReplyT]):
 
     def __post_init__(self) -> None:
         is_read = not self.write and issubclass(self.request, QueryOptions)
-        set_frozen_fields(self, is_read=is_read, is_shared=is_read and not self.name.startswith(_UNSHARED))
+        set_frozen_fields(self, is_read=is_read, is_shared=is_read and not self.name.startswith(_UNSHAREABLE_READS))
 
 
 CATALOG_DEREGISTER = Method("Catalog.Deregister", DeregisterRequest, Empty, write=True, metric="catalog.deregister")

@@ -31,8 +31,8 @@ META_RESERVED_PREFIX = "consul-"
 WEIGHT_MAX = PORT_MAX = 65_535
 ANY_PORT = (1, 1)
 """A placeholder port range for validation. A sidecar's real port is assigned at registration."""
-_META_KEY = patterns.pattern(r"[a-zA-Z0-9_-]+")
-_FAMILIES = {"lan_ipv4": 4, "wan_ipv4": 4, "lan_ipv6": 6, "wan_ipv6": 6}
+_META_KEY_PATTERN = patterns.pattern(r"[a-zA-Z0-9_-]+")
+_IP_VERSION_BY_TAG = {"lan_ipv4": 4, "wan_ipv4": 4, "lan_ipv6": 6, "wan_ipv6": 6}
 
 FaultSubject = Literal[
     "name", "address", "meta", "weights", "status", "socket", "ports", "proxy", "sidecar", "tagged address", "check"
@@ -125,15 +125,15 @@ def meta_problem(meta: Mapping[str, str] | None, *, allow_reserved: bool = False
     if len(pairs) > META_PAIRS_MAX:
         return f"Node metadata cannot contain more than {META_PAIRS_MAX} key/value pairs"
     for key, value in sorted(pairs.items()):
-        if problem := _pair_problem(key, value, allow_reserved):
+        if problem := _meta_pair_problem(key, value, allow_reserved):
             return f"Couldn't load metadata pair ('{key}', '{value}'): {problem}"
     return None
 
 
-def _pair_problem(key: str, value: str, allow_reserved: bool) -> str | None:
+def _meta_pair_problem(key: str, value: str, allow_reserved: bool) -> str | None:
     if not key:
         return "Key cannot be blank"
-    if not _META_KEY.fullmatch(key):
+    if not _META_KEY_PATTERN.fullmatch(key):
         return "Key contains invalid characters"
     if len(key) > META_KEY_MAX:
         return f"Key is too long (limit: {META_KEY_MAX} characters)"
@@ -180,13 +180,13 @@ def weight_problem(weights: Weights) -> str | None:
 
 def tagged_address_problem(addresses: Mapping[str, ServiceAddress] | None) -> str | None:
     """Return why a tagged address does not match the IP family in its name, or None if all do."""
-    for name, family in _FAMILIES.items():
-        if name in (addresses or {}) and _family((addresses or {})[name].address) != family:
+    for name, family in _IP_VERSION_BY_TAG.items():
+        if name in (addresses or {}) and _ip_version((addresses or {})[name].address) != family:
             return f'Service tagged address "{name}" must be a valid ipv{family} address'
     return None
 
 
-def _family(address: str) -> int:
+def _ip_version(address: str) -> int:
     try:
         return ipaddress.ip_address(address).version
     except ValueError:

@@ -73,7 +73,7 @@ class HoldsValue:
 
 
 ROW_BYTES = 1024
-_VALUE = attrgetter("value")
+_GET_VALUE = attrgetter("value")
 
 
 def count_rows(value: Any) -> int:
@@ -81,7 +81,7 @@ def count_rows(value: Any) -> int:
     kind: Any = type(value)
     if kind is tuple or kind is list:
         if value and isinstance(value[0], HoldsValue) and len(value) <= LARGE_ROW_COUNT:
-            return len(value) + sum(map(len, filter(None, map(_VALUE, value)))) // ROW_BYTES
+            return len(value) + sum(map(len, filter(None, map(_GET_VALUE, value)))) // ROW_BYTES
         return sum(map(count_rows, value)) if value and isinstance(value[0], HoldsRows) else len(value)
     if isinstance(value, dict):
         return len(value) if len(value) > _SMALL_MAP_MAX else sum(map(count_rows, value.values()))
@@ -98,11 +98,11 @@ def weight_of(rows: Sequence[Any]) -> int:
     `LARGE_ROW_COUNT`.
     """
     if len(rows) > LARGE_ROW_COUNT and isinstance(rows[0], HoldsValue):
-        return len(rows) + sum(map(len, filter(None, map(_VALUE, rows)))) // ROW_BYTES
+        return len(rows) + sum(map(len, filter(None, map(_GET_VALUE, rows)))) // ROW_BYTES
     return count_rows(rows)
 
 
-def _weight(row: Any) -> int:
+def _row_weight(row: Any) -> int:
     return 1 + len(row.value or b"") // ROW_BYTES
 
 
@@ -126,7 +126,7 @@ def batches(rows: Sequence[RowT]) -> Iterator[Sequence[RowT]]:
         return
     start = count = 0
     for position, row in enumerate(rows):
-        size = count_rows(row) if isinstance(row, HoldsRows) else _weight(row) if isinstance(row, HoldsValue) else 1
+        size = count_rows(row) if isinstance(row, HoldsRows) else _row_weight(row) if isinstance(row, HoldsValue) else 1
         if count and count + size > SLICE_ROWS:
             yield rows[start:position]
             start, count = position, 0

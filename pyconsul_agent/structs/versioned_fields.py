@@ -86,12 +86,12 @@ def drop_unsupported_fields(item: T, gate: VersionGate) -> T:
 
     Raises RPCError if that would change its meaning: for an upstream at a peer, and for a check with expectations.
     """
-    return _without(item, gate) if unsupported_field_error(item, gate, ignored=()) else item
+    return _strip_unsupported(item, gate) if unsupported_field_error(item, gate, ignored=()) else item
 
 
-def _without(item: Any, gate: VersionGate) -> Any:
+def _strip_unsupported(item: Any, gate: VersionGate) -> Any:
     if isinstance(item, tuple):
-        return tuple(_without(element, gate) for element in item)
+        return tuple(_strip_unsupported(element, gate) for element in item)
     if type(item) is Upstream and item.destination_peer and (problem := unsupported_field_error(item, gate)):
         raise RPCError(problem)
     if type(item) is HealthCheckDefinition and item.expect and (problem := gate.own_refusal("Expect")):
@@ -103,5 +103,5 @@ def _without(item: Any, gate: VersionGate) -> Any:
         elif name in THRESHOLDS:
             changes[name] = 0
         elif name != "expect" and (inner := getattr(item, name)):
-            changes[name] = _without(inner, gate)
+            changes[name] = _strip_unsupported(inner, gate)
     return replace(item, **changes)
