@@ -14,10 +14,10 @@ from pyconsul_agent.swim.timing import retransmit_limit
 QUEUE_MAX = 65_536
 """The hard limit on queued messages; the most transmitted are dropped first. Owners prune well before this."""
 
-_Key = tuple[int, int, int]
+_SendOrderKey = tuple[int, int, int]
 
 
-class _Entry(Record):
+class _QueuedBroadcast(Record):
     message: bytes
     name: str
     ticket: int | None
@@ -27,12 +27,12 @@ class TransmitLimitedQueue:
     """A queue of broadcasts awaiting transmission. A named message replaces any queued message with the same name."""
 
     def __init__(self, retransmit_mult: int) -> None:
-        self._mult = retransmit_mult
-        self._entries: SortedDict[_Key, _Entry] = SortedDict()
+        self._retransmit_mult = retransmit_mult
+        self._entries: SortedDict[_SendOrderKey, _QueuedBroadcast] = SortedDict()
         """Up to `QUEUE_MAX` queued entries in sending order, keyed by (transmission count, -length, -id)."""
-        self._by_name: dict[str, _Key] = {}
+        self._keys_by_name: dict[str, _SendOrderKey] = {}
         """The current key of each entry that has a name. No two entries share a name."""
-        self._finished: list[int] = []
+        self._finished_tickets: list[int] = []
         """Tickets of the entries that have left the queue since `take_finished`."""
         self._last_id = 0
 
@@ -42,11 +42,11 @@ class TransmitLimitedQueue:
     def queue(self, message: bytes, *, name: str = "", ticket: int | None = None) -> None:
         """Add a message. `take_finished` returns `ticket` once the message is fully sent, replaced or pruned."""
         if name:
-            old = self._by_name.get(name)
+            old = self._keys_by_name.get(name)
             if old is not None:
                 self._finish(old)
         self._last_id += 1
-        self._insert((0, -len(message), -self._last_id), _Entry(message, name, ticket))
+        self._insert((0, -len(message), -self._last_id), _QueuedBroadcast(message, name, ticket))
         if len(self._entries) > QUEUE_MAX:
             self.prune(QUEUE_MAX)
 
@@ -58,8 +58,8 @@ class TransmitLimitedQueue:
         chosen: list[bytes] = []
         if not self._entries:
             return chosen
-        most = retransmit_limit(self._mult, node_count)
-        again: list[tuple[_Key, _Entry]] = []
+        most = retransmit_limit(self._retransmit_mult, node_count)
+        again: list[tuple[_SendOrderKey, _QueuedBroadcast]] = []
         used = 0
         transmits = 0
         while self._entries:
@@ -69,7 +69,7 @@ class TransmitLimitedQueue:
             at = self._entries.bisect_left((transmits, -space, -self._last_id - 1))
             if at == len(self._entries):
                 break
-            key: _Key = self._entries.keys()[at]
+            key: _SendOrderKey = self._entries.keys()[at]
             if key[0] > transmits:  # nothing that fits in this tier
                 transmits = key[0]
                 continue
@@ -92,27 +92,27 @@ class TransmitLimitedQueue:
 
     def take_finished(self) -> list[int]:
         """Return the tickets of the messages that have left the queue since the last call."""
-        if not self._finished:
+        if not self._finished_tickets:
             return []
-        finished, self._finished = self._finished, []
+        finished, self._finished_tickets = self._finished_tickets, []
         return finished
 
     def messages(self) -> list[bytes]:
         """Return the queued messages in order, for statistics and tests."""
         return [entry.message for entry in self._entries.values()]
 
-    def _insert(self, key: _Key, entry: _Entry) -> None:
+    def _insert(self, key: _SendOrderKey, entry: _QueuedBroadcast) -> None:
         self._entries[key] = entry
         if entry.name:
-            self._by_name[entry.name] = key
+            self._keys_by_name[entry.name] = key
 
-    def _remove(self, key: _Key) -> _Entry:
-        entry: _Entry = self._entries.pop(key)
+    def _remove(self, key: _SendOrderKey) -> _QueuedBroadcast:
+        entry: _QueuedBroadcast = self._entries.pop(key)
         if entry.name:
-            del self._by_name[entry.name]
+            del self._keys_by_name[entry.name]
         return entry
 
-    def _finish(self, key: _Key) -> None:
+    def _finish(self, key: _SendOrderKey) -> None:
         entry = self._remove(key)
         if entry.ticket is not None:
-            self._finished.append(entry.ticket)
+            self._finished_tickets.append(entry.ticket)

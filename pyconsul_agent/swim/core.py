@@ -102,10 +102,10 @@ class Swim:
             emit=emit,
         )
         self._inbox = Inbox()
-        self._gossip_at: float | None = None
+        self._next_gossip_at: float | None = None
         """When the next gossip round is due; None before `start`, as is `_push_pull_at`."""
         self._push_pull_at: float | None = None
-        self._waiting: dict[int, float] = {}
+        self._broadcast_deadlines: dict[int, float] = {}
         """The deadline of each awaited broadcast, by ticket. Each ticket produces exactly one `BroadcastFinished`."""
         self._last_ticket = 0
         self._lag_counted_at: float | None = None
@@ -116,7 +116,7 @@ class Swim:
 
         The next two fields rate-limit `_resend_refutation` and `_sync_with_member` in the same way.
         """
-        self._remind_from = 0.0
+        self._next_refutation_at = 0.0
         self._next_member_sync_at = 0.0
 
     # --- driving ------------------------------------------------------------------------------------------------
@@ -126,10 +126,10 @@ class Swim:
 
         Raises ValueError if the node metadata is too long.
         """
-        self._members.announce(self._meta(), now)
+        self._members.announce(self._local_meta(), now)
         config, spread = self._config, self._rng.random
         self._prober.start(now + spread() * config.probe_interval_s)
-        self._gossip_at = now + spread() * config.gossip_interval_s
+        self._next_gossip_at = now + spread() * config.gossip_interval_s
         self._push_pull_at = now + spread() * config.push_pull_interval_s + self._push_pull_interval()
 
     def take(self) -> list[Effect]:
@@ -142,13 +142,13 @@ class Swim:
 
     def next_deadline(self) -> float | None:
         """Return the time by which `tick` must be called, or None before `start`."""
-        due = self._gossip_at
+        due = self._next_gossip_at
         for time in (
             self._push_pull_at,
             self._prober.next_deadline(),
             self._members.next_deadline(),
             self._streams.next_deadline(),
-            min(self._waiting.values()) if self._waiting else None,
+            min(self._broadcast_deadlines.values()) if self._broadcast_deadlines else None,
         ):
             if time is not None and (due is None or time < due):
                 due = time
@@ -160,14 +160,14 @@ class Swim:
             self.stream_failed(number, "no answer", now)
         self._prober.tick(now)
         self._members.expire_suspicions(now)
-        if self._gossip_at is not None and self._gossip_at <= now:
-            self._gossip_at = now + self._config.gossip_interval_s
+        if self._next_gossip_at is not None and self._next_gossip_at <= now:
+            self._next_gossip_at = now + self._config.gossip_interval_s
             self._gossip(now)
             self._introductions.step()
         if self._push_pull_at is not None and self._push_pull_at <= now:
             self._push_pull_at = now + self._push_pull_interval()
             self._push_pull(now)
-        self._finish_waiting(now)
+        self._finish_broadcast_waits(now)
 
     def note_lag(self, seconds: float, now: float) -> bool:
         """Record that the driver ran `seconds` late. Return False if the lag is too small to matter.
@@ -199,15 +199,15 @@ class Swim:
             except DecodeError as error:
                 self._log_throttled(now, "Failed to decode a packet", error=str(error), source=source[0])
         for message, source in self._inbox.drain():
-            self._handle(message, source, now)
-        self._finish_waiting(now)
+            self._handle_message(message, source, now)
+        self._finish_broadcast_waits(now)
 
     def _sync_with_dead_sender(self, source: Address, now: float) -> None:
         """Start a rate-limited push/pull with a supposedly dead sender, whose refutation we may have missed."""
         name = self._members.gone.get(source)
         if name is None or now < self._next_dead_sync_at:
             return
-        self._next_dead_sync_at = now + self._scaled(LOOK_AFTER_INTERVAL_S)
+        self._next_dead_sync_at = now + self._scale_by_pool_size(LOOK_AFTER_INTERVAL_S)
         self._streams.push_pull_with(source, name, join=False, now=now)
 
     def _sync_with_member(self, now: float) -> None:
@@ -216,7 +216,7 @@ class Swim:
         A ping from an unknown node means that we missed an update.
         """
         if now >= self._next_member_sync_at:
-            self._next_member_sync_at = now + self._scaled(ASK_FOR_NEWS_INTERVAL_S)
+            self._next_member_sync_at = now + self._scale_by_pool_size(ASK_FOR_NEWS_INTERVAL_S)
             self._push_pull(now)
 
     def _resend_refutation(self, accusation: Suspect | Dead, source: Address, now: float) -> None:
@@ -227,10 +227,10 @@ class Swim:
         reaches it) declares a live member dead. Limited to one per `REMIND_INTERVAL_S`.
         """
         accused = self._members.nodes.get(accusation.node)
-        if accused is None or accused.state != NodeState.ALIVE or now < self._remind_from:
+        if accused is None or accused.state != NodeState.ALIVE or now < self._next_refutation_at:
             return
         if accusation.incarnation < accused.incarnation:
-            self._remind_from = now + REMIND_INTERVAL_S
+            self._next_refutation_at = now + REMIND_INTERVAL_S
             self._sender.send_bare(encode_message(alive_message(accused)), source)
 
     def send_user(self, to: Address, data: bytes) -> None:
@@ -274,7 +274,7 @@ class Swim:
             case _:
                 raise DecodeError(f"a {type(message).__name__} message is not allowed in a packet")
 
-    def _handle(self, message: PacketMessage, source: Address, now: float) -> None:
+    def _handle_message(self, message: PacketMessage, source: Address, now: float) -> None:
         match message:
             case Alive():
                 self._members.handle_alive(message, now)
@@ -310,7 +310,7 @@ class Swim:
                 error = self._streams.merge(message, message.join, now)
                 if error is not None:
                     self._log_throttled(now, "Failed push/pull merge", error=error, source=source[0])
-                self._finish_waiting(now)
+                self._finish_broadcast_waits(now)
                 return answer
             case Ping():
                 if message.node and message.node != self._members.name:
@@ -332,7 +332,7 @@ class Swim:
             return
         if stream.purpose is StreamPurpose.PUSH_PULL and isinstance(message, PushPull):
             self._streams.finish_push_pull(id, stream, message, now)
-            self._finish_waiting(now)
+            self._finish_broadcast_waits(now)
         elif stream.purpose is StreamPurpose.PING and isinstance(message, Ack):
             self._prober.handle_tcp_ack(stream.sequence, message.sequence_number)
         else:
@@ -379,7 +379,7 @@ class Swim:
             self._members.leaving = True
             me = self._members.local
             self._members.handle_dead(Dead(me.incarnation, me.name, me.name), now, ticket=ticket)
-            self._wait_for(ticket, now + timeout_s)
+            self._await_broadcast(ticket, now + timeout_s)
         else:
             self._effects.append(BroadcastFinished(ticket, timed_out=False))
         return ticket
@@ -393,8 +393,8 @@ class Swim:
         if self._members.leaving:
             self._effects.append(BroadcastFinished(ticket, timed_out=False))
             return ticket
-        self._members.announce(self._meta(), now, ticket)
-        self._wait_for(ticket, now + timeout_s)
+        self._members.announce(self._local_meta(), now, ticket)
+        self._await_broadcast(ticket, now + timeout_s)
         return ticket
 
     # --- views --------------------------------------------------------------------------------------------------
@@ -462,7 +462,7 @@ class Swim:
         interval_ns = round(self._config.push_pull_interval_s * NANOSECONDS)
         return push_pull_interval_ns(interval_ns, len(self._members)) / NANOSECONDS
 
-    def _scaled(self, span_s: float) -> float:
+    def _scale_by_pool_size(self, span_s: float) -> float:
         """Scale `span_s` with the pool size like the push/pull interval, since larger pools exchange more data."""
         return span_s * self._push_pull_interval() / self._config.push_pull_interval_s
 
@@ -472,29 +472,29 @@ class Swim:
         self._last_ticket += 1
         return self._last_ticket
 
-    def _wait_for(self, ticket: int, until: float) -> None:
+    def _await_broadcast(self, ticket: int, until: float) -> None:
         if self._members.others_alive():
-            self._waiting[ticket] = until
+            self._broadcast_deadlines[ticket] = until
         else:
             self._effects.append(BroadcastFinished(ticket, timed_out=False))
 
-    def _finish_waiting(self, now: float) -> None:
+    def _finish_broadcast_waits(self, now: float) -> None:
         finished = self._queue.take_finished()
-        if not self._waiting:
+        if not self._broadcast_deadlines:
             return
         for ticket in finished:
-            if self._waiting.pop(ticket, None) is not None:
+            if self._broadcast_deadlines.pop(ticket, None) is not None:
                 self._effects.append(BroadcastFinished(ticket, timed_out=False))
-        if self._waiting and not self._members.others_alive():  # no member is left to receive the broadcast
-            self._effects += [BroadcastFinished(ticket, timed_out=False) for ticket in self._waiting]
-            self._waiting.clear()
-        for ticket in [ticket for ticket, until in self._waiting.items() if until <= now]:
-            del self._waiting[ticket]
+        if self._broadcast_deadlines and not self._members.others_alive():  # no member is left to receive the broadcast
+            self._effects += [BroadcastFinished(ticket, timed_out=False) for ticket in self._broadcast_deadlines]
+            self._broadcast_deadlines.clear()
+        for ticket in [ticket for ticket, until in self._broadcast_deadlines.items() if until <= now]:
+            del self._broadcast_deadlines[ticket]
             self._effects.append(BroadcastFinished(ticket, timed_out=True))
 
     # --- bits ---------------------------------------------------------------------------------------------------
 
-    def _meta(self) -> bytes:
+    def _local_meta(self) -> bytes:
         meta = self._delegate.node_meta(META_BYTES_MAX)
         if len(meta) > META_BYTES_MAX:
             raise ValueError(f"Node meta data provided is longer than the limit of {META_BYTES_MAX} bytes")
@@ -513,19 +513,19 @@ class _LogThrottle:
     """Limits log lines per second and counts the rest, so that invalid packets cannot flood the log."""
 
     def __init__(self) -> None:
-        self._second = -1
-        self._logged = 0
-        self._suppressed = 0
+        self._current_second = -1
+        self._logged_count = 0
+        self._suppressed_count = 0
 
     def limit(self, line: LogLine, now: float) -> LogLine | None:
         """Return the line to log, or None if it is suppressed."""
-        if int(now) != self._second:
-            self._second, self._logged = int(now), 0
-        if self._logged >= COMPLAINTS_MAX:
-            self._suppressed += 1
+        if int(now) != self._current_second:
+            self._current_second, self._logged_count = int(now), 0
+        if self._logged_count >= COMPLAINTS_MAX:
+            self._suppressed_count += 1
             return None
-        self._logged += 1
-        if self._suppressed:
-            line = LogLine(line.level, line.message, (*line.pairs, ("withheld_before", self._suppressed)))
-            self._suppressed = 0
+        self._logged_count += 1
+        if self._suppressed_count:
+            line = LogLine(line.level, line.message, (*line.pairs, ("withheld_before", self._suppressed_count)))
+            self._suppressed_count = 0
         return line

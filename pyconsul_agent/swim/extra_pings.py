@@ -48,13 +48,13 @@ class ExtraPings:
         self._members = members
         self._awareness = awareness
         self._ping = ping
-        self._waiting: dict[int, _PendingPing] = {}
-        self._watched: list[str] = []
+        self._pending_pings: dict[int, _PendingPing] = {}
+        self._watched_to_ping: list[str] = []
         """The watched members that have not been pinged yet in this round."""
 
     def next_deadline(self) -> float | None:
         """Return when the first pending ping times out, if there is one."""
-        return min(ping.ends_at for ping in self._waiting.values()) if self._waiting else None
+        return min(ping.ends_at for ping in self._pending_pings.values()) if self._pending_pings else None
 
     def start(self, now: float, but: str) -> None:
         """Ping as many members as the pool size requires, excluding `but`, which is being probed anyway."""
@@ -67,20 +67,20 @@ class ExtraPings:
         else:
             targets = self._members.choose(count, lambda node: not node.is_gone and node.name != but)
         for node in targets:
-            self._waiting[self._ping(node)] = _PendingPing(node, now, ends_at)
+            self._pending_pings[self._ping(node)] = _PendingPing(node, now, ends_at)
 
     def _next_watched(self, but: str) -> list[Node]:
         """Return the watched member whose turn it is, unless it is `but` or has gone."""
         own, nodes = self._members.name, self._members.nodes
-        if not self._watched:
+        if not self._watched_to_ping:
             others = [(name < own, name) for name, node in nodes.items() if name != own and not node.is_gone]
-            self._watched = [name for _, name in heapq.nsmallest(LOOKED_AT_INTERVALS, others)]
-        node = nodes.get(self._watched.pop()) if self._watched else None
+            self._watched_to_ping = [name for _, name in heapq.nsmallest(LOOKED_AT_INTERVALS, others)]
+        node = nodes.get(self._watched_to_ping.pop()) if self._watched_to_ping else None
         return [] if node is None or node.is_gone or node.name == but else [node]
 
     def handle_ack(self, sequence_number: int, now: float) -> bool:
         """Handle an ack, and return whether it belonged to an extra ping."""
-        ping = self._waiting.pop(sequence_number, None)
+        ping = self._pending_pings.pop(sequence_number, None)
         if ping is None:
             return False
         self._members.record_response(ping.node, now)
@@ -88,14 +88,14 @@ class ExtraPings:
 
     def unanswered(self, now: float) -> Iterator[tuple[Node, float]]:
         """Yield the current record of each member whose ping has timed out, and when it was pinged."""
-        if not self._waiting:
+        if not self._pending_pings:
             return
-        for number in [number for number, ping in self._waiting.items() if ping.ends_at <= now]:
-            ping = self._waiting.pop(number)
+        for number in [number for number, ping in self._pending_pings.items() if ping.ends_at <= now]:
+            ping = self._pending_pings.pop(number)
             node = self._members.nodes.get(ping.node.name)
             if node is not None and not node.is_gone and node.endpoint == ping.node.endpoint:
                 yield node, ping.sent_at
 
     def forget(self) -> None:
         """Drop the pending pings after a local stall, during which silence proves nothing."""
-        self._waiting.clear()
+        self._pending_pings.clear()

@@ -17,12 +17,12 @@ class Inbox:
     """Two bounded stacks: one for alive messages, and one for all others."""
 
     def __init__(self) -> None:
-        self._urgent: deque[tuple[PacketMessage, Address]] = deque()
-        self._others: deque[tuple[PacketMessage, Address]] = deque()
+        self._alive_messages: deque[tuple[PacketMessage, Address]] = deque()
+        self._other_messages: deque[tuple[PacketMessage, Address]] = deque()
 
     def put(self, message: PacketMessage, source: Address) -> bool:
         """Queue a message. Return False if it was dropped because the stack is full."""
-        stack = self._urgent if type(message) is Alive else self._others
+        stack = self._alive_messages if type(message) is Alive else self._other_messages
         if len(stack) >= HANDOFF_QUEUE_MAX:
             return False
         stack.append((message, source))
@@ -30,5 +30,5 @@ class Inbox:
 
     def drain(self) -> Iterator[tuple[PacketMessage, Address]]:
         """Remove and yield all messages, in the order in which they must be handled."""
-        while self._urgent or self._others:
-            yield (self._urgent or self._others).pop()
+        while self._alive_messages or self._other_messages:
+            yield (self._alive_messages or self._other_messages).pop()

@@ -69,7 +69,7 @@ class Membership:
         emit: Callable[[Effect], None],
     ) -> None:
         self._config = config
-        self._versions = config.versions
+        self._protocol_versions = config.versions
         self.name = name
         self.advertise = advertise
         self._delegate = delegate
@@ -91,12 +91,12 @@ class Membership:
         """Whether `Swim.leave` was called. This is never cleared, and a leaving node does not refute accusations."""
         self._incarnation = 0
         """The highest incarnation that we have used. Never decreases, and stops at `INCARNATION_MAX`."""
-        self._moves: dict[str, tuple[Alive, float]] = {}
+        self._rejected_moves: dict[str, tuple[Alive, float]] = {}
         """The last alive message that was rejected because of a new address, and its time, by node name.
 
         The message is retried if the old address stops responding within `MOVE_MEMORY_S`.
         """
-        self._refused_at: dict[str, float] = {}
+        self._port_closed_at: dict[str, float] = {}
         """When each node's host last reported a closed port, by node name.
 
         A response or a new alive record clears the entry.
@@ -126,13 +126,13 @@ class Membership:
     def choose(self, count: int, fits: Callable[[Node], bool]) -> list[Node]:
         """Return up to `count` random other members for which `fits` is true."""
         if len(self.ring) > SCAN_NODES_MAX:
-            found = self._sample(count, fits)
+            found = self._sample_members(count, fits)
             if len(found) == count:
                 return found
         candidates = [node for name, node in self.nodes.items() if name != self.name and fits(node)]
         return self._rng.sample(candidates, min(count, len(candidates)))
 
-    def _sample(self, count: int, fits: Callable[[Node], bool]) -> list[Node]:
+    def _sample_members(self, count: int, fits: Callable[[Node], bool]) -> list[Node]:
         """Sample matching members without scanning them all. In a large pool, most members match."""
         found: dict[str, Node] = {}
         for _ in range(DRAWS_PER_NODE * count):
@@ -166,7 +166,7 @@ class Membership:
             address=address_bytes(self.advertise[0]),
             port=self.advertise[1],
             meta=meta or None,
-            versions=self._versions,
+            versions=self._protocol_versions,
         )
         self.handle_alive(alive, now, ours=True, ticket=ticket)
 
@@ -187,7 +187,7 @@ class Membership:
         local = message.node == self.name
         if (local and self.leaving) or self._is_old_news(message):
             return
-        claim = self._claim(message, now, ours)
+        claim = self._claimed_record(message, now, ours)
         if claim is None:
             return
         known = self.nodes.get(message.node)
@@ -195,12 +195,12 @@ class Membership:
         if known is None:
             if not ours and not self._admit(claim):
                 return
-            known = self._create(claim, now)
+            known = self._add_dead_record(claim, now)
         elif known.endpoint != claim.endpoint:
             if not self._delegate.address_allowed(claim.address):
                 self._warn("Rejected IP update", node=claim.name, ip=claim.address)
                 return
-            moved = self._may_move(known, claim, message, now)
+            moved = self._may_change_address(known, claim, message, now)
             if not moved:
                 return
         if local:
@@ -243,15 +243,15 @@ class Membership:
         changed_at = known.changed_at if known.state == NodeState.ALIVE else now
         node = replace(claim, state=NodeState.ALIVE, changed_at=changed_at)
         self.nodes[node.name] = node
-        self._moves.pop(node.name, None)
-        self._refused_at.pop(node.name, None)
+        self._rejected_moves.pop(node.name, None)
+        self._port_closed_at.pop(node.name, None)
         self.gone.pop(known.endpoint, None)
         if known.is_gone:
             self._emit(NotifyJoin(node))
         elif (known.meta or b"") != (node.meta or b"") or known.endpoint != node.endpoint:
             self._emit(NotifyUpdate(node))
 
-    def _claim(self, message: Alive, now: float, ours: bool) -> Node | None:
+    def _claimed_record(self, message: Alive, now: float, ours: bool) -> Node | None:
         """Return the record that the message proposes, or None if it is not acceptable."""
         versions = message.versions
         if len(versions) >= 3 and not 0 < versions[0] <= versions[1]:
@@ -268,7 +268,7 @@ class Membership:
         except DecodeError as error:
             self._warn("Ignoring an alive message", node=message.node, error=str(error))
             return None
-        mine = self._versions
+        mine = self._protocol_versions
         claim = Node(
             name=message.node,
             address=address,
@@ -294,7 +294,7 @@ class Membership:
             return False
         return True
 
-    def _create(self, claim: Node, now: float) -> Node:
+    def _add_dead_record(self, claim: Node, now: float) -> Node:
         """Add a record in the dead state, so that storing it as alive counts as a join."""
         node = replace(claim, state=NodeState.DEAD, incarnation=0, changed_at=now)
         self.nodes[node.name] = node
@@ -303,7 +303,7 @@ class Membership:
         self.ring[place], self.ring[-1] = self.ring[-1], self.ring[place]
         return node
 
-    def _may_move(self, known: Node, claim: Node, message: Alive, now: float) -> bool:
+    def _may_change_address(self, known: Node, claim: Node, message: Alive, now: float) -> bool:
         """Return whether the name may move to the new address. If not, report a conflict."""
         reclaim = self._config.dead_node_reclaim_s
         if known.state == NodeState.LEFT:
@@ -313,7 +313,7 @@ class Membership:
         if self._config.names_follow_the_living and known.name != self.name:
             if self._old_address_is_silent(known, claim, now):
                 return True
-            self._moves[known.name] = (message, now)
+            self._rejected_moves[known.name] = (message, now)
             self.contested.add(known.name)
         self._emit(
             log_line(
@@ -338,7 +338,7 @@ class Membership:
             return True
         if known.state == NodeState.SUSPECT and self._delegate.same_identity(known.meta, claim.meta):
             return True
-        refused_at = self._refused_at.get(known.name)
+        refused_at = self._port_closed_at.get(known.name)
         return refused_at is not None and now - refused_at <= MOVE_MEMORY_S
 
     # --- evidence about moved members ---------------------------------------------------------------------------
@@ -346,7 +346,7 @@ class Membership:
     def note_refused(self, address: Address, now: float) -> None:
         """Record that the host at `address` reported a closed port."""
         for node in [node for node in self.nodes.values() if node.endpoint == address and node.name != self.name]:
-            self._refused_at[node.name] = now
+            self._port_closed_at[node.name] = now
             suspicion = self.suspicions.get(node.name)
             if suspicion is not None:
                 self._shorten_suspicion(suspicion)
@@ -375,11 +375,11 @@ class Membership:
         suspicion = self.suspicions.get(name)
         if suspicion is not None:
             suspicion.restart(now)
-        self._refused_at.pop(name, None)
-        self._moves.pop(name, None)
+        self._port_closed_at.pop(name, None)
+        self._rejected_moves.pop(name, None)
 
     def _accept_remembered_move(self, name: str, now: float) -> None:
-        message, heard_at = self._moves.pop(name, (None, 0.0))
+        message, heard_at = self._rejected_moves.pop(name, (None, 0.0))
         if message is not None and now - heard_at <= MOVE_MEMORY_S:
             self.handle_alive(message, now)
 
@@ -406,7 +406,7 @@ class Membership:
             known, state=NodeState.SUSPECT, incarnation=message.incarnation, changed_at=now
         )
         suspicion = self.suspicions[known.name] = self._new_suspicion(message.sender, now)
-        if now - self._refused_at.get(known.name, -REFUSAL_MEMORY_S) < REFUSAL_MEMORY_S:
+        if now - self._port_closed_at.get(known.name, -REFUSAL_MEMORY_S) < REFUSAL_MEMORY_S:
             self._shorten_suspicion(suspicion)
         self._accept_remembered_move(known.name, now)
 
@@ -518,8 +518,8 @@ class Membership:
                 continue  # an agent that has left still reports its own state
             del self.nodes[node.name]
             self.gone.pop(node.endpoint, None)
-            self._refused_at.pop(node.name, None)
-            self._moves.pop(node.name, None)
+            self._port_closed_at.pop(node.name, None)
+            self._rejected_moves.pop(node.name, None)
             self.contested.discard(node.name)
         self.ring = [name for name in self.ring if name in self.nodes]
         self._rng.shuffle(self.ring)

@@ -71,7 +71,7 @@ class _Probe(MutableRecord):
     """Whether this node stalled during the probe, in which case silence proves nothing."""
 
 
-class _Relay(Record):
+class _RelayedPing(Record):
     """A ping sent on behalf of `asker`."""
 
     asker: Address
@@ -113,24 +113,24 @@ class Prober:
         """
         self._probes: dict[int, _Probe] = {}
         """Running probes by sequence number: the regular one, and follow-ups of unanswered extra pings."""
-        self._extra = ExtraPings(config, members=members, awareness=awareness, ping=self._send_ping)
-        self._relays: dict[int, _Relay] = {}
+        self._extra_pings = ExtraPings(config, members=members, awareness=awareness, ping=self._send_ping)
+        self._relays: dict[int, _RelayedPing] = {}
         """The pings relayed for other members, by local sequence number. There are at most `PENDING_ACKS_MAX`."""
-        self._next_at: float | None = None
+        self._next_probe_at: float | None = None
         """When the next regular probe is due; None before `start`."""
         self._was_contested = False  # name conflicts use at most every second probe
 
     def start(self, at: float) -> None:
         """Schedule the first probe for time `at`, and another one every interval after that."""
-        self._next_at = at
+        self._next_probe_at = at
 
     def next_deadline(self) -> float | None:
         """Return when `tick` next has work to do."""
-        due = self._next_at if self._periodic_probe is None else None
+        due = self._next_probe_at if self._periodic_probe is None else None
         for probe in self._probes.values():
             ends_at = probe.ends_at if probe.asked_others else probe.ack_by
             due = ends_at if due is None else min(due, ends_at)
-        extra_end_at = self._extra.next_deadline()
+        extra_end_at = self._extra_pings.next_deadline()
         if extra_end_at is not None:
             due = extra_end_at if due is None else min(due, extra_end_at)
         if self._relays:
@@ -146,15 +146,15 @@ class Prober:
                 self._probe_indirectly(probe, now)
             if probe.ends_at <= now:
                 self._on_probe_timeout(probe, now)
-        for node, pinged_at in self._extra.unanswered(now):
-            self._follow_up(node, pinged_at, now)
-        if self._periodic_probe is None and self._next_at is not None and self._next_at <= now:
-            self._next_at = max(self._next_at + self._config.probe_interval_s, now)
+        for node, pinged_at in self._extra_pings.unanswered(now):
+            self._probe_after_missed_ping(node, pinged_at, now)
+        if self._periodic_probe is None and self._next_probe_at is not None and self._next_probe_at <= now:
+            self._next_probe_at = max(self._next_probe_at + self._config.probe_interval_s, now)
             self._probe_next(now)
 
     def postpone(self, seconds: float) -> None:
         """Extend the running probes after a local stall of `seconds`, since acks may still be waiting to be read."""
-        self._extra.forget()
+        self._extra_pings.forget()
         for probe in self._probes.values():
             probe.ack_by += seconds
             probe.ends_at += seconds
@@ -169,9 +169,9 @@ class Prober:
         if node is None:
             return
         self._periodic_probe = self._start_probe(node, now, silent_since=now)
-        self._extra.start(now, but=node.name)
+        self._extra_pings.start(now, but=node.name)
 
-    def _follow_up(self, node: Node, pinged_at: float, now: float) -> None:
+    def _probe_after_missed_ping(self, node: Node, pinged_at: float, now: float) -> None:
         """Probe a member that missed an extra ping. The ping may have been lost, so it does not justify a suspicion."""
         for probe in self._probes.values():
             if probe.node.name == node.name:
@@ -266,7 +266,7 @@ class Prober:
                     node=node.name,
                 )
             )
-            self._succeed(probe, now)
+            self._complete_probe(probe, now)
             return
         self._remove_probe(probe)
         if probe.was_deaf:
@@ -283,7 +283,7 @@ class Prober:
         self._members.handle_suspect(Suspect(node.incarnation, node.name, self._members.name), now)
         self._members.backdate_suspicion(node.name, probe.silent_since, now)
 
-    def _succeed(self, probe: _Probe, now: float) -> None:
+    def _complete_probe(self, probe: _Probe, now: float) -> None:
         self._remove_probe(probe)
         self._awareness.apply_delta(-1)
         self._members.record_response(probe.node, now)
@@ -297,13 +297,13 @@ class Prober:
 
     def handle_ack(self, ack: Ack, now: float) -> None:
         """Handle an ack for one of our own pings, or for one that we relayed."""
-        if self._extra.handle_ack(ack.sequence_number, now):
+        if self._extra_pings.handle_ack(ack.sequence_number, now):
             return
         probe = self._probes.get(ack.sequence_number)
         if probe is not None:
             if not probe.asked_others and now <= probe.ack_by:
                 self._emit(PingComplete(probe.node, now - probe.sent_at, ack.payload or b""))
-            self._succeed(probe, now)
+            self._complete_probe(probe, now)
             return
         relay = self._relays.pop(ack.sequence_number, None)
         if relay is not None:
@@ -347,7 +347,7 @@ class Prober:
             return
         number = self._next_sequence_number()
         ends_at = now + self._config.probe_timeout_s
-        self._relays[number] = _Relay(asker, request.sequence_number, request.nack, ends_at)
+        self._relays[number] = _RelayedPing(asker, request.sequence_number, request.nack, ends_at)
         self._sender.send(self._encode_ping(number, request.node), target)
 
     def _expire_relays(self, now: float) -> None:

@@ -128,13 +128,13 @@ class Streams:
 
     def _join_veto(self, states: Sequence[PushNodeState]) -> str | None:
         try:
-            nodes = [_node_of(state, self._members.advertise[1]) for state in states]
+            nodes = [_node_from_state(state, self._members.advertise[1]) for state in states]
         except DecodeError as error:
             return error.reason
         return self._delegate.merge_veto(nodes)
 
 
-def _node_of(state: PushNodeState, default_port: int) -> Node:
+def _node_from_state(state: PushNodeState, default_port: int) -> Node:
     if len(state.meta or b"") > META_BYTES_MAX:
         raise DecodeError(f"meta of node {state.name!r} exceeds {META_BYTES_MAX} bytes")
     if not NodeState.ALIVE <= state.state <= NodeState.LEFT:

@@ -11,13 +11,13 @@ class Suspicion:
     def __init__(self, suspector: str, needed: int, least_ns: int, most_ns: int, started: float) -> None:
         self._confirmers = {suspector}
         """The nodes that raised or confirmed the suspicion, so `len(_confirmers) == confirmations + 1`."""
-        self._needed = needed
-        """The number of confirmations that reduces the timeout to `_least_ns`.
+        self._confirmations_needed = needed
+        """The number of confirmations that reduces the timeout to `_timeout_min_ns`.
 
         Further confirmations are ignored. `shorten_timeout` sets this to 0.
         """
-        self._least_ns = least_ns
-        self._most_ns = most_ns
+        self._timeout_min_ns = least_ns
+        self._timeout_max_ns = most_ns
         self._started = started
         """The start time of the timeout. `backdate`, `restart` and `postpone` adjust it."""
         self.confirmations = 0
@@ -28,12 +28,14 @@ class Suspicion:
         self._set_deadline()
 
     def _set_deadline(self) -> None:
-        span = suspicion_span_ns(self.confirmations, self._needed, self._least_ns, self._most_ns)
+        span = suspicion_span_ns(
+            self.confirmations, self._confirmations_needed, self._timeout_min_ns, self._timeout_max_ns
+        )
         self.deadline = self._started + span / NANOSECONDS
 
     def confirm(self, suspector: str) -> bool:
         """Count a confirmation. Return False if it is a duplicate or no more are needed."""
-        if self.confirmations >= self._needed or suspector in self._confirmers:
+        if self.confirmations >= self._confirmations_needed or suspector in self._confirmers:
             return False
         self._confirmers.add(suspector)
         self.confirmations += 1
@@ -42,8 +44,8 @@ class Suspicion:
 
     def shorten_timeout(self, least_ns: int) -> None:
         """Use the minimum timeout, capped at `least_ns`, because there is stronger evidence than confirmations."""
-        self._needed = 0
-        self._least_ns = min(self._least_ns, least_ns)
+        self._confirmations_needed = 0
+        self._timeout_min_ns = min(self._timeout_min_ns, least_ns)
         self.is_hastened = True
         self._set_deadline()
 
