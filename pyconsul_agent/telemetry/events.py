@@ -50,18 +50,18 @@ def render_event(name: str, role: Role, fields: Fields) -> EventTexts:
 
     Raises KeyError for an unknown name or missing field, which is a caller's bug.
     """
-    return _EVENTS[name](role, fields)
+    return _EVENT_TEMPLATES[name](role, fields)
 
 
 def event_names() -> list[str]:
     """Return the sorted names of all events."""
-    return sorted(_EVENTS)
+    return sorted(_EVENT_TEMPLATES)
 
 
 # --- builders ------------------------------------------------------------------------------------------------------
 
 
-def _simple(
+def _simple_template(
     level: int,
     classic: str | None,
     module: str,
@@ -162,7 +162,7 @@ def _member_event(role: Role, fields: Fields) -> EventTexts:
     )
 
 
-def _rejoin(words: str) -> Template:
+def _rejoin_template(words: str) -> Template:
     def texts(role: Role, fields: Fields) -> EventTexts:
         what = f"{words} to previously known node: {fields['name']}: {fields['address']}"
         return EventTexts(
@@ -173,7 +173,7 @@ def _rejoin(words: str) -> Template:
     return texts
 
 
-def _server_seen(added: bool) -> Template:
+def _server_change_template(added: bool) -> Template:
     def texts(role: Role, fields: Fields) -> EventTexts:
         name, address, datacenter = fields["name"], fields["address"], fields["datacenter"]
         verb = "adding" if added else "removing"
@@ -217,7 +217,9 @@ def _raft_election_start(role: Role, fields: Fields) -> EventTexts:
     compat: Consul also logs a warning for the first election after startup.
     """
     level, text = WARN if fields["last_leader"] else INFO, "heartbeat timeout reached, starting election"
-    return _simple(level, text.capitalize(), _RAFT, text, pairs={"last-leader": "last_leader"})(role, fields)
+    return _simple_template(level, text.capitalize(), _RAFT_LOGGER, text, pairs={"last-leader": "last_leader"})(
+        role, fields
+    )
 
 
 def _shutdown_complete(role: Role, fields: Fields) -> EventTexts:
@@ -236,7 +238,7 @@ def _marked_failed(role: Role, fields: Fields) -> EventTexts:
     )
 
 
-def _suspect(role: Role, fields: Fields) -> EventTexts:
+def _suspect_texts(role: Role, fields: Fields) -> EventTexts:
     text = f"Suspect {fields['name']} has failed, no acks received"
     return EventTexts(
         modern=(Line(INFO, f"agent.{role}.memberlist.{_pool(fields)}", f"memberlist: {text}"),),
@@ -261,206 +263,216 @@ def _leave_start(role: Role, fields: Fields) -> EventTexts:
     )
 
 
-_RAFT = "agent.server.raft"
-_PEER = {"peer": "{{Voter {peer_id} {address}}}"}
+_RAFT_LOGGER = "agent.server.raft"
+_PEER_FIELDS = {"peer": "{{Voter {peer_id} {address}}}"}
 
-_EVENTS: dict[str, Template] = {
+_EVENT_TEMPLATES: dict[str, Template] = {
     "bootstrap_warning": _bootstrap_warning,
-    "expect_warning": _simple(
+    "expect_warning": _simple_template(
         INFO,  # compat: Consul logs a warning, although this is the recommended way to start a cluster
         None,
         "agent",
         "bootstrap_expect > 0: expecting {count} servers",
         console=(Console("==> WARNING: Expect Mode enabled, expecting {count} servers", True, is_warning=True),),
     ),
-    "agent_running": _simple(INFO, None, "agent", "Consul agent running!"),
-    "web_interface": _simple(INFO, "Web interface: {address}", "agent", "Web interface: {address}"),
+    "agent_running": _simple_template(INFO, None, "agent", "Consul agent running!"),
+    "web_interface": _simple_template(INFO, "Web interface: {address}", "agent", "Web interface: {address}"),
     "join_start": _join_start,
     "join_done": _join_done,
     "join_failed": _join_failed,
     "member_event": _member_event,
-    "rejoin_attempt": _rejoin("Attempting re-join"),
-    "rejoined": _rejoin("Re-joined"),
-    "server_added": _server_seen(added=True),
-    "server_removed": _server_seen(added=False),
-    "raft_follower": _simple(
+    "rejoin_attempt": _rejoin_template("Attempting re-join"),
+    "rejoined": _rejoin_template("Re-joined"),
+    "server_added": _server_change_template(added=True),
+    "server_removed": _server_change_template(added=False),
+    "raft_follower": _simple_template(
         INFO,
         "Node at {address} [Follower] entering Follower state",
-        _RAFT,
+        _RAFT_LOGGER,
         "entering follower state",
         pairs={"follower": "Node at {address} [Follower]", "leader": "leader"},
     ),
-    "raft_candidate": _simple(
+    "raft_candidate": _simple_template(
         INFO,
         "Node at {address} [Candidate] entering Candidate state",
-        _RAFT,
+        _RAFT_LOGGER,
         "entering candidate state",
         pairs={"node": "Node at {address} [Candidate]", "term": "term"},
     ),
-    "raft_leader": _simple(
+    "raft_leader": _simple_template(
         INFO,
         "Node at {address} [Leader] entering Leader state",
-        _RAFT,
+        _RAFT_LOGGER,
         "entering leader state",
         pairs={"leader": "Node at {address} [Leader]"},
     ),
-    "raft_lease_lost": _simple(
+    "raft_lease_lost": _simple_template(
         WARN,
         "Failed to contact quorum of nodes, stepping down",
-        _RAFT,
+        _RAFT_LOGGER,
         "failed to contact quorum of nodes, stepping down",
     ),
-    "raft_handover": _simple(
+    "raft_handover": _simple_template(
         WARN,
         "Handing leadership to another server: {reason}",
-        _RAFT,
+        _RAFT_LOGGER,
         "handing leadership to another server",
         pairs={"reason": "reason"},
     ),
-    "raft_foreign_log": _simple(
+    "raft_foreign_log": _simple_template(
         ERROR,
         "Refusing server {address}: its Raft log belongs to another cluster",
-        _RAFT,
+        _RAFT_LOGGER,
         "refusing a server whose Raft log belongs to another cluster; run `troubleshoot` to see how to fix this",
         pairs={"id": "peer_id", "address": "address"},
     ),
-    "raft_stray": _simple(
+    "raft_stray": _simple_template(
         ERROR,
         "This server's Raft log belongs to another cluster, not the one that {address} leads, so it is not serving "
         "requests",
-        _RAFT,
+        _RAFT_LOGGER,
         "this server's Raft log belongs to another cluster, not the one it joined, so it is not serving requests; to "
         "make it a member, stop it, remove any bootstrap setting, move the raft directory away and start it",
         pairs={"leader": "address"},
     ),
-    "raft_no_peers": _simple(
+    "raft_no_peers": _simple_template(
         INFO,  # compat: Consul warns, though every server waits like this for the others
         "EnableSingleNode disabled, and no known peers. Aborting election.",
-        _RAFT,
+        _RAFT_LOGGER,
         "no known peers, aborting election",
     ),
     "raft_bootstrap": _raft_bootstrap,
     "raft_election_start": _raft_election_start,
-    "raft_election_again": _simple(
+    "raft_election_again": _simple_template(
         WARN,
         "Election timeout reached, restarting election",
-        _RAFT,
+        _RAFT_LOGGER,
         "Election timeout reached, restarting election",
     ),
-    "raft_election_won": _simple(INFO, "Election won. Tally: {tally}", _RAFT, "election won", pairs={"tally": "tally"}),
-    "raft_vote_refused": _simple(
+    "raft_election_won": _simple_template(
+        INFO, "Election won. Tally: {tally}", _RAFT_LOGGER, "election won", pairs={"tally": "tally"}
+    ),
+    "raft_vote_refused": _simple_template(
         INFO,  # compat: Consul warns, though it happens whenever servers start together
         "Rejecting vote from {candidate} since we have a leader: {leader}",
-        _RAFT,
+        _RAFT_LOGGER,
         "rejecting vote request since we have a leader",
         pairs={"from": "candidate", "leader": "leader"},
     ),
-    "raft_vote_denied": _simple(
+    "raft_vote_denied": _simple_template(
         INFO,
         "Rejecting vote from {candidate} since {reason}",
-        _RAFT,
+        _RAFT_LOGGER,
         "rejecting vote request",
         pairs={"from": "candidate", "reason": "reason"},
     ),
-    "raft_duplicate_vote": _simple(
+    "raft_duplicate_vote": _simple_template(
         INFO,
         "Duplicate RequestVote for same term: {term}",
-        _RAFT,
+        _RAFT_LOGGER,
         "duplicate requestVote for same term",
         pairs={"term": "term"},
     ),
-    "leadership_acquired": _simple(INFO, "cluster leadership acquired", "agent.server", "cluster leadership acquired"),
-    "leadership_lost": _simple(INFO, "cluster leadership lost", "agent.server", "cluster leadership lost"),
-    "leader_elected": _simple(
+    "leadership_acquired": _simple_template(
+        INFO, "cluster leadership acquired", "agent.server", "cluster leadership acquired"
+    ),
+    "leadership_lost": _simple_template(INFO, "cluster leadership lost", "agent.server", "cluster leadership lost"),
+    "leader_elected": _simple_template(
         INFO, "New leader elected: {node}", "agent.{role}", "New leader elected", pairs={"payload": "node"}
     ),
-    "raft_pipelining": _simple(
-        INFO, "pipelining replication to peer {address}", _RAFT, "pipelining replication", pairs=_PEER
+    "raft_pipelining": _simple_template(
+        INFO, "pipelining replication to peer {address}", _RAFT_LOGGER, "pipelining replication", pairs=_PEER_FIELDS
     ),
-    "raft_pipeline_aborted": _simple(
-        INFO, "aborting pipeline replication to peer {address}", _RAFT, "aborting pipeline replication", pairs=_PEER
+    "raft_pipeline_aborted": _simple_template(
+        INFO,
+        "aborting pipeline replication to peer {address}",
+        _RAFT_LOGGER,
+        "aborting pipeline replication",
+        pairs=_PEER_FIELDS,
     ),
-    "raft_restore_undone": _simple(
+    "raft_restore_undone": _simple_template(
         WARN,
         "Restored snapshot was never committed, reverting to the previous state (Index: {index})",
-        _RAFT,
+        _RAFT_LOGGER,
         "restored snapshot was never committed, reverting to the previous state",
         pairs={"index": "index", "last-index": "last_index"},
     ),
-    "raft_peer_removed": _simple(
+    "raft_peer_removed": _simple_template(
         INFO,
         "Removed peer {address}, stopping replication (Index: {last_index})",
-        _RAFT,
+        _RAFT_LOGGER,
         "removed peer, stopping replication",
         pairs={"peer": "peer_id", "last-index": "last_index"},
     ),
-    "member_alive": _simple(
+    "member_alive": _simple_template(
         INFO,
         "member '{name}' joined, marking health alive",
         "agent.server",
         "member joined, marking health alive",
         pairs={"member": "name"},
     ),
-    "member_failed": _simple(
+    "member_failed": _simple_template(
         INFO,
         "member '{name}' failed, marking health critical",
         "agent.server",
         "member failed, marking health critical",
         pairs={"member": "name"},
     ),
-    "member_left": _simple(
+    "member_left": _simple_template(
         INFO,
         "member '{name}' left, deregistering",
         "agent.server",
         "deregistering member",
         pairs={"member": "name", "reason": "=left"},
     ),
-    "member_reaped": _simple(
+    "member_reaped": _simple_template(
         INFO,
         "member '{name}' reaped, deregistering",
         "agent.server",
         "deregistering member",
         pairs={"member": "name", "reason": "=reaped"},
     ),
-    "synced_service": _simple(INFO, "Synced service '{id}'", "agent", "Synced service", pairs={"service": "id"}),
-    "synced_check": _simple(INFO, "Synced check '{id}'", "agent", "Synced check", pairs={"check": "id"}),
-    "synced_node": _simple(INFO, "Synced node info", "agent", "Synced node info"),
-    "sync_failed": _simple(
+    "synced_service": _simple_template(
+        INFO, "Synced service '{id}'", "agent", "Synced service", pairs={"service": "id"}
+    ),
+    "synced_check": _simple_template(INFO, "Synced check '{id}'", "agent", "Synced check", pairs={"check": "id"}),
+    "synced_node": _simple_template(INFO, "Synced node info", "agent", "Synced node info"),
+    "sync_failed": _simple_template(
         ERROR,
         "failed to sync remote state: {error}",
         "agent.anti_entropy",
         "failed to sync remote state",
         pairs={"error": "error"},
     ),
-    "deregistered_service": _simple(
+    "deregistered_service": _simple_template(
         INFO, "Deregistered service '{id}'", "agent", "Deregistered service", pairs={"service": "id"}
     ),
-    "deregistered_check": _simple(
+    "deregistered_check": _simple_template(
         INFO, "Deregistered check '{id}'", "agent", "Deregistered check", pairs={"check": "id"}
     ),
-    "signal": _simple(
+    "signal": _simple_template(
         INFO, None, "agent", "Caught", pairs={"signal": "name"}, console=(Console("==> Caught signal: {name}"),)
     ),
-    "graceful_shutdown": _simple(
+    "graceful_shutdown": _simple_template(
         INFO,
         None,
         "agent",
         "Gracefully shutting down agent...",
         console=(Console("==> Gracefully shutting down agent..."),),
     ),
-    "graceful_disabled": _simple(INFO, None, "agent", "Graceful shutdown disabled. Exiting"),
-    "graceful_done": _simple(INFO, None, "agent", "Graceful exit completed"),
-    "exit_code": _simple(INFO, None, "agent", "Exit code", pairs={"code": "code"}),
+    "graceful_disabled": _simple_template(INFO, None, "agent", "Graceful shutdown disabled. Exiting"),
+    "graceful_done": _simple_template(INFO, None, "agent", "Graceful exit completed"),
+    "exit_code": _simple_template(INFO, None, "agent", "Exit code", pairs={"code": "code"}),
     "leave_start": _leave_start,
-    "shutdown_requested": _simple(INFO, "requesting shutdown", "agent", "Requesting shutdown"),
-    "server_shutdown": _simple(INFO, "shutting down {role}", "agent.{role}", "shutting down {role}"),
+    "shutdown_requested": _simple_template(INFO, "requesting shutdown", "agent", "Requesting shutdown"),
+    "server_shutdown": _simple_template(INFO, "shutting down {role}", "agent.{role}", "shutting down {role}"),
     "shutdown_complete": _shutdown_complete,
-    "shutdown_without_leave": _simple(
+    "shutdown_without_leave": _simple_template(
         WARN, "Shutdown without a Leave", "agent.{role}.serf.lan", "serf: Shutdown without a Leave"
     ),
-    "suspect": _suspect,
+    "suspect": _suspect_texts,
     "marked_failed": _marked_failed,
-    "ipc_client": _simple(
+    "ipc_client": _simple_template(
         INFO, "Accepted client: {address}", "agent.rpc", "Accepted client", pairs={"client": "address"}
     ),
 }

@@ -18,7 +18,7 @@ class ThrottledLog:
 
     def __init__(self, now: Callable[[], float]) -> None:
         self._now = now
-        self._since = 0.0
+        self._window_start = 0.0
         self._count = 0
 
     def emit(self, write: Callable[..., None], message: str, **pairs: object) -> bool:
@@ -26,8 +26,8 @@ class ThrottledLog:
 
         Return whether it was logged.
         """
-        if self._now() - self._since >= WINDOW_S:
-            self._since, self._count = self._now(), 0
+        if self._now() - self._window_start >= WINDOW_S:
+            self._window_start, self._count = self._now(), 0
         self._count += 1
         if self._count <= EACH_MAX:
             write(message, **pairs)
@@ -45,14 +45,14 @@ class OnceLog:
         self._now = now
         self._write = write
         self._message = message
-        self._throttled = ThrottledLog(now)
+        self._throttled_log = ThrottledLog(now)
         self._seen_at = BoundedCache[tuple[str, ...], float](SUBJECTS_MAX)
 
     def emit(self, subject: tuple[str, ...], **pairs: object) -> None:
         """Log the message if the subject is new. A subject whose line was throttled still counts as new."""
         before, now = self._seen_at.pop(subject, None), self._now()
         is_known = before is not None and now - before < FORGET_S
-        if is_known or self._throttled.emit(self._write, self._message, **pairs):
+        if is_known or self._throttled_log.emit(self._write, self._message, **pairs):
             self._seen_at.put(subject, now)
 
 

@@ -49,7 +49,7 @@ MODULE, MESSAGE, TIMESTAMP = "@module", "@message", "@timestamp"
 """The reserved keys of an event dictionary. Their names cannot clash with logged pairs."""
 
 _LEVELS = {"TRACE": TRACE, "DEBUG": DEBUG, "INFO": INFO, "WARN": WARN, "ERR": ERROR, "ERROR": ERROR}
-_METHODS = {"trace": TRACE, "debug": DEBUG, "info": INFO, "warn": WARN, "error": ERROR}
+_LEVEL_BY_METHOD = {"trace": TRACE, "debug": DEBUG, "info": INFO, "warn": WARN, "error": ERROR}
 
 
 def parse_level(text: str) -> int | None:
@@ -67,32 +67,32 @@ class Logger(structlog.BoundLoggerBase):
 
     def event(self, name: str, /, **fields: object) -> None:
         """Log an event defined in `telemetry.events`. Unknown names and missing fields raise KeyError."""
-        self._put("event", name, fields)
+        self._emit_record("event", name, fields)
 
     def trace(self, message: str, /, **pairs: object) -> None:
         if self._logger.threshold <= TRACE:
-            self._put("trace", message, pairs)
+            self._emit_record("trace", message, pairs)
 
     def debug(self, message: str, /, **pairs: object) -> None:
         if self._logger.threshold <= DEBUG:
-            self._put("debug", message, pairs)
+            self._emit_record("debug", message, pairs)
 
     def info(self, message: str, /, **pairs: object) -> None:
         if self._logger.threshold <= INFO:
-            self._put("info", message, pairs)
+            self._emit_record("info", message, pairs)
 
     def warn(self, message: str, /, **pairs: object) -> None:
         if self._logger.threshold <= WARN:
-            self._put("warn", message, pairs)
+            self._emit_record("warn", message, pairs)
 
     def error(self, message: str, /, **pairs: object) -> None:
-        self._put("error", message, pairs)
+        self._emit_record("error", message, pairs)
 
     def named(self, name: str) -> Logger:
         """Return a child logger named `parent.name`."""
         return self.bind(**{MODULE: f"{self._context[MODULE]}.{name}"})
 
-    def _put(self, method: str, message: str, pairs: dict[str, object]) -> None:
+    def _emit_record(self, method: str, message: str, pairs: dict[str, object]) -> None:
         pairs[MESSAGE] = message
         (record,), _ = self._process_event(method, None, pairs)
         self._logger.put(record)
@@ -159,7 +159,7 @@ class LogStream:
         self._write = write
         self._write_warning = write_warning or write
         self._wall_ns = wall_ns
-        self._zone = zone
+        self._time_zone = zone
         self._held: deque[Record] | None = deque() if held else None
         self._backlog: deque[Record] = deque(maxlen=BACKLOG_RECORDS_MAX)
         self._monitors: list[Monitor] = []
@@ -167,17 +167,17 @@ class LogStream:
 
     def logger(self, name: str = "agent") -> Logger:
         """Return the root logger."""
-        return Logger(self, [self._take_time, self._expand], {MODULE: name})
+        return Logger(self, [self._add_timestamp, self._build_record], {MODULE: name})
 
     def set_level(self, level: int) -> None:
         """Change the console's log level on reload. Monitors keep their own levels."""
         self.level = level
-        self._find_threshold()
+        self._update_threshold()
 
     def watch_debug(self, callback: Callable[[bool], None]) -> None:
         """Call `callback` with whether any output wants debug messages, now and after each level change."""
         self._on_debug = callback
-        self._find_threshold()
+        self._update_threshold()
 
     def add_sink(self, write: Callable[[str], None]) -> None:
         """Add an output (a log file, syslog) for every console log line. It has the same contract as `write`."""
@@ -194,16 +194,16 @@ class LogStream:
         monitor = Monitor(format, level, wake)
         if with_backlog:
             for record in self._backlog:
-                monitor.offer(RENDERERS[format](record, level, self._zone))
+                monitor.offer(RENDERERS[format](record, level, self._time_zone))
         self._monitors.append(monitor)
-        self._find_threshold()
+        self._update_threshold()
         return monitor
 
     def unmonitor(self, monitor: Monitor) -> None:
         """Unsubscribe a monitor. Safe to call twice."""
         if monitor in self._monitors:
             self._monitors.remove(monitor)
-            self._find_threshold()
+            self._update_threshold()
 
     def put(self, record: Record) -> None:
         """Send a record to all outputs."""
@@ -213,7 +213,7 @@ class LogStream:
                     (self._write_warning if line.is_warning else self._write)(f"{line.text}\n")
         self._backlog.append(record)
         for monitor in self._monitors:
-            monitor.offer(RENDERERS[monitor.format](record, monitor.level, self._zone))
+            monitor.offer(RENDERERS[monitor.format](record, monitor.level, self._time_zone))
         if self._held is None:
             self._print(record)
         elif len(self._held) < HELD_RECORDS_MAX:
@@ -223,25 +223,25 @@ class LogStream:
 
     def _print(self, record: Record) -> None:
         indent = "    " if self.format == "classic" else ""
-        lines = RENDERERS[self.format](record, self.level, self._zone)
+        lines = RENDERERS[self.format](record, self.level, self._time_zone)
         if lines:
             text = "".join(f"{indent}{line}\n" for line in lines)
             self._write(text)
             for sink in self._extra_sinks:
                 sink(text)
 
-    def _find_threshold(self) -> None:
+    def _update_threshold(self) -> None:
         self.threshold = min((self.level, *(monitor.level for monitor in self._monitors)))
         if self._on_debug is not None:
             self._on_debug(self.threshold <= DEBUG)
 
     # --- processors of structlog ----------------------------------------------------------------------------------
 
-    def _take_time(self, logger: object, method: str, fields: MutableMapping[str, Any]) -> MutableMapping[str, Any]:
+    def _add_timestamp(self, logger: object, method: str, fields: MutableMapping[str, Any]) -> MutableMapping[str, Any]:
         fields[TIMESTAMP] = self._wall_ns()
         return fields
 
-    def _expand(self, logger: object, method: str, fields: MutableMapping[str, Any]) -> tuple[Any, Any]:
+    def _build_record(self, logger: object, method: str, fields: MutableMapping[str, Any]) -> tuple[Any, Any]:
         """Build the record, in the argument form that structlog expects. The key `from_` is shown as `from`."""
         wall_ns, module, message = fields.pop(TIMESTAMP), fields.pop(MODULE), fields.pop(MESSAGE)
         if method == "event":
@@ -249,7 +249,10 @@ class LogStream:
                 self.on_event(message, fields)
             texts = render_event(message, self.role, fields)
         else:
-            level, pairs = _METHODS[method], tuple([(key.removesuffix("_"), value) for key, value in fields.items()])
+            level, pairs = (
+                _LEVEL_BY_METHOD[method],
+                tuple([(key.removesuffix("_"), value) for key, value in fields.items()]),
+            )
             texts = EventTexts(
                 (Line(level, module, message, pairs),), (Line(level, subsystem_of(module), message, pairs),)
             )

@@ -58,7 +58,7 @@ class HTTPMeter:
         self._node = node
         self._old_names = names_of_1_9
         self._rows: dict[tuple[str, str], tuple[Series, ...]] = {}
-        self._calls: dict[str, tuple[Series, Series]] = {}
+        self._catalog_call_series: dict[str, tuple[Series, Series]] = {}
         self.cache_hits: dict[str, int] = {}
         """The number of GET responses served from the cache, by pattern. They count as samples of 0 ms."""
 
@@ -72,7 +72,7 @@ class HTTPMeter:
             series.add(milliseconds)
         call = CATALOG_CALLS.get(pattern)
         if call is not None:
-            asked, succeeded = self._calls.get(call) or self._make_call(call)
+            asked, succeeded = self._catalog_call_series.get(call) or self._make_call_series(call)
             asked.add()
             if status < 400:
                 succeeded.add()
@@ -84,7 +84,7 @@ class HTTPMeter:
                 series.add_zeros(count)
             call = CATALOG_CALLS.get(pattern)
             if call is not None:
-                for series in self._calls.get(call) or self._make_call(call):
+                for series in self._catalog_call_series.get(call) or self._make_call_series(call):
                     series.add(count)
         self.cache_hits.clear()
 
@@ -97,10 +97,10 @@ class HTTPMeter:
         self._rows[pattern, method] = tuple(rows)
         return self._rows[pattern, method]
 
-    def _make_call(self, call: str) -> tuple[Series, Series]:
+    def _make_call_series(self, call: str) -> tuple[Series, Series]:
         made = tuple(self._registry.counter(f"client.api.{kind}{call}", node=self._node) for kind in ("", "success."))
-        self._calls[call] = made[0], made[1]
-        return self._calls[call]
+        self._catalog_call_series[call] = made[0], made[1]
+        return self._catalog_call_series[call]
 
 
 class RPCMeter:
@@ -108,31 +108,31 @@ class RPCMeter:
 
     def __init__(self, registry: Registry) -> None:
         self._registry = registry
-        self._own = registry.counter("client.rpc")
-        self._own_failed = registry.counter("client.rpc.failed")
-        self._exceeded = registry.counter("client.rpc.exceeded")
-        self._request = registry.counter("rpc.request")
+        self._own_call_counter = registry.counter("client.rpc")
+        self._own_failure_counter = registry.counter("client.rpc.failed")
+        self._rate_limited_counter = registry.counter("client.rpc.exceeded")
+        self._request_counter = registry.counter("rpc.request")
         self._error = registry.counter("rpc.request_error")
-        self._query = registry.counter("rpc.query")
-        self._consistent = registry.samples("rpc.consistentRead")
-        self._lookups: dict[tuple[str, str, str], Series] = {}
-        self._datacenters: dict[str, Series] = {}
+        self._query_counter = registry.counter("rpc.query")
+        self._consistent_read_samples = registry.samples("rpc.consistentRead")
+        self._lookup_counters: dict[tuple[str, str, str], Series] = {}
+        self._datacenter_counters: dict[str, Series] = {}
         self.accepted = registry.counter("rpc.accept_conn")
         self.raft_handoff = registry.counter("rpc.raft_handoff")
 
     def own_call(self, *, failed: bool = False, exceeded: bool = False) -> None:
         """Record a call from this agent to a server, which may be itself."""
-        self._own.add()
+        self._own_call_counter.add()
         if failed:
-            self._own_failed.add()
+            self._own_failure_counter.add()
         if exceeded:
-            self._exceeded.add()
+            self._rate_limited_counter.add()
 
     def own_calls(self, count: int, failed: bool) -> None:
         """Record a call to a server that was shared by `count` callers."""
-        self._own.add_ones(count)
+        self._own_call_counter.add_ones(count)
         if failed:
-            self._own_failed.add_ones(count)
+            self._own_failure_counter.add_ones(count)
 
     def own_reads(self, count: int, failed: bool) -> None:
         """Record `count` local fast-path reads on a server. Equivalent to `own_call` plus `record_request`."""
@@ -144,17 +144,17 @@ class RPCMeter:
 
         Equivalent to `network_call` plus `record_request`.
         """
-        self._request.add_ones(count)
+        self._request_counter.add_ones(count)
         self._reads(count, failed)
 
     def _reads(self, count: int, failed: bool) -> None:
-        self._query.add_ones(count)
+        self._query_counter.add_ones(count)
         if failed:
             self._error.add_ones(count)
 
     def network_call(self) -> None:
         """Record a call received over the network."""
-        self._request.add()
+        self._request_counter.add()
 
     def over_limit(self, limit_type: str, mode: str) -> None:
         """Record a call that exceeded `limits.request_limits`."""
@@ -162,20 +162,20 @@ class RPCMeter:
 
     def record_cross_dc(self, datacenter: str) -> None:
         """Record a call to another datacenter that is known through gossip."""
-        series = self._datacenters.get(datacenter)
+        series = self._datacenter_counters.get(datacenter)
         if series is None:
-            known = len(self._datacenters) < DATACENTERS_MAX
+            known = len(self._datacenter_counters) < DATACENTERS_MAX
             series = self._registry.counter("rpc.cross-dc", datacenter=datacenter if known else "other")
             if known:
-                self._datacenters[datacenter] = series
+                self._datacenter_counters[datacenter] = series
         series.add()
 
     def record_request(self, seconds: float, *, read: bool, consistent: bool, failed: bool) -> None:
         """Record a call that this server handled or forwarded."""
         if read:
-            self._query.add()
+            self._query_counter.add()
             if consistent:
-                self._consistent.add(seconds * 1000)
+                self._consistent_read_samples.add(seconds * 1000)
         if failed:
             self._error.add()
 
@@ -193,15 +193,15 @@ class RPCMeter:
 
     def _count_lookup(self, name: str, service: str, tags: str) -> None:
         """Increment a lookup counter. Beyond `LOOKUPS_MAX` counters, services and tags are labeled `other`."""
-        series = self._lookups.get((name, service, tags))
+        series = self._lookup_counters.get((name, service, tags))
         if series is None:
-            known = len(self._lookups) < LOOKUPS_MAX
+            known = len(self._lookup_counters) < LOOKUPS_MAX
             labels = {"service": service if known else "other"}
             if tags:
                 labels["tag"] = tags if known else "other"
             series = self._registry.counter(name, **labels)
             if known:
-                self._lookups[name, service, tags] = series
+                self._lookup_counters[name, service, tags] = series
         series.add()
 
 

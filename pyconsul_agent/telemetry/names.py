@@ -15,7 +15,7 @@ def _declare_all(kind: str, *rows: tuple[str, str]) -> tuple[DeclaredMetric, ...
     return tuple(DeclaredMetric(name, kind, about, has_default=name not in WITHOUT_DEFAULT) for name, about in rows)
 
 
-_USAGE = (
+_USAGE_GAUGES = (
     ("members.clients", "number of client agents in the LAN pool; reported by servers (label: datacenter)"),
     ("members.servers", "number of servers in the LAN pool; reported by servers (label: datacenter)"),
     ("state.config_entries", "number of config entries (labels: datacenter, kind)"),
@@ -64,8 +64,8 @@ GAUGES = _declare_all(
     ("server.isLeader", "1 on the leader, 0 on other servers"),
     ("session_ttl.active", "number of sessions with a TTL tracked by the leader"),
     ("version", "always 1; the labels identify the agent's version (labels: version, pre_release)"),
-    *_USAGE,
-    *((f"consul.{name}", f"the Consul 1.10 name of `{name}`") for name, _ in _USAGE),
+    *_USAGE_GAUGES,
+    *((f"consul.{name}", f"the Consul 1.10 name of `{name}`") for name, _ in _USAGE_GAUGES),
 )
 COUNTERS = _declare_all(
     "counter",

@@ -23,33 +23,33 @@ class GossipMeter:
         self.tcp_accepted = registry.counter("memberlist.tcp.accept")
         self.tcp_connected = registry.counter("memberlist.tcp.connect")
         self.tcp_sent = registry.counter("memberlist.tcp.sent")
-        self._gossip = registry.samples("memberlist.gossip")
-        self._probe = registry.samples("memberlist.probeNode")
-        self._push_pull = registry.samples("memberlist.pushPullNode")
+        self._gossip_samples = registry.samples("memberlist.gossip")
+        self._probe_samples = registry.samples("memberlist.probeNode")
+        self._push_pull_samples = registry.samples("memberlist.pushPullNode")
         self.messages = registry.samples("serf.msgs.received")
-        self._names: dict[tuple[str, str], tuple[Series, Series]] = {}
+        self._series_by_name: dict[tuple[str, str], tuple[Series, Series]] = {}
 
     def record_round(self, seconds: float) -> None:
         """Record the duration of a gossip round, including sending."""
-        self._gossip.add(seconds * 1000)
+        self._gossip_samples.add(seconds * 1000)
 
     def record_probe(self, seconds: float) -> None:
         """Record the round-trip time of a successful probe."""
-        self._probe.add(seconds * 1000)
+        self._probe_samples.add(seconds * 1000)
 
     def push_pull(self, seconds: float) -> None:
         """Record the duration of a state exchange that this agent started."""
-        self._push_pull.add(seconds * 1000)
+        self._push_pull_samples.add(seconds * 1000)
 
     def record_received(self, kind: str, name: str) -> None:
         """Count a received serf event or query. `kind` is `events` or `queries`."""
-        found = self._names.get((kind, name))
+        found = self._series_by_name.get((kind, name))
         if found is None:
-            known = len(self._names) < NAMES_MAX
+            known = len(self._series_by_name) < NAMES_MAX
             shown = name if known else "other"
             found = self._registry.counter(f"serf.{kind}"), self._registry.counter(f"serf.{kind}.{shown}")
             if known:
-                self._names[kind, name] = found
+                self._series_by_name[kind, name] = found
         for series in found:
             series.add()
 
@@ -82,24 +82,24 @@ class DNSMeter:
     """Measures DNS queries in the Consul domain and reverse queries. As in Consul, recursion is not measured."""
 
     def __init__(self, registry: Registry, *, node: str) -> None:
-        self._domain = registry.samples("dns.domain_query", node=node)
-        self._reverse = registry.samples("dns.ptr_query", node=node)
-        self._stale = registry.counter("dns.stale_queries", node=node)
+        self._domain_query_samples = registry.samples("dns.domain_query", node=node)
+        self._ptr_query_samples = registry.samples("dns.ptr_query", node=node)
+        self._stale_query_counter = registry.counter("dns.stale_queries", node=node)
         self.domain_hits = CacheHits()
         self.reverse_hits = CacheHits()
         self.stale_hits = CacheHits()
 
     def record_query(self, seconds: float, *, reverse: bool) -> None:
         """Record the duration of a query that needed a lookup."""
-        (self._reverse if reverse else self._domain).add(seconds * 1000)
+        (self._ptr_query_samples if reverse else self._domain_query_samples).add(seconds * 1000)
 
     def record_stale(self) -> None:
         """Count a response served from stale catalog data."""
-        self._stale.add()
+        self._stale_query_counter.add()
 
     def flush_cache_hits(self) -> None:
         """Record the accumulated cache hits as samples of 0 ms."""
-        self._domain.add_zeros(self.domain_hits.take())
-        self._reverse.add_zeros(self.reverse_hits.take())
+        self._domain_query_samples.add_zeros(self.domain_hits.take())
+        self._ptr_query_samples.add_zeros(self.reverse_hits.take())
         if count := self.stale_hits.take():
-            self._stale.add(count)
+            self._stale_query_counter.add(count)

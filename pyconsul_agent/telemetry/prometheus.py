@@ -29,14 +29,14 @@ def sanitize_name(name: str) -> str:
 
 def value_line(name: str, labels: Labels, value: float, suffix: str = "") -> str:
     """Return a sample line such as `name{label="text"} 1`."""
-    return f"{name}{suffix}{_braced(_render_labels(labels))} {go_number(value)}"
+    return f"{name}{suffix}{_label_block(_render_labels(labels))} {go_number(value)}"
 
 
 def summary_lines(name: str, labels: Labels, quantiles: Sequence[float], total: float, count: int) -> list[str]:
     """Return the lines of a summary: the quantiles, then `_sum` and `_count`."""
     lines = []
     for quantile, value in zip(QUANTILES, quantiles, strict=True):
-        braced = _braced([*_render_labels(labels), f'quantile="{quantile:g}"'])
+        braced = _label_block([*_render_labels(labels), f'quantile="{quantile:g}"'])
         lines.append(f"{name}{braced} {go_number(value)}")
     lines.append(value_line(name, labels, total, "_sum"))
     lines.append(value_line(name, labels, count, "_count"))
@@ -58,14 +58,14 @@ def _render_family(name: str, family: Family) -> str:
 
 
 def _render_labels(labels: Labels) -> list[str]:
-    return [f'{sanitize_name(label)}="{_escaped(value)}"' for label, value in labels]
+    return [f'{sanitize_name(label)}="{_escape_label_value(value)}"' for label, value in labels]
 
 
-def _braced(rendered: Sequence[str]) -> str:
+def _label_block(rendered: Sequence[str]) -> str:
     return f"{{{','.join(rendered)}}}" if rendered else ""
 
 
-def _escaped(value: str) -> str:
+def _escape_label_value(value: str) -> str:
     return value.replace("\\", "\\\\").replace('"', '\\"').replace("\n", "\\n")
 
 

@@ -26,7 +26,7 @@ class Ticks:
         self.now = 0
 
 
-class _Slice:
+class _TimeSlice:
     __slots__ = ("number", "skip", "stride", "values", "zeros")
 
     def __init__(self, number: int) -> None:
@@ -44,7 +44,7 @@ class SampleWindow:
 
     def __init__(self, ticks: Ticks) -> None:
         self._ticks = ticks
-        self._slices: deque[_Slice] = deque(maxlen=SLICES)
+        self._slices: deque[_TimeSlice] = deque(maxlen=SLICES)
 
     def add(self, value: float) -> None:
         """Add one sample."""
@@ -62,10 +62,10 @@ class SampleWindow:
         """Add `count` samples of 0."""
         self._current_slice().zeros += count
 
-    def _current_slice(self) -> _Slice:
+    def _current_slice(self) -> _TimeSlice:
         now = self._ticks.now
         if not self._slices or self._slices[-1].number != now:
-            self._slices.append(_Slice(now))
+            self._slices.append(_TimeSlice(now))
         return self._slices[-1]
 
     def quantiles(self, wanted: Sequence[float] = QUANTILES) -> list[float]:

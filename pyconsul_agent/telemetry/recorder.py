@@ -15,7 +15,7 @@ class Recorder:
 
     def __init__(self, node: str, commit_time: Key) -> None:
         self._node = node
-        self._commit_time = commit_time
+        self._commit_time_key = commit_time
         self._points: deque[MetricsPoint] = deque(maxlen=KEPT_S // INTERVAL_S)
         self._lag_ms = 0.0
 
@@ -33,7 +33,7 @@ class Recorder:
             return
         while points and points[-1].time >= interval.start:
             points.pop()
-        commits = interval.samples.get(self._commit_time) or Aggregate()
+        commits = interval.samples.get(self._commit_time_key) or Aggregate()
         point = MetricsPoint(
             time=interval.start,
             commits=commits.count,

@@ -209,7 +209,7 @@ class Registry:
 
     def gauge(self, name: str, value: float, **labels: str) -> None:
         """Set a gauge. Its name includes the host name after the prefix, unless the registry has no host name."""
-        if not self._allowed(name):
+        if not self._passes_filter(name):
             return
         key = self._key(name, labels, host=True)
         interval = self._current_interval()
@@ -308,11 +308,11 @@ class Registry:
         if not self._intervals:
             self._intervals.append(Interval(start))
         elif self._intervals[-1].start != start:
-            self._complete(self._intervals[-1])
+            self._complete_interval(self._intervals[-1])
             self._intervals.append(Interval(start))
         return self._intervals[-1]
 
-    def _complete(self, interval: Interval) -> None:
+    def _complete_interval(self, interval: Interval) -> None:
         for kind, into in (("c", interval.counters), ("ms", interval.samples)):
             for key, series in self._series[kind].items():
                 taken = series.take()
@@ -327,7 +327,7 @@ class Registry:
         return Interval(running.start, running.gauges, counters, samples)
 
     def _get_series(self, kind: str, name: str, labels: Mapping[str, str]) -> Series:
-        if not self._allowed(name):
+        if not self._passes_filter(name):
             return self._null_series
         key = self._key(name, labels)
         rows = self._series[kind]
@@ -345,7 +345,7 @@ class Registry:
         oldest = now - max(self.retention_s, INTERVAL_S * INTERVALS_KEPT)
         self._gauges = {key: entry for key, entry in self._gauges.items() if entry[1] >= oldest}
 
-    def _allowed(self, name: str) -> bool:
+    def _passes_filter(self, name: str) -> bool:
         if not self._rules:
             return self._filter_default
         plain = f"{self._prefix}.{name}"
@@ -366,12 +366,12 @@ def interval_json(interval: Interval) -> dict[str, Any]:
             for (name, labels), value in sorted(interval.gauges.items())
         ],
         "Points": [],
-        "Counters": [_aggregate_json(key, value) for key, value in sorted(interval.counters.items(), key=_by_key)],
-        "Samples": [_aggregate_json(key, value) for key, value in sorted(interval.samples.items(), key=_by_key)],
+        "Counters": [_aggregate_json(key, value) for key, value in sorted(interval.counters.items(), key=_item_key)],
+        "Samples": [_aggregate_json(key, value) for key, value in sorted(interval.samples.items(), key=_item_key)],
     }
 
 
-def _by_key(item: tuple[Key, Aggregate]) -> Key:
+def _item_key(item: tuple[Key, Aggregate]) -> Key:
     return item[0]
 
 

@@ -24,8 +24,8 @@ Format = Literal["modern", "classic", "json"]
 VALUE_CHARACTERS_MAX = 16 * 1024
 """The length at which messages and values are truncated, so that input from a peer cannot fill the disk."""
 
-_NAMES = ("TRACE", "DEBUG", "INFO", "WARN", "ERROR")
-_CLASSIC_NAMES = ("TRACE", "DEBUG", "INFO", "WARN", "ERR")
+_LEVEL_NAMES = ("TRACE", "DEBUG", "INFO", "WARN", "ERROR")
+_CLASSIC_LEVEL_NAMES = ("TRACE", "DEBUG", "INFO", "WARN", "ERR")
 
 
 class Record(BaseRecord):
@@ -59,9 +59,9 @@ def render_json(record: Record, level: int, zone: tzinfo | None = None) -> list[
 
 def render_classic(record: Record, level: int, zone: tzinfo | None = None) -> list[str]:
     """Return the lines as Consul 0.5 printed them, without the console's four-space indent, which monitors omit."""
-    stamp = _local(record.wall_ns, zone).strftime("%Y/%m/%d %H:%M:%S")
+    stamp = _local_time(record.wall_ns, zone).strftime("%Y/%m/%d %H:%M:%S")
     return [
-        f"{stamp} [{_CLASSIC_NAMES[line.level]}] {_classic_text(line)}"
+        f"{stamp} [{_CLASSIC_LEVEL_NAMES[line.level]}] {_classic_text(line)}"
         for line in record.texts.classic
         if line.level >= level
     ]
@@ -74,13 +74,13 @@ RENDERERS: Mapping[Format, Callable[[Record, int, tzinfo | None], list[str]]] = 
 }
 
 
-def _local(wall_ns: int, zone: tzinfo | None) -> datetime:
+def _local_time(wall_ns: int, zone: tzinfo | None) -> datetime:
     """Return the time in `zone`, or in the local zone if that is None. Microseconds are truncated, not rounded."""
     instant = datetime.fromtimestamp(wall_ns // 1_000_000_000, UTC).replace(microsecond=wall_ns // 1000 % 1_000_000)
     return instant.astimezone(zone)
 
 
-def _offset(instant: datetime) -> str:
+def _format_utc_offset(instant: datetime) -> str:
     offset = instant.utcoffset() or timedelta()
     if not offset:
         return "Z"
@@ -89,9 +89,9 @@ def _offset(instant: datetime) -> str:
 
 
 def _modern_line(wall_ns: int, line: Line, zone: tzinfo | None) -> str:
-    instant = _local(wall_ns, zone)
-    stamp = f"{instant:%Y-%m-%dT%H:%M:%S}.{instant.microsecond // 1000:03d}{_offset(instant)}"
-    bracketed = f"[{_NAMES[line.level]}]"
+    instant = _local_time(wall_ns, zone)
+    stamp = f"{instant:%Y-%m-%dT%H:%M:%S}.{instant.microsecond // 1000:03d}{_format_utc_offset(instant)}"
+    bracketed = f"[{_LEVEL_NAMES[line.level]}]"
     text = f"{stamp} {bracketed:<7} {line.module}: {escape(line.message)}"
     if not line.pairs:
         return text
@@ -120,12 +120,12 @@ def _classic_text(line: Line) -> str:
 
 
 def _json_line(wall_ns: int, line: Line, zone: tzinfo | None) -> str:
-    instant = _local(wall_ns, zone)
+    instant = _local_time(wall_ns, zone)
     values: dict[str, object] = {key: _json_value(value) for key, value in line.pairs}
-    values["@level"] = _NAMES[line.level].lower()
+    values["@level"] = _LEVEL_NAMES[line.level].lower()
     values["@message"] = line.message[:VALUE_CHARACTERS_MAX]
     values["@module"] = line.module
-    values["@timestamp"] = f"{instant:%Y-%m-%dT%H:%M:%S}.{instant.microsecond:06d}{_offset(instant)}"
+    values["@timestamp"] = f"{instant:%Y-%m-%dT%H:%M:%S}.{instant.microsecond:06d}{_format_utc_offset(instant)}"
     text = dumps(values, sort_keys=True, separators=(",", ":"), ensure_ascii=False)
     for character, escaped in _JSON_ESCAPES:
         text = text.replace(character, escaped)

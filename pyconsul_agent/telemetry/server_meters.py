@@ -45,7 +45,7 @@ class FSMMeter:
 
     def __init__(self, registry: Registry) -> None:
         self._registry = registry
-        self._applied = registry.samples("raft.fsm.apply")
+        self._apply_samples = registry.samples("raft.fsm.apply")
         self._rows: dict[tuple[int, str, str], Series] = {}
 
     def __call__(self, kind: int, op: str, of: str, seconds: float) -> None:
@@ -54,7 +54,7 @@ class FSMMeter:
         if row is None:
             row = self._make_series(kind, op, of)
         milliseconds = seconds * 1000
-        self._applied.add(milliseconds)
+        self._apply_samples.add(milliseconds)
         row.add(milliseconds)
 
     def _make_series(self, kind: int, op: str, of: str) -> Series:
@@ -78,24 +78,24 @@ class RaftMeter:
         self.verified = registry.counter("raft.verify_leader")
         self.commit_time = registry.samples("raft.commitTime")
         self.last_contact = registry.samples("raft.leader.lastContact")
-        self._dispatched = registry.samples("raft.leader.dispatchLog")
-        self._stored = registry.samples("raft.rpc.appendEntries.storeLogs")
-        self._requests: dict[str, Series] = {}
+        self._dispatch_samples = registry.samples("raft.leader.dispatchLog")
+        self._store_logs_samples = registry.samples("raft.rpc.appendEntries.storeLogs")
+        self._request_series: dict[str, Series] = {}
         self._peers: dict[tuple[str, str], tuple[Series, Series]] = {}
 
     def record_store(self, entries: int, seconds: float, *, leads: bool) -> None:
         """Record the time to persist entries, as the leader or as a follower."""
         if leads:
-            self._dispatched.add(seconds * 1000)
+            self._dispatch_samples.add(seconds * 1000)
             self._registry.gauge("raft.leader.dispatchNumLogs", entries)
         else:
-            self._stored.add(seconds * 1000)
+            self._store_logs_samples.add(seconds * 1000)
 
     def request(self, kind: str, seconds: float) -> None:
         """Record a handled peer request: `appendEntries`, `processHeartbeat`, `requestVote` or `installSnapshot`."""
-        series = self._requests.get(kind)
+        series = self._request_series.get(kind)
         if series is None:
-            series = self._requests[kind] = self._registry.samples(f"raft.rpc.{kind}")
+            series = self._request_series[kind] = self._registry.samples(f"raft.rpc.{kind}")
         series.add(seconds * 1000)
 
     def record_reply(self, peer: str, kind: str, entries: int, seconds: float) -> None:

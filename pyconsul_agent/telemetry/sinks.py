@@ -26,11 +26,11 @@ class StreamSink:
             self._stream.write(text)
             self._stream.flush()
         except UnicodeEncodeError:
-            self._ascii(text)
+            self._write_ascii(text)
         except (OSError, ValueError):
             self.lost += 1
 
-    def _ascii(self, text: str) -> None:
+    def _write_ascii(self, text: str) -> None:
         """Write escaped ASCII, for a console that cannot encode the text or for lone surrogates from invalid UTF-8."""
         try:
             self._stream.write(text.encode("ascii", "backslashreplace").decode("ascii"))
@@ -74,7 +74,7 @@ class FileSink:
             with contextlib.suppress(OSError):
                 if self._is_moved():
                     self._open()
-                elif self._is_due(len(data)):
+                elif self._is_rotation_due(len(data)):
                     self._rotate()
         try:
             os.write(self._descriptor, data)
@@ -105,7 +105,7 @@ class FileSink:
             return True
         return (found.st_dev, found.st_ino) != self._file
 
-    def _is_due(self, more: int) -> bool:
+    def _is_rotation_due(self, more: int) -> bool:
         if self._bytes_max > 0 and self._size and self._size + more > self._bytes_max:
             return True
         return 0 < self._age_ns_max <= self._wall_ns() - self._opened_ns

@@ -46,13 +46,13 @@ def dogstatsd_line(tags: Sequence[str], hostname: str) -> Render:
             name = name.replace(f".{hostname}.", ".", 1)
             every.append(f"host:{hostname}")
         every += [f"{label}:{text}" for label, text in key[1]]
-        marked = "|#" + ",".join(_one_line(tag) for tag in every) if every else ""
-        return f"{_sanitize_name(name)}:{_decimal(value)}|{kind}{marked}\n".encode("utf-8", "replace")
+        marked = "|#" + ",".join(_sanitize_tag(tag) for tag in every) if every else ""
+        return f"{_sanitize_name(name)}:{_format_decimal(value)}|{kind}{marked}\n".encode("utf-8", "replace")
 
     return render
 
 
-def _decimal(value: float) -> str:
+def _format_decimal(value: float) -> str:
     """Format a value with all its digits and no exponent."""
     text = repr(float(value))
     if "e" not in text:
@@ -66,7 +66,7 @@ def _sanitize_name(name: str) -> str:
     return "".join("_" if c in ": \n\r|" else c for c in name)
 
 
-def _one_line(text: str) -> str:
+def _sanitize_tag(text: str) -> str:
     return "".join("_" if c in ",|#\n\r" else c for c in text)
 
 
@@ -102,7 +102,7 @@ class StatsdSink:
                 self._log.warn("cannot send metrics", to=f"{self._host}:{self._port}", error=str(error))
             await sleep(RECONNECT_S)
 
-    async def _address(self) -> str:
+    async def _resolve_address(self) -> str:
         """Return the first address of the sink's host. Raises NetError."""
         addresses = await self._resolver.resolve(self._host)
         if not addresses:
@@ -110,7 +110,7 @@ class StatsdSink:
         return addresses[0]
 
     async def _send_over_udp(self) -> None:
-        address = await self._address()
+        address = await self._resolve_address()
         while True:
             local = "::" if ":" in address else "0.0.0.0"  # noqa: S104 - the socket is only used for sending
             socket = await self._net.datagrams(lambda data, from_: None, local, 0)
@@ -129,13 +129,13 @@ class StatsdSink:
                     socket.send(packet, (address, self._port))
             try:
                 async with timeout(LOOKUP_TIMEOUT_S):
-                    now = await self._address()
+                    now = await self._resolve_address()
             except (NetError, TimeoutError) as error:
                 self._log.debug("cannot resolve the address of the metrics sink", host=self._host, error=str(error))
         return now
 
     async def _send_over_tcp(self) -> None:
-        address = await self._address()
+        address = await self._resolve_address()
         _, writer = await open_stream(self._net, address, self._port, timeout_s=CONNECT_TIMEOUT_S)
         try:
             while True:
