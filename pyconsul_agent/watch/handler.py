@@ -96,13 +96,13 @@ def _http(config: Any) -> HTTP:
     return HTTP(
         url=path,
         method=str(given.get("method") or "POST"),
-        headers=tuple(_headers(given.get("header") or {})),
+        headers=tuple(_parse_headers(given.get("header") or {})),
         timeout_s=timeout_s,
         skip_verify=given.get("tls_skip_verify") is True,
     )
 
 
-def _headers(value: Any) -> Sequence[tuple[str, str]]:
+def _parse_headers(value: Any) -> Sequence[tuple[str, str]]:
     if isinstance(value, list) and len(value) == 1:
         value = value[0]
     if not isinstance(value, Mapping):

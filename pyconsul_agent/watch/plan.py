@@ -134,7 +134,7 @@ def _event_index(identity: str) -> int:
 # --- from parameters -----------------------------------------------------------------------------------------------
 
 
-class _Parameters:
+class _ParameterReader:
     """Consumes a definition's values by type. Any keys left at the end are unknown."""
 
     def __init__(self, definition: Mapping[str, Any]) -> None:
@@ -166,7 +166,7 @@ class _Parameters:
 
 def parse(definition: Mapping[str, Any], *, exempt: Sequence[str] = ()) -> Plan:
     """Parse a definition into a plan, leaving the keys in `exempt` to the handler's parser. Raises BadWatch."""
-    given = _Parameters({key: value for key, value in definition.items() if key.lower() not in exempt})
+    given = _ParameterReader({key: value for key, value in definition.items() if key.lower() not in exempt})
     datacenter, token, kind = given.text("datacenter"), given.text("token"), given.text("type")
     given.left.pop("handler_type", None)
     if not kind:
@@ -179,7 +179,7 @@ def parse(definition: Mapping[str, Any], *, exempt: Sequence[str] = ()) -> Plan:
     # The stale setting means nothing for events, which every agent keeps itself.
     if kind != "event" and given.flag("stale"):
         query["stale"] = ""
-    path = _READERS[kind](given, query)
+    path = _PATH_BUILDERS[kind](given, query)
     if given.left:
         raise BadWatch(f"Invalid parameters: [{' '.join(sorted(given.left))}]")
     return Plan(kind, path, query, token)
@@ -188,14 +188,14 @@ def parse(definition: Mapping[str, Any], *, exempt: Sequence[str] = ()) -> Plan:
 Query = dict[str, str | Sequence[str]]
 
 
-def _key_path(given: _Parameters, query: Query) -> str:
+def _key_path(given: _ParameterReader, query: Query) -> str:
     key = given.text("key")
     if not key:
         raise BadWatch("Must specify a single key to watch")
     return f"/v1/kv/{key}"
 
 
-def _keyprefix_path(given: _Parameters, query: Query) -> str:
+def _keyprefix_path(given: _ParameterReader, query: Query) -> str:
     prefix = given.text("prefix")
     if not prefix:
         raise BadWatch("Must specify a single prefix to watch")
@@ -203,17 +203,17 @@ def _keyprefix_path(given: _Parameters, query: Query) -> str:
     return f"/v1/kv/{prefix}"
 
 
-def _services_path(given: _Parameters, query: Query) -> str:
-    _filter(given, query)
+def _services_path(given: _ParameterReader, query: Query) -> str:
+    _add_filter(given, query)
     return "/v1/catalog/services"
 
 
-def _nodes_path(given: _Parameters, query: Query) -> str:
-    _filter(given, query)
+def _nodes_path(given: _ParameterReader, query: Query) -> str:
+    _add_filter(given, query)
     return "/v1/catalog/nodes"
 
 
-def _service_path(given: _Parameters, query: Query) -> str:
+def _service_path(given: _ParameterReader, query: Query) -> str:
     service = given.text("service")
     if not service:
         raise BadWatch("Must specify a single service to watch")
@@ -221,30 +221,30 @@ def _service_path(given: _Parameters, query: Query) -> str:
         query["tag"] = tags
     if given.flag("passingonly"):
         query["passing"] = "1"
-    _filter(given, query)
+    _add_filter(given, query)
     return f"/v1/health/service/{service}"
 
 
-def _checks_path(given: _Parameters, query: Query) -> str:
+def _checks_path(given: _ParameterReader, query: Query) -> str:
     service, state = given.text("service"), given.text("state")
     if service and state:
         raise BadWatch("Cannot specify service and state")
-    _filter(given, query)
+    _add_filter(given, query)
     return f"/v1/health/checks/{service}" if service else f"/v1/health/state/{state or 'any'}"
 
 
-def _event_path(given: _Parameters, query: Query) -> str:
+def _event_path(given: _ParameterReader, query: Query) -> str:
     if name := given.text("name"):
         query["name"] = name
     return "/v1/event/list"
 
 
-def _filter(given: _Parameters, query: Query) -> None:
+def _add_filter(given: _ParameterReader, query: Query) -> None:
     if expression := given.text("filter"):
         query["filter"] = expression
 
 
-_READERS = {
+_PATH_BUILDERS = {
     "key": _key_path,
     "keyprefix": _keyprefix_path,
     "services": _services_path,

@@ -12,7 +12,7 @@ from typing import Any
 Object = dict[str, Any]
 
 
-def _pick(source: Mapping[str, Any], *fields: tuple[str, Any]) -> Object:
+def _pick_fields(source: Mapping[str, Any], *fields: tuple[str, Any]) -> Object:
     """Return the named keys in order. A missing key gets its zero value; with `...`, an empty one is omitted."""
     picked: Object = {}
     for name, zero in fields:
@@ -25,13 +25,13 @@ def _pick(source: Mapping[str, Any], *fields: tuple[str, Any]) -> Object:
     return picked
 
 
-def _sorted(value: Mapping[str, Any] | None) -> Object | None:
+def _sorted_map(value: Mapping[str, Any] | None) -> Object | None:
     return None if value is None else dict(sorted(value.items(), key=lambda item: item[0].encode()))
 
 
 def reshape_pair(source: Mapping[str, Any]) -> Object:
     """Reshape a KV pair."""
-    return _pick(
+    return _pick_fields(
         source,
         ("Key", ""),
         ("CreateIndex", 0),
@@ -45,7 +45,7 @@ def reshape_pair(source: Mapping[str, Any]) -> Object:
 
 def reshape_node(source: Mapping[str, Any]) -> Object:
     """Reshape a catalog node."""
-    picked = _pick(
+    picked = _pick_fields(
         source,
         ("ID", ""),
         ("Node", ""),
@@ -57,11 +57,11 @@ def reshape_node(source: Mapping[str, Any]) -> Object:
         ("ModifyIndex", 0),
         ("Locality", ...),
     )
-    return {**picked, "TaggedAddresses": _sorted(picked["TaggedAddresses"]), "Meta": _sorted(picked["Meta"])}
+    return {**picked, "TaggedAddresses": _sorted_map(picked["TaggedAddresses"]), "Meta": _sorted_map(picked["Meta"])}
 
 
 def _proxy(source: Mapping[str, Any]) -> Object:
-    picked = _pick(
+    picked = _pick_fields(
         source,
         ("DestinationServiceName", ...),
         ("DestinationServiceID", ...),
@@ -78,7 +78,7 @@ def _proxy(source: Mapping[str, Any]) -> Object:
 
 def reshape_service(source: Mapping[str, Any]) -> Object:
     """Reshape a service instance."""
-    picked = _pick(
+    picked = _pick_fields(
         source,
         ("Kind", ...),
         ("ID", ""),
@@ -96,9 +96,9 @@ def reshape_service(source: Mapping[str, Any]) -> Object:
         ("Ports", ...),
         ("Locality", ...),
     )
-    picked["Meta"] = _sorted(picked["Meta"])
+    picked["Meta"] = _sorted_map(picked["Meta"])
     if "TaggedAddresses" in picked:
-        picked["TaggedAddresses"] = _sorted(picked["TaggedAddresses"])
+        picked["TaggedAddresses"] = _sorted_map(picked["TaggedAddresses"])
     if source.get("Proxy") is not None:
         picked["Proxy"] = _proxy(source["Proxy"])
     if source.get("Connect") is not None:
@@ -109,7 +109,7 @@ def reshape_service(source: Mapping[str, Any]) -> Object:
 def check(source: Mapping[str, Any]) -> Object:
     """Reshape a health check."""
     definition = source.get("Definition") or {}
-    picked = _pick(
+    picked = _pick_fields(
         source,
         ("Node", ""),
         ("CheckID", ""),
@@ -122,7 +122,7 @@ def check(source: Mapping[str, Any]) -> Object:
         ("ServiceTags", None),
         ("Type", ""),
     )
-    picked["Definition"] = _pick(
+    picked["Definition"] = _pick_fields(
         definition,
         ("Interval", "0s"),
         ("Timeout", "0s"),
@@ -137,7 +137,7 @@ def check(source: Mapping[str, Any]) -> Object:
         ("GRPC", ""),
         ("GRPCUseTLS", False),
     )
-    return {**picked, **_pick(source, ("CreateIndex", 0), ("ModifyIndex", 0))}
+    return {**picked, **_pick_fields(source, ("CreateIndex", 0), ("ModifyIndex", 0))}
 
 
 def reshape_entry(source: Mapping[str, Any]) -> Object:
@@ -151,7 +151,7 @@ def reshape_entry(source: Mapping[str, Any]) -> Object:
 
 def reshape_event(source: Mapping[str, Any]) -> Object:
     """Reshape a user event."""
-    return _pick(
+    return _pick_fields(
         source,
         ("ID", ""),
         ("Name", ""),
@@ -174,7 +174,7 @@ def _for_each_item(shape: Callable[[Mapping[str, Any]], Object]) -> Callable[[An
 SHAPES: dict[str, Callable[[Any], Any]] = {
     "key": lambda value: reshape_pair(value[0]) if value else None,
     "keyprefix": _for_each_item(reshape_pair),
-    "services": lambda value: _sorted(value or {}),
+    "services": lambda value: _sorted_map(value or {}),
     "nodes": _for_each_item(reshape_node),
     "service": _for_each_item(reshape_entry),
     "checks": _for_each_item(check),
