@@ -74,11 +74,11 @@ def encrypt_archive(
     from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PublicKey
     from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-    wrapped_key = _suite().encrypt(file_key, X25519PublicKey.from_public_bytes(public_key), info=FORMAT_2)
-    header = FORMAT_2 + _id_of(public_key) + wrapped_key
+    wrapped_key = _hpke_suite().encrypt(file_key, X25519PublicKey.from_public_bytes(public_key), info=FORMAT_2)
+    header = FORMAT_2 + _key_id(public_key) + wrapped_key
     cipher, checksum = AESGCM(file_key), hashlib.sha256(header)
     yield header
-    for number, block in enumerate(_blocks(archive, itertools.repeat(BLOCK_BYTES))):
+    for number, block in enumerate(_split_blocks(archive, itertools.repeat(BLOCK_BYTES))):
         nonce = token_bytes(NONCE_BYTES)
         sealed = nonce + cipher.encrypt(nonce, block, header + number.to_bytes(8))
         checksum.update(sealed)
@@ -88,7 +88,7 @@ def encrypt_archive(
 
 def decrypt_backup(backup: Iterable[bytes], keys: Sequence[bytes]) -> Iterator[bytes]:
     """Decrypt a backup that starts with MAGIC and yield its archive. Raises DecodeError with the cause and the fix."""
-    return _decrypt(backup, lambda header: _file_key(header, keys))
+    return _decrypt(backup, lambda header: _unwrap_file_key(header, keys))
 
 
 def decrypt_with_file_key(backup: Iterable[bytes], file_key: bytes) -> Iterator[bytes]:
@@ -115,7 +115,7 @@ def _decrypt(backup: Iterable[bytes], file_key_of: Callable[[bytes], bytes]) -> 
     from cryptography.exceptions import InvalidTag
     from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-    pieces = _blocks(backup, itertools.chain([len(FORMAT_2)], itertools.repeat(BLOCK_BYTES)))
+    pieces = _split_blocks(backup, itertools.chain([len(FORMAT_2)], itertools.repeat(BLOCK_BYTES)))
     first_line = next(pieces)
     if first_line not in HEADER_BYTES:
         if first_line.startswith(MAGIC) and first_line[len(MAGIC) :].strip().isdigit() and first_line.endswith(b"\n"):
@@ -125,7 +125,9 @@ def _decrypt(backup: Iterable[bytes], file_key_of: Callable[[bytes], bytes]) -> 
     if first_line == FORMAT_2:
         pieces = without_checksum(pieces)
     header_bytes = HEADER_BYTES[first_line]
-    blocks = _blocks(pieces, itertools.chain([header_bytes], itertools.repeat(NONCE_BYTES + BLOCK_BYTES + TAG_BYTES)))
+    blocks = _split_blocks(
+        pieces, itertools.chain([header_bytes], itertools.repeat(NONCE_BYTES + BLOCK_BYTES + TAG_BYTES))
+    )
     if len(header := next(blocks)) < header_bytes:
         raise DecodeError(DAMAGED)
     try:
@@ -136,18 +138,18 @@ def _decrypt(backup: Iterable[bytes], file_key_of: Callable[[bytes], bytes]) -> 
         raise DecodeError(DAMAGED) from None
 
 
-def _file_key(header: bytes, keys: Sequence[bytes]) -> bytes:
+def _unwrap_file_key(header: bytes, keys: Sequence[bytes]) -> bytes:
     if not keys:
         raise DecodeError(f"the file is an encrypted backup: pass its cluster's {KEY_FILE} with -backup-key-file")
     for key in keys:
-        if header.startswith(FORMAT_1 + _id_of(key)):
+        if header.startswith(FORMAT_1 + _key_id(key)):
             return key
-        if header.startswith(FORMAT_2 + _id_of(public_key_of(key))):
-            return _suite().decrypt(header[WRAPPED_KEY_AT:], _private_key(key), info=FORMAT_2)
+        if header.startswith(FORMAT_2 + _key_id(public_key_of(key))):
+            return _hpke_suite().decrypt(header[WRAPPED_KEY_AT:], _private_key(key), info=FORMAT_2)
     raise DecodeError(f"the backup was saved with another key: pass the {KEY_FILE} that its cluster used at that time")
 
 
-def _suite() -> Suite:
+def _hpke_suite() -> Suite:
     from cryptography.hazmat.primitives import hpke
 
     return hpke.Suite(hpke.KEM.X25519, hpke.KDF.HKDF_SHA256, hpke.AEAD.AES_256_GCM)
@@ -161,11 +163,11 @@ def _private_key(key: bytes) -> X25519PrivateKey:
     return X25519PrivateKey.from_private_bytes(HKDF(SHA256(), KEY_BYTES, salt=None, info=FORMAT_2).derive(key))
 
 
-def _id_of(key: bytes) -> bytes:
+def _key_id(key: bytes) -> bytes:
     return hashlib.sha256(key).digest()[:KEY_ID_BYTES]
 
 
-def _blocks(pieces: Iterable[bytes], sizes: Iterator[int]) -> Iterator[bytes]:
+def _split_blocks(pieces: Iterable[bytes], sizes: Iterator[int]) -> Iterator[bytes]:
     """Yield blocks of these sizes, and a last one that is shorter and may be empty."""
     buffer, size = bytearray(), next(sizes)
     for piece in pieces:

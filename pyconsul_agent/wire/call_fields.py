@@ -9,15 +9,15 @@ from pyconsul_agent.wire.msgpack import TEXT_ERRORS
 
 FIELDS_MAX = 256
 """The maximum number of fields accepted. No valid request has this many."""
-_RAW = frozenset((*range(0xA0, 0xC0), 0xC4, 0xC5, 0xC6, 0xD9, 0xDA, 0xDB))
+_STRING_MARKERS = frozenset((*range(0xA0, 0xC0), 0xC4, 0xC5, 0xC6, 0xD9, 0xDA, 0xDB))
 
 
 def token_and_datacenter(body: bytes) -> tuple[str, str]:
     """Return the request's token and datacenter, each empty if absent. Raises DecodeError."""
     try:
-        values = _Values(body)
-        if body[0] in _RAW:  # one raw string containing the kind and then the map (see `wire.config_entry`)
-            values = _Values(values.raw())
+        values = _StringReader(body)
+        if body[0] in _STRING_MARKERS:  # one raw string containing the kind and then the map (see `wire.config_entry`)
+            values = _StringReader(values.raw())
             values.raw()
         count = values.unpacker.read_map_header()
         if count > FIELDS_MAX:
@@ -33,7 +33,7 @@ def token_and_datacenter(body: bytes) -> tuple[str, str]:
     return found[b"Token"].decode("utf-8", TEXT_ERRORS), found[b"Datacenter"].decode("utf-8", TEXT_ERRORS)
 
 
-class _Values:
+class _StringReader:
     """A msgpack reader that returns strings and skips all other values."""
 
     def __init__(self, data: bytes) -> None:
@@ -43,7 +43,7 @@ class _Values:
 
     def raw(self) -> bytes:
         """Return the next value if it is a string. Otherwise skip it and return empty bytes."""
-        if self._data[self.unpacker.tell()] in _RAW:
+        if self._data[self.unpacker.tell()] in _STRING_MARKERS:
             return bytes(self.unpacker.unpack())
         self.unpacker.skip()
         return b""

@@ -35,7 +35,7 @@ NOT_FOR_JOIN = "join does not accept provider=: cloud auto-join works only in re
 
 compat: Consul looks such an address up in DNS, including its secrets.
 """
-_WORD = patterns.pattern(r'(?s)=|"(?:[^"\\]|\\.)*+(?:"|\\?\Z)|[^ =]+')
+_TOKEN_PATTERN = patterns.pattern(r'(?s)=|"(?:[^"\\]|\\.)*+(?:"|\\?\Z)|[^ =]+')
 
 
 def is_cloud(address: str) -> bool:
@@ -59,7 +59,7 @@ def join_address_problem(address: str) -> str | None:
 
 def tokenize(text: str) -> list[str]:
     """Split the text into keys, equals signs and values, keeping quotes. As in go-discover, only spaces separate."""
-    return [word for word in map(str.strip, _WORD.findall(text)) if word]
+    return [word for word in map(str.strip, _TOKEN_PATTERN.findall(text)) if word]
 
 
 def without_secrets(address: str) -> str:

@@ -46,16 +46,16 @@ class _StructKey(dict[Any, Any]):
         return hash(repr(self))
 
 
-def _pairs(pairs: Iterable[tuple[Any, Any]]) -> dict[Any, Any]:
+def _map_from_pairs(pairs: Iterable[tuple[Any, Any]]) -> dict[Any, Any]:
     return {_StructKey(key) if type(key) is dict else key: item for key, item in pairs}
 
 
-def _values(data: Any) -> Iterator[Any]:
+def _unpack_values(data: Any) -> Iterator[Any]:
     """Yield the msgpack values inside a raw string. Nested raw strings remain bytes."""
     if type(data) is not bytes:
         raise DecodeError(f"cannot decode {type(data).__name__} as an encoded value")
     unpacker = msgpack.Unpacker(
-        raw=True, strict_map_key=False, object_pairs_hook=_pairs, max_buffer_size=max(1, len(data))
+        raw=True, strict_map_key=False, object_pairs_hook=_map_from_pairs, max_buffer_size=max(1, len(data))
     )
     unpacker.feed(data)
     try:
@@ -98,7 +98,7 @@ def build_entry(kind: str, value: Any) -> ConfigEntry | None:
 # --- one map in a string ----------------------------------------------------------------------------------------
 
 
-def _wrapped(form: type) -> tuple[Convert, Convert]:
+def _wrapped_codec(form: type) -> tuple[Convert, Convert]:
     def to_plain(value: Any) -> bytes:
         return pack(plain_fields(value))
 
@@ -111,14 +111,14 @@ def _wrapped(form: type) -> tuple[Convert, Convert]:
 # --- services as keys -------------------------------------------------------------------------------------------
 
 
-def _plain_bound(value: Any) -> dict[str, Any]:
+def _encode_bound_gateway(value: Any) -> dict[str, Any]:
     fields = plain_fields(value)
     if value.services is not None:
         fields["Services"] = {_StructKey(Name=name): routes for name, routes in fields["Services"].items()}
     return fields
 
 
-def _decode_bound(value: Any) -> Any:
+def _decode_bound_gateway(value: Any) -> Any:
     if type(value) is dict and type(services := value.get(b"Services")) is dict:
         named = {
             build(ServiceName, dict(key)).name if type(key) is _StructKey else key: routes
@@ -160,12 +160,12 @@ def _decode_service_response(value: Any) -> Any:
 # --- kinds before entries ---------------------------------------------------------------------------------------
 
 
-def _plain_request(value: ConfigEntryRequest) -> bytes:
+def _encode_request(value: ConfigEntryRequest) -> bytes:
     return pack("" if value.entry is None else entry_kind(value.entry)) + pack(plain_fields(value))
 
 
 def _decode_request(data: Any) -> ConfigEntryRequest:
-    values = _values(data)
+    values = _unpack_values(data)
     kind = build(str, _next_value(values))
     fields = _next_map(values)
     entry = build_entry(kind, fields.pop(b"Entry", None))
@@ -175,13 +175,13 @@ def _decode_request(data: Any) -> ConfigEntryRequest:
 
 def open_request(data: Any) -> tuple[str, dict[bytes, Any]]:
     """Return the kind and the unpacked entry of a `ConfigEntryRequest`. Raises DecodeError."""
-    values = _values(data)
+    values = _unpack_values(data)
     kind = build(str, _next_value(values))
     entry = _next_map(values).get(b"Entry") or {}
-    return kind, _next_map(_values(entry) if type(entry) is bytes else iter([entry]))
+    return kind, _next_map(_unpack_values(entry) if type(entry) is bytes else iter([entry]))
 
 
-def _plain_response(value: ConfigEntryResponse) -> bytes:
+def _encode_response(value: ConfigEntryResponse) -> bytes:
     fields = plain_fields(value)
     del fields["Entry"]
     if value.entry is None:
@@ -190,19 +190,19 @@ def _plain_response(value: ConfigEntryResponse) -> bytes:
 
 
 def _decode_response(data: Any) -> ConfigEntryResponse:
-    values = _values(data)
+    values = _unpack_values(data)
     kind = build(str, _next_value(values))
     entry = build_entry(kind, _next_value(values)) if kind else None
     response: ConfigEntryResponse = fields_builder(ConfigEntryResponse)(_next_map(values))
     return replace(response, entry=entry)
 
 
-def _plain_indexed(value: IndexedConfigEntries) -> bytes:
+def _encode_indexed_entries(value: IndexedConfigEntries) -> bytes:
     return pack(len(value.entries or ())) + pack(value.kind) + pack(plain_fields(value))
 
 
-def _decode_indexed(data: Any) -> IndexedConfigEntries:
-    values = _values(data)
+def _decode_indexed_entries(data: Any) -> IndexedConfigEntries:
+    values = _unpack_values(data)
     _next_count(values)
     kind = build(str, _next_value(values))
     fields = _next_map(values)
@@ -214,7 +214,7 @@ def _decode_indexed(data: Any) -> IndexedConfigEntries:
     return replace(reply, entries=entries)
 
 
-def _plain_generic(value: IndexedGenericConfigEntries) -> bytes:
+def _encode_generic_entries(value: IndexedGenericConfigEntries) -> bytes:
     fields = plain_fields(value)
     del fields["Entries"]
     entries = [entry for entry in value.entries or () if entry is not None]
@@ -222,8 +222,8 @@ def _plain_generic(value: IndexedGenericConfigEntries) -> bytes:
     return pack(len(entries)) + pairs + pack(fields)
 
 
-def _decode_generic(data: Any) -> IndexedGenericConfigEntries:
-    values = _values(data)
+def _decode_generic_entries(data: Any) -> IndexedGenericConfigEntries:
+    values = _unpack_values(data)
     entries = []
     for _ in range(_next_count(values)):
         kind = build(str, _next_value(values))
@@ -233,13 +233,13 @@ def _decode_generic(data: Any) -> IndexedGenericConfigEntries:
 
 
 FORMS: dict[str, tuple[Convert, Convert]] = {
-    "BoundAPIGatewayConfigEntry": (_plain_bound, _decode_bound),
-    "ProxyConfigEntry": _wrapped(ProxyConfigEntry),
+    "BoundAPIGatewayConfigEntry": (_encode_bound_gateway, _decode_bound_gateway),
+    "ProxyConfigEntry": _wrapped_codec(ProxyConfigEntry),
     "ServiceConfigRequest": (_plain_service_request, _decode_service_request),
     "ServiceConfigResponse": (_plain_service_response, _decode_service_response),
-    "ConfigEntryRequest": (_plain_request, _decode_request),
-    "ConfigEntryResponse": (_plain_response, _decode_response),
-    "IndexedConfigEntries": (_plain_indexed, _decode_indexed),
-    "IndexedGenericConfigEntries": (_plain_generic, _decode_generic),
+    "ConfigEntryRequest": (_encode_request, _decode_request),
+    "ConfigEntryResponse": (_encode_response, _decode_response),
+    "IndexedConfigEntries": (_encode_indexed_entries, _decode_indexed_entries),
+    "IndexedGenericConfigEntries": (_encode_generic_entries, _decode_generic_entries),
 }
 """The encoder and decoder of each struct, keyed by name because the class may not be loaded yet."""

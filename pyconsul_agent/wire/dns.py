@@ -42,15 +42,15 @@ ECS_OPTION = 8
 
 _HEADER = Struct("!6H")
 _QUESTION = Struct("!2H")
-_FIXED = Struct("!HHIH")
-_SHORT = Struct("!H")
-_OPTION = Struct("!HH")
+_RECORD_HEADER = Struct("!HHIH")
+_UINT16 = Struct("!H")
+_OPTION_HEADER = Struct("!HH")
 
 # Types whose names may be compressed when written: those of RFC 1035.
-_COMPRESSIBLE = frozenset({NS, 3, 4, CNAME, SOA, 7, 8, 9, PTR, 14, MX})
+_COMPRESSIBLE_TYPES = frozenset({NS, 3, 4, CNAME, SOA, 7, 8, 9, PTR, 14, MX})
 
 # type -> parts: a number of octets, "name" or "string". Types not named here are opaque.
-_LAYOUTS: dict[int, tuple[int | str, ...]] = {
+_RDATA_LAYOUTS: dict[int, tuple[int | str, ...]] = {
     A: (4,),
     AAAA: (16,),
     NS: ("name",),
@@ -73,10 +73,10 @@ _LAYOUTS: dict[int, tuple[int | str, ...]] = {
     36: (2, "name"),
     39: ("name",),
 }
-_STRINGS = frozenset({TXT, 99})
+_TEXT_RECORD_TYPES = frozenset({TXT, 99})
 
 _PLAIN_LABEL = patterns.pattern(rb"[A-Za-z0-9_\-]+")
-_TEXT = tuple(
+_OCTET_TEXT = tuple(
     f"\\{chr(octet)}" if chr(octet) in ".\\\"'@;() " else chr(octet) if 33 <= octet < 127 else f"\\{octet:03d}"
     for octet in range(256)
 )
@@ -91,7 +91,7 @@ _USUAL_QUERY = patterns.pattern(
 _USUAL_LABEL_MAX = 0x2C
 """The largest label length whose byte cannot be mistaken for a letter, digit, hyphen or underscore."""
 _LENGTHS_TO_DOTS = b"." * (_USUAL_LABEL_MAX + 1) + bytes(range(_USUAL_LABEL_MAX + 1, 256))
-_TO_QUESTION = _SHORT.pack(0xC000 | HEADER_BYTES)
+_QUESTION_POINTER = _UINT16.pack(0xC000 | HEADER_BYTES)
 
 
 class CannotPack(ConsulError):
@@ -196,7 +196,7 @@ def parse_usual_query(data: bytes) -> Query | None:
         if not data[11] or size[0] << 8 | size[1] != len(options):
             return None
         try:
-            edns = Edns(udp_size[0] << 8 | udp_size[1], _ecs(options) if options else None)
+            edns = Edns(udp_size[0] << 8 | udp_size[1], _find_client_subnet(options) if options else None)
         except DecodeError:
             return None
     type_, cls = _QUESTION.unpack_from(question, end + 1)
@@ -249,7 +249,7 @@ def _read_question(data: bytes, at: int) -> tuple[str, int, int, int]:
         return name, 0, 0, at
     if left == 1:
         raise DecodeError("truncated DNS question", offset=at)
-    return name, _SHORT.unpack_from(data, at)[0], 0, len(data)
+    return name, _UINT16.unpack_from(data, at)[0], 0, len(data)
 
 
 def read_name(data: bytes, at: int) -> tuple[str, int]:
@@ -272,7 +272,7 @@ def read_name(data: bytes, at: int) -> tuple[str, int]:
             labels.append(
                 label.decode("ascii")
                 if label.isalnum() or _PLAIN_LABEL.fullmatch(label)
-                else "".join([_TEXT[octet] for octet in label])
+                else "".join([_OCTET_TEXT[octet] for octet in label])
             )
             at += length + 1
             continue
@@ -294,25 +294,25 @@ def _read_records(data: bytes, at: int, count: int) -> tuple[list[Record], int]:
     while len(records) < count and at < len(data):
         name, at = read_name(data, at)
         try:
-            type_, cls, ttl, size = _FIXED.unpack_from(data, at)
+            type_, cls, ttl, size = _RECORD_HEADER.unpack_from(data, at)
         except StructError:
             raise DecodeError("truncated DNS record", offset=at) from None
-        at += _FIXED.size
+        at += _RECORD_HEADER.size
         if at + size > len(data):
             raise DecodeError("truncated DNS record", offset=at)
-        records.append(Record(name, type_, ttl, _read_data(data, at, size, type_), cls))
+        records.append(Record(name, type_, ttl, _read_rdata(data, at, size, type_), cls))
         at += size
     return records, at
 
 
-def _read_data(data: bytes, at: int, size: int, type_: int) -> tuple[bytes | str, ...]:
+def _read_rdata(data: bytes, at: int, size: int, type_: int) -> tuple[bytes | str, ...]:
     """Split a record's data into parts. Empty data is allowed for every type."""
     end = at + size
-    layout = _LAYOUTS.get(type_)
+    layout = _RDATA_LAYOUTS.get(type_)
     if size == 0:
         return ()
     if layout is None:
-        if type_ in _STRINGS:
+        if type_ in _TEXT_RECORD_TYPES:
             _check_strings(data, at, end)
         return (data[at:end],)
     parts: list[bytes | str] = []
@@ -344,31 +344,31 @@ def _parse_edns(records: list[Record]) -> Edns | None:
             continue
         raw = record.data[0] if record.data else b""
         assert isinstance(raw, bytes), "OPT is opaque"
-        found = Edns(record.cls, _ecs(raw))
+        found = Edns(record.cls, _find_client_subnet(raw))
     return found
 
 
-def _ecs(raw: bytes) -> tuple[int, int, bytes] | None:
+def _find_client_subnet(raw: bytes) -> tuple[int, int, bytes] | None:
     """Return the client subnet option with its host bits cleared, or None."""
     found: tuple[int, int, bytes] | None = None
     at = 0
     while at < len(raw):
         if at + 4 > len(raw):
             raise DecodeError("truncated EDNS option", offset=at)
-        code, size = _OPTION.unpack_from(raw, at)
+        code, size = _OPTION_HEADER.unpack_from(raw, at)
         body = raw[at + 4 : at + 4 + size]
         if len(body) < size:
             raise DecodeError("truncated EDNS option", offset=at)
         at += 4 + size
         if code == ECS_OPTION:
-            found = _subnet(body)
+            found = _parse_subnet(body)
     return found
 
 
-def _subnet(body: bytes) -> tuple[int, int, bytes]:
+def _parse_subnet(body: bytes) -> tuple[int, int, bytes]:
     if len(body) < 4:
         raise DecodeError("truncated EDNS client subnet")
-    family, source, scope = _SHORT.unpack_from(body)[0], body[2], body[3]
+    family, source, scope = _UINT16.unpack_from(body)[0], body[2], body[3]
     bits = {0: 0, 1: 32, 2: 128}.get(family)
     if bits is None or source > bits or scope > bits:
         raise DecodeError("bad client subnet")
@@ -387,7 +387,9 @@ def opt_record(edns: Edns, *, scope: int = 0) -> Record:
     data = b""
     if edns.ecs is not None:
         family, source, address = edns.ecs
-        data = _OPTION.pack(ECS_OPTION, 4 + len(address)) + _SHORT.pack(family) + bytes((source, scope)) + address
+        data = (
+            _OPTION_HEADER.pack(ECS_OPTION, 4 + len(address)) + _UINT16.pack(family) + bytes((source, scope)) + address
+        )
     return Record(".", OPT, 0, (data,) if data else (), edns.udp_size)
 
 
@@ -419,7 +421,7 @@ def pack(message: Message, *, compress: bool = True) -> bytes:
     for section in (message.answers, message.authority, message.additional):
         for name, type_, ttl, data, cls in section:
             _write_name(out, name, known, point=True)
-            _write_body(out, type_, cls, ttl, data, known)
+            _write_record_body(out, type_, cls, ttl, data, known)
     return bytes(out)
 
 
@@ -431,29 +433,29 @@ def pack_reply(
     known: dict[str, int] | None = None
     for name, type_, ttl, data, cls in (*answers, *authority, *additional):
         if name == query.name:
-            out += _TO_QUESTION
+            out += _QUESTION_POINTER
         elif name == ".":
             out.append(0)
         elif known is not None and name in known:
-            out += _SHORT.pack(0xC000 | known[name])
+            out += _UINT16.pack(0xC000 | known[name])
         else:
-            known = known or _suffixes(query)
+            known = known or _compression_table(query)
             _write_name(out, name, known, point=True)
         content = data[0] if data else b""
         if len(data) <= 1 and isinstance(content, bytes) and len(content) <= 0xFFFF:
-            out += _FIXED.pack(type_, cls, ttl & 0xFFFFFFFF, len(content)) + content
+            out += _RECORD_HEADER.pack(type_, cls, ttl & 0xFFFFFFFF, len(content)) + content
         else:
-            known = known or _suffixes(query)
-            _write_body(out, type_, cls, ttl, data, known)
+            known = known or _compression_table(query)
+            _write_record_body(out, type_, cls, ttl, data, known)
     return bytes(out)
 
 
 def owned_record(type_: int, ttl: int, content: bytes, cls: int = IN) -> bytes:
     """Encode a record whose owner is a pointer to the question's name."""
-    return _TO_QUESTION + _FIXED.pack(type_, cls, ttl & 0xFFFFFFFF, len(content)) + content
+    return _QUESTION_POINTER + _RECORD_HEADER.pack(type_, cls, ttl & 0xFFFFFFFF, len(content)) + content
 
 
-def _suffixes(query: Query) -> dict[str, int]:
+def _compression_table(query: Query) -> dict[str, int]:
     """Return the compression table that `_write_name` would have built for a fast-path question."""
     known, name, at = {}, query.name or ".", 0
     while length := query.question[at]:
@@ -462,21 +464,21 @@ def _suffixes(query: Query) -> dict[str, int]:
     return known
 
 
-def _write_body(
+def _write_record_body(
     out: bytearray, type_: int, cls: int, ttl: int, data: Sequence[bytes | str], known: dict[str, int] | None
 ) -> None:
     """Write the part of a record that follows its owner's name."""
-    start = len(out) + _FIXED.size
-    out += _FIXED.pack(type_, cls, ttl & 0xFFFFFFFF, 0)
+    start = len(out) + _RECORD_HEADER.size
+    out += _RECORD_HEADER.pack(type_, cls, ttl & 0xFFFFFFFF, 0)
     for part in data:
         if isinstance(part, bytes):
             out += part
         else:
-            _write_name(out, part, known, point=type_ in _COMPRESSIBLE)
+            _write_name(out, part, known, point=type_ in _COMPRESSIBLE_TYPES)
     size = len(out) - start
     if size > 0xFFFF:
         raise CannotPack("DNS record exceeds 65535 octets")
-    out[start - 2 : start] = _SHORT.pack(size)
+    out[start - 2 : start] = _UINT16.pack(size)
 
 
 def _write_name(out: bytearray, name: str, known: dict[str, int] | None, *, point: bool) -> None:
@@ -497,7 +499,7 @@ def _write_name(out: bytearray, name: str, known: dict[str, int] | None, *, poin
                 if len(out) < POINTER_LIMIT:
                     known[rest] = len(out)
             elif point:
-                out += _SHORT.pack(0xC000 | at)
+                out += _UINT16.pack(0xC000 | at)
                 return
             else:  # the shorter suffixes were recorded with this one
                 out += _packed_labels(rest)

@@ -38,7 +38,7 @@ class _Trimmer:
         self.message = message
         self.compress = compress
         self._glue = _first_by_owner(message.additional)
-        self._opt = [record for record in message.additional if record.type == OPT]
+        self._opt_records = [record for record in message.additional if record.type == OPT]
 
     def size(self) -> Steps[int]:
         size = len(pack(self.message, compress=self.compress))
@@ -62,19 +62,19 @@ class _Trimmer:
         while len(self.message.answers) > 1 and (yield from self.size()) > limit:
             self.message.authority = []
             if (yield from self.size()) - aim > SEARCH_ABOVE:
-                self.keep((yield from self._search(aim)))
+                self.keep((yield from self._bisect_answers(aim)))
             else:
                 self.keep(self.message.answers[:-1])
 
     def restore_opt(self, limit: int) -> Steps[None]:
         """Restore the OPT record if it was dropped, and drop answers until the message fits in `limit` octets."""
         message = self.message
-        while self._opt and self._opt[-1] not in message.additional:
-            message.additional = [*message.additional, *self._opt]
+        while self._opt_records and self._opt_records[-1] not in message.additional:
+            message.additional = [*message.additional, *self._opt_records]
             if len(message.answers) > 1 and (yield from self.size()) > limit:
                 self.keep(message.answers[:-1])
 
-    def _search(self, aim: int) -> Steps[list[Record]]:
+    def _bisect_answers(self, aim: int) -> Steps[list[Record]]:
         answers = self.message.answers
         low, high = 0, len(answers) + 1
         while high - low > 1:

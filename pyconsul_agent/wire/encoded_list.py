@@ -38,10 +38,10 @@ class EncodedList:
         runs: dict[Hashable, tuple[Rows, bytes]] = {}
         batch: list[bytes] = []
         size = yielded = 0
-        for run, data in self._split(tuple(rows)):
+        for run, data in self._split_into_runs(tuple(rows)):
             size += len(data)
             if size <= self._bytes_max:
-                runs[_identity(run[0])] = run, data
+                runs[_run_key(run[0])] = run, data
             batch.append(data)
             if size - yielded >= BATCH_BYTES:
                 yield batch
@@ -50,7 +50,7 @@ class EncodedList:
         if batch:
             yield batch
 
-    def _split(self, rows: Rows) -> Iterator[tuple[Rows, bytes]]:
+    def _split_into_runs(self, rows: Rows) -> Iterator[tuple[Rows, bytes]]:
         start = 0
         while start < len(rows):
             run = self._known_run(rows, start)
@@ -64,14 +64,14 @@ class EncodedList:
             start += len(run[0])
 
     def _known_run(self, rows: Rows, start: int) -> tuple[Rows, bytes] | None:
-        known = self._runs.get(_identity(rows[start]))
+        known = self._runs.get(_run_key(rows[start]))
         if known is None:
             return None
         run = rows[start : start + len(known[0])]
         return (run, known[1]) if run == known[0] else None
 
 
-def _identity(row: object) -> Hashable:
+def _run_key(row: object) -> Hashable:
     """Return where to look for a run that starts with this row. Queries create joined rows anew each time."""
     if isinstance(row, CheckServiceNode):
         return id(row.service)

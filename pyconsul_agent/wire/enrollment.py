@@ -69,7 +69,7 @@ def encode_identity(identity: Identity) -> tuple[bytes, bytes]:
     fields["Grant"].pop("Voucher", None)
     for name in NEWER_TRUST_FIELDS:
         trust.pop(name, None)
-    return _pretty(fields), _pretty(terms) if identity.grant.trust.takeover.began else b""
+    return _pretty_json(fields), _pretty_json(terms) if identity.grant.trust.takeover.began else b""
 
 
 def encode_extras(grant: Grant) -> bytes:
@@ -78,7 +78,7 @@ def encode_extras(grant: Grant) -> bytes:
     later = {name: trust[name] for name in NEWER_TRUST_FIELDS if name in trust}
     if not later and not grant.voucher:
         return b""
-    return _pretty({"Generation": grant.trust.generation, "Voucher": grant.voucher, "Trust": later})
+    return _pretty_json({"Generation": grant.trust.generation, "Voucher": grant.voucher, "Trust": later})
 
 
 def decode_identity(data: bytes, terms: bytes = b"", extras: bytes = b"") -> Identity:
@@ -107,5 +107,5 @@ def _check_format(what: str, fields: Any) -> None:
         raise NewerFormat(what, found)
 
 
-def _pretty(fields: Any) -> bytes:
+def _pretty_json(fields: Any) -> bytes:
     return (json.dumps(fields, indent=4) + "\n").encode()

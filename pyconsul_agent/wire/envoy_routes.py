@@ -30,7 +30,7 @@ HEADER_BYTES_MAX = 16384
 QUERY_NAME_BYTES_MAX = 1024
 STATUS_CODES = range(100, 600)
 _HEADER_NAME = patterns.pattern(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+")
-_CONTROL = patterns.pattern(r"[\x00\r\n]")
+_CONTROL_CHARACTER = patterns.pattern(r"[\x00\r\n]")
 
 
 def route_problems(route: HTTPRouteConfigEntry) -> Iterator[str]:
@@ -43,7 +43,7 @@ def route_problems(route: HTTPRouteConfigEntry) -> Iterator[str]:
 def host_problems(route: HTTPRouteConfigEntry) -> Iterator[str]:
     """Yield each reason why Envoy would reject the host names of a route."""
     for host in route.hostnames or ():
-        if _CONTROL.search(host):
+        if _CONTROL_CHARACTER.search(host):
             yield f"host {quote(host)} must be a valid DNS hostname"
 
 
@@ -61,10 +61,10 @@ def rule_problems(rule: HTTPRouteRule) -> Iterator[str]:
 def match_problems(match: HTTPMatch) -> Iterator[str]:
     """Yield each reason why Envoy would reject a match."""
     for header in match.headers or ():
-        if _CONTROL.search(header.name):
+        if _CONTROL_CHARACTER.search(header.name):
             yield f"{quote(header.name)} is not a valid header name"
     for parameter in match.query or ():
-        if _size(parameter.name) > QUERY_NAME_BYTES_MAX:
+        if _utf8_length(parameter.name) > QUERY_NAME_BYTES_MAX:
             yield f"the name of a query parameter is longer than {QUERY_NAME_BYTES_MAX} bytes"
     conditions: list[HTTPPathMatch | HTTPHeaderMatch | HTTPQueryMatch] = [match.path]
     conditions += [*(match.headers or ()), *(match.query or ())]
@@ -81,7 +81,7 @@ def _filter_problems(owner: HTTPRouteRule | HTTPService) -> Iterator[str]:
     for changes in (*(owner.filters.headers or ()), *(owner.response_filters.headers or ())):
         yield from _header_problems(changes)
     rewrite = owner.filters.url_rewrite
-    if rewrite is not None and _CONTROL.search(rewrite.path):
+    if rewrite is not None and _CONTROL_CHARACTER.search(rewrite.path):
         yield f"URLRewrite, {quote(rewrite.path)} is not a valid path"
     yield from _retries_and_timeouts(owner.filters)
 
@@ -94,7 +94,7 @@ def _header_problems(changes: HTTPHeaderFilter) -> Iterator[str]:
         elif not _HEADER_NAME.fullmatch(name) or len(name) > HEADER_BYTES_MAX:
             yield f"Headers, {quote(name)} is not a valid header name"
     for name, value in values:
-        if _CONTROL.search(value) or _size(value) > HEADER_BYTES_MAX:
+        if _CONTROL_CHARACTER.search(value) or _utf8_length(value) > HEADER_BYTES_MAX:
             yield f"Headers, the value of {quote(name)} must be one line of at most {HEADER_BYTES_MAX} bytes"
 
 
@@ -113,5 +113,5 @@ def _retries_and_timeouts(filters: HTTPFilters) -> Iterator[str]:
         yield "TimeoutFilter, a timeout cannot be negative"
 
 
-def _size(text: str) -> int:
+def _utf8_length(text: str) -> int:
     return len(text.encode("utf-8", "replace"))

@@ -36,7 +36,7 @@ def expectation_problem(check: CheckType) -> str | None:
     """Return why the expectations of an agent's check cannot be used, or None if they can."""
     if check.expect is None:
         return None
-    return _problem(
+    return _first_problem(
         check.expect, is_http=[kind.name for kind in check_kinds(check)][:1] == ["http"], method=check.method
     )
 
@@ -51,7 +51,7 @@ def catalog_expectation_problem(check: HealthCheck) -> str | None:
     definition = check.definition
     if definition.expect is None:
         return None
-    problem = _problem(definition.expect, is_http=bool(definition.http), method=definition.method)
+    problem = _first_problem(definition.expect, is_http=bool(definition.http), method=definition.method)
     return problem and f"Invalid check {_to_json(check.check_id or check.name)}: {problem}"
 
 
@@ -68,7 +68,7 @@ def cost_problem(expect: Expectation | None) -> str | None:
     )
 
 
-def _problem(expect: Expectation, *, is_http: bool, method: str) -> str | None:
+def _first_problem(expect: Expectation, *, is_http: bool, method: str) -> str | None:
     statuses, paths = expect.status or (), expect.json or {}
     if not is_http:
         return "Expect is only supported for HTTP checks"

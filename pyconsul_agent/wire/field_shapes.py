@@ -51,14 +51,14 @@ def struct_shape(form: Any) -> tuple[frozenset[bytes], list[tuple[bytes, Any, bo
     """Return a struct's wire field names, and (name, struct type, is in a map) for each field that holds structs."""
     hints = field_types(form)
     named = {field.metadata["wire"].encode(): hints[field.name] for field in fields(form)}
-    nested = [(key, *inner) for key, hint in named.items() if (inner := _struct_in(hint))]
+    nested = [(key, *inner) for key, hint in named.items() if (inner := _nested_struct_type(hint))]
     return DERIVED_FIELDS.union(named), nested
 
 
-def _struct_in(hint: Any) -> tuple[Any, bool] | None:
+def _nested_struct_type(hint: Any) -> tuple[Any, bool] | None:
     if is_record(hint):
         return (hint, False) if all("wire" in field.metadata for field in fields(hint)) else None
     for argument in typing.get_args(hint):
-        if inner := _struct_in(argument):
+        if inner := _nested_struct_type(argument):
             return inner[0], inner[1] or typing.get_origin(hint) is Mapping
     return None

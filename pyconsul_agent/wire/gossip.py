@@ -248,7 +248,7 @@ def convert_checked(form: type[M], value: Any) -> M:
         if found is not None:
             return cast(M, found)
     message = build(form, _as_map(form, value))
-    for attribute, limit in _widths(cast(Any, form)):
+    for attribute, limit in _integer_limits(cast(Any, form)):
         number = getattr(message, attribute)
         if not 0 <= number < limit:
             raise DecodeError(f"{form.__name__}.{attribute} is out of range: {number}")
@@ -256,7 +256,7 @@ def convert_checked(form: type[M], value: Any) -> M:
 
 
 def _as_map(form: Any, value: Any) -> Any:
-    names = _names(form)
+    names = _wire_fields(form)
     if type(value) is list and value:
         value = dict(zip((name for name, _ in names), value, strict=False))
     if type(value) is not dict:
@@ -272,7 +272,7 @@ def _bytes_of(items: list[Any]) -> bytes:
 
 
 @cache
-def _names(form: Any) -> tuple[tuple[bytes, bool], ...]:
+def _wire_fields(form: Any) -> tuple[tuple[bytes, bool], ...]:
     """Return (wire name, is bytes) for each field of `form`, in Go's order."""
     return tuple(
         (field.metadata["wire"].encode(), str(field.type) in ("bytes", "bytes | None")) for field in fields(form)
@@ -280,7 +280,7 @@ def _names(form: Any) -> tuple[tuple[bytes, bool], ...]:
 
 
 @cache
-def _widths(form: Any) -> tuple[tuple[str, int], ...]:
+def _integer_limits(form: Any) -> tuple[tuple[str, int], ...]:
     return tuple((field.name, 1 << field.metadata["bits"]) for field in fields(form) if "bits" in field.metadata)
 
 

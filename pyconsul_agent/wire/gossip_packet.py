@@ -58,10 +58,12 @@ class PacketParts(MutableRecord):
 
 def pack_compounds(parts: Sequence[bytes]) -> list[bytes]:
     """Pack the parts into compound messages of at most 255 parts each."""
-    return [_compound(parts[start : start + COMPOUND_PARTS_MAX]) for start in range(0, len(parts), COMPOUND_PARTS_MAX)]
+    return [
+        _pack_compound(parts[start : start + COMPOUND_PARTS_MAX]) for start in range(0, len(parts), COMPOUND_PARTS_MAX)
+    ]
 
 
-def _compound(parts: Sequence[bytes]) -> bytes:
+def _pack_compound(parts: Sequence[bytes]) -> bytes:
     lengths = struct.pack(f">{len(parts)}H", *map(len, parts))
     return b"".join((b"\x07", bytes((len(parts),)), lengths, *parts))
 
@@ -151,14 +153,16 @@ def open_packet_body(data: bytes) -> PacketParts:
     An error in one part of a compound discards only that part.
     """
     parts = PacketParts()
-    _walk(open_crc(data), parts, PACKET_OUTPUT_MAX, may_compress=True, may_compound=True)
+    _collect_messages(open_crc(data), parts, PACKET_OUTPUT_MAX, may_compress=True, may_compound=True)
     return parts
 
 
-_WRAPPERS = frozenset({MessageType.COMPRESS, MessageType.COMPOUND, MessageType.HAS_CRC, MessageType.HAS_LABEL})
+_WRAPPER_TYPES = frozenset({MessageType.COMPRESS, MessageType.COMPOUND, MessageType.HAS_CRC, MessageType.HAS_LABEL})
 
 
-def _walk(data: bytes, into: PacketParts, output_left: int, *, may_compress: bool, may_compound: bool) -> int:
+def _collect_messages(
+    data: bytes, into: PacketParts, output_left: int, *, may_compress: bool, may_compound: bool
+) -> int:
     """Collect the messages in `data`, and return the datagram's remaining decompression budget in bytes."""
     if not data:
         raise DecodeError("empty message")
@@ -167,18 +171,18 @@ def _walk(data: bytes, into: PacketParts, output_left: int, *, may_compress: boo
         if not may_compress:
             raise DecodeError("compressed twice")
         inner = open_compressed(data, output_left)
-        return _walk(inner, into, output_left - len(inner), may_compress=False, may_compound=may_compound)
+        return _collect_messages(inner, into, output_left - len(inner), may_compress=False, may_compound=may_compound)
     if kind == MessageType.COMPOUND:
         if not may_compound:
             raise DecodeError("compound messages cannot be nested")
         whole, lost = unpack_compound(data)
         into.truncated += lost
         for part in whole:
-            if part and part[0] not in _WRAPPERS:
+            if part and part[0] not in _WRAPPER_TYPES:
                 into.messages.append(part)
                 continue
             try:
-                output_left = _walk(part, into, output_left, may_compress=may_compress, may_compound=False)
+                output_left = _collect_messages(part, into, output_left, may_compress=may_compress, may_compound=False)
             except DecodeError as error:
                 into.errors.append(str(error))
         return output_left

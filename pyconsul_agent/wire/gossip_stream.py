@@ -59,7 +59,7 @@ COMPRESS_BELOW = 64 * 1024
 Peers also accept uncompressed messages, and compressing a larger one in Python would block the event loop.
 """
 
-_SINGLE_TYPES = frozenset({MessageType.PING, MessageType.ACK, MessageType.ERROR})
+_SINGLE_VALUE_TYPES = frozenset({MessageType.PING, MessageType.ACK, MessageType.ERROR})
 
 
 class PushPullHeader(Record):
@@ -117,19 +117,19 @@ class StreamReader:
         """Set `opened` if we opened the stream, in which case the peer's response has no label header."""
         self._ciphers = tuple(ciphers)
         self._label = label
-        self._verify = verify_incoming
+        self._verify_incoming = verify_incoming
         self._label_done = opened
         self._head = bytearray()  # bytes whose type is not known yet, or part of an encrypted block
-        self._body: _Body | None = None
-        self._size = 0
+        self._body_parser: _BodyParser | None = None
+        self._bytes_received = 0
 
     def feed(self, data: bytes) -> StreamMessage | None:
         """Consume the next bytes. Return the message once it is complete, or else None."""
-        self._size += len(data)
-        if self._size > STREAM_BYTES_MAX:
+        self._bytes_received += len(data)
+        if self._bytes_received > STREAM_BYTES_MAX:
             raise DecodeError(f"stream message is longer than {STREAM_BYTES_MAX} bytes")
-        if self._body is not None:
-            return self._body.feed(data)
+        if self._body_parser is not None:
+            return self._body_parser.feed(data)
         self._head += data
         if not self._label_done and not self._take_label():
             return None
@@ -137,10 +137,10 @@ class StreamReader:
             return None
         if self._head[0] == MessageType.ENCRYPT:
             return self._feed_sealed()
-        if self._ciphers and self._verify:
+        if self._ciphers and self._verify_incoming:
             raise StreamRefused(REMOTE_IS_PLAIN)
-        self._body = _Body()
-        message = self._body.feed(bytes(self._head))
+        self._body_parser = _BodyParser()
+        message = self._body_parser.feed(bytes(self._head))
         self._head.clear()
         return message
 
@@ -179,39 +179,39 @@ class StreamReader:
 
 def decode_stream(data: bytes) -> StreamMessage:
     """Decode a complete, unencrypted stream message. Raises DecodeError if it is malformed or truncated."""
-    message = _Body().feed(data) if data else None
+    message = _BodyParser().feed(data) if data else None
     if message is None:
         raise DecodeError("stream message is truncated")
     return message
 
 
-class _Body:
+class _BodyParser:
     """Parses an unwrapped message: a type byte, followed by the msgpack values and raw bytes for that type."""
 
     def __init__(self, may_compress: bool = True) -> None:
         self._may_compress = may_compress
-        self._kind: int | None = None
+        self._message_type: int | None = None
         self._unpacker: Any = bounded_unpacker(STREAM_BYTES_MAX)
         self._header: PushPullHeader | UserStreamHeader | None = None
-        self._states: list[PushNodeState] = []
+        self._node_states: list[PushNodeState] = []
         self._raw = bytearray()
 
     def feed(self, data: bytes) -> StreamMessage | None:
-        if self._kind is None and data:
-            self._kind = data[0]
+        if self._message_type is None and data:
+            self._message_type = data[0]
             data = data[1:]
         self._feed_unpacker(data)
-        match self._kind:
+        match self._message_type:
             case MessageType.PUSH_PULL:
                 return self._parse_push_pull()
             case MessageType.USER:
                 return self._parse_user()
             case MessageType.COMPRESS if self._may_compress:
                 return self._parse_compressed()
-            case kind if kind in _SINGLE_TYPES:
-                value = self._next()
+            case kind if kind in _SINGLE_VALUE_TYPES:
+                value = self._next_value()
                 return None if value is None else convert_checked(FORM_OF[int(kind)], value.value)
-        raise DecodeError(f"invalid stream message type {self._kind}")
+        raise DecodeError(f"invalid stream message type {self._message_type}")
 
     def _feed_unpacker(self, data: bytes) -> None:
         try:
@@ -219,9 +219,9 @@ class _Body:
         except UNPACK_ERRORS as error:
             raise DecodeError("stream message is too long") from error
 
-    def _next(self) -> _Value | None:
+    def _next_value(self) -> _UnpackedValue | None:
         try:
-            return _Value(self._unpacker.unpack())
+            return _UnpackedValue(self._unpacker.unpack())
         except msgpack.OutOfData:
             return None
         except UNPACK_ERRORS as error:
@@ -230,7 +230,7 @@ class _Body:
     def _parse_push_pull(self) -> PushPull | None:
         header = self._header
         if header is None:
-            value = self._next()
+            value = self._next_value()
             if value is None:
                 return None
             header = self._header = convert_checked(PushPullHeader, value.value)
@@ -238,19 +238,19 @@ class _Body:
                 raise DecodeError(f"push/pull announces {header.nodes} nodes")
             _check_raw_length(header.user_state_length)
         assert isinstance(header, PushPullHeader)
-        while len(self._states) < header.nodes:
-            value = self._next()
+        while len(self._node_states) < header.nodes:
+            value = self._next_value()
             if value is None:
                 return None
-            self._states.append(convert_checked(PushNodeState, value.value))
+            self._node_states.append(convert_checked(PushNodeState, value.value))
         if not self._raw_complete(header.user_state_length):
             return None
-        return PushPull(header.join, tuple(self._states), bytes(self._raw))
+        return PushPull(header.join, tuple(self._node_states), bytes(self._raw))
 
     def _parse_user(self) -> UserMessage | None:
         header = self._header
         if header is None:
-            value = self._next()
+            value = self._next_value()
             if value is None:
                 return None
             header = self._header = convert_checked(UserStreamHeader, value.value)
@@ -259,10 +259,10 @@ class _Body:
         return UserMessage(bytes(self._raw)) if self._raw_complete(header.length) else None
 
     def _parse_compressed(self) -> StreamMessage | None:
-        value = self._next()
+        value = self._next_value()
         if value is None:
             return None
-        inner = _Body(may_compress=False).feed(decompress_buffer(value.value, STREAM_OUTPUT_MAX))
+        inner = _BodyParser(may_compress=False).feed(decompress_buffer(value.value, STREAM_OUTPUT_MAX))
         if inner is None:
             raise DecodeError("compressed stream message is truncated")
         return inner
@@ -274,7 +274,7 @@ class _Body:
         return len(self._raw) >= length
 
 
-class _Value(Record):
+class _UnpackedValue(Record):
     """A wrapper for an unpacked value, to distinguish nil from no value."""
 
     value: Any

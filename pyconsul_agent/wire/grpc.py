@@ -32,7 +32,7 @@ class Status(enum.IntEnum):
     UNAUTHENTICATED = 16
 
 
-_NAMES = {
+_STATUS_NAMES = {
     0: "OK",
     1: "Canceled",
     2: "Unknown",
@@ -53,7 +53,7 @@ class GRPCError(RPCError):
     """A call that ended with a status other than OK."""
 
     def __init__(self, status: int, text: str) -> None:
-        super().__init__(f"rpc error: code = {_NAMES.get(status, f'Code({status})')} desc = {text}")
+        super().__init__(f"rpc error: code = {_STATUS_NAMES.get(status, f'Code({status})')} desc = {text}")
         self.status = status
         self.text = text
 

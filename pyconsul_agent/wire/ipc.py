@@ -238,7 +238,7 @@ def _as_map(form: type, value: object) -> object:
     return dict(zip(names, value, strict=False))
 
 
-_RANGES: Mapping[str, tuple[int, int]] = {
+_FIELD_RANGES: Mapping[str, tuple[int, int]] = {
     "seq": (0, UINT64_MAX),
     "stop": (0, UINT64_MAX),
     "version": (-(2**31), 2**31 - 1),
@@ -249,7 +249,7 @@ _RANGES: Mapping[str, tuple[int, int]] = {
 
 def _check_ranges(body: Any) -> None:
     for field in fields(body):
-        low, high = _RANGES.get(field.name, (0, 0))
+        low, high = _FIELD_RANGES.get(field.name, (0, 0))
         if high and not low <= getattr(body, field.name) <= high:
             raise DecodeError(f"{field.metadata['wire']} is out of range")
 
@@ -257,9 +257,9 @@ def _check_ranges(body: Any) -> None:
 # --- the stream ----------------------------------------------------------------------------------------------------
 
 # head byte -> (bytes of length field, fixed size after the head)
-_LENGTHS = {0xC4: 1, 0xC5: 2, 0xC6: 4, 0xD9: 1, 0xDA: 2, 0xDB: 4}
-_CONTAINERS = {0xDC: (2, 1), 0xDD: (4, 1), 0xDE: (2, 2), 0xDF: (4, 2)}
-_SIZES = {
+_LENGTH_PREFIX_BYTES = {0xC4: 1, 0xC5: 2, 0xC6: 4, 0xD9: 1, 0xDA: 2, 0xDB: 4}
+_CONTAINER_FORMATS = {0xDC: (2, 1), 0xDD: (4, 1), 0xDE: (2, 2), 0xDF: (4, 2)}
+_SCALAR_SIZES = {
     0xC0: 0,
     0xC2: 0,
     0xC3: 0,
@@ -287,7 +287,7 @@ class MessageSplitter:
         self._bytes_max = bytes_max
         self._values_max = values_max
         self._position = 0
-        self._values = 0
+        self._value_count = 0
         self._open: list[int] = []
 
     def __len__(self) -> int:
@@ -300,21 +300,21 @@ class MessageSplitter:
 
     def next_value(self) -> tuple[object] | None:
         """Return the next value in a 1-tuple (it may be nil), or None if more bytes are needed. Raises DecodeError."""
-        if not self._walk():
+        if not self._scan_message():
             if len(self._buffer) > self._bytes_max:
                 raise DecodeError(f"a message is longer than {self._bytes_max} bytes")
             return None
         data = bytes(self._buffer[: self._position])
         del self._buffer[: self._position]
-        self._position = self._values = 0
+        self._position = self._value_count = 0
         return (unpack(data),)
 
-    def _walk(self) -> bool:
+    def _scan_message(self) -> bool:
         """Continue scanning. Return True once the end of the message is found."""
         buffer, size = self._buffer, len(self._buffer)
         while self._position < size:
             head = buffer[self._position]
-            step = self._step(head, size)
+            step = self._measure_value(head, size)
             if step is None:
                 return False
             length, children = step
@@ -330,10 +330,10 @@ class MessageSplitter:
         return False
 
     def _count(self, children: int) -> None:
-        self._values += 1
+        self._value_count += 1
         if self._open:
             self._open[-1] -= 1
-        if self._values + sum(self._open) + children > self._values_max:
+        if self._value_count + sum(self._open) + children > self._values_max:
             raise DecodeError(f"a message has more than {self._values_max} values")
         if children:
             self._open.append(children)
@@ -342,7 +342,7 @@ class MessageSplitter:
         while self._open and not self._open[-1]:
             self._open.pop()
 
-    def _step(self, head: int, size: int) -> tuple[int, int] | None:
+    def _measure_value(self, head: int, size: int) -> tuple[int, int] | None:
         """Return (size, child count) of the current value, or None if its length has not arrived yet."""
         if head < 0x80 or head >= 0xE0:
             return 1, 0
@@ -352,14 +352,14 @@ class MessageSplitter:
             return 1, head & 15
         if head < 0xC0:
             return 1 + (head & 31), 0
-        if head in _SIZES:
-            return 1 + _SIZES[head], 0
-        width = _LENGTHS.get(head) or _CONTAINERS.get(head, (0, 0))[0]
+        if head in _SCALAR_SIZES:
+            return 1 + _SCALAR_SIZES[head], 0
+        width = _LENGTH_PREFIX_BYTES.get(head) or _CONTAINER_FORMATS.get(head, (0, 0))[0]
         if not width:
             raise DecodeError(f"msgpack type {head:#04x} is not allowed in an IPC message")
         if self._position + 1 + width > size:
             return None
         length = int.from_bytes(self._buffer[self._position + 1 : self._position + 1 + width], "big")
-        if head in _LENGTHS:
+        if head in _LENGTH_PREFIX_BYTES:
             return 1 + width + length, 0
-        return 1 + width, length * _CONTAINERS[head][1]
+        return 1 + width, length * _CONTAINER_FORMATS[head][1]

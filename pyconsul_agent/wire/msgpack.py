@@ -48,7 +48,7 @@ def encode(value: object) -> bytes:
     except UnicodeEncodeError:  # an error handler would make the packer copy every string, so only `pack` has one
         return pack(to_plain(value))
     except TypeError:  # as in `pack`
-        return _pack_slowly(to_plain(value))
+        return _pack_with_float32(to_plain(value))
     return data
 
 
@@ -62,7 +62,7 @@ def pack(value: object) -> bytes:
         packer = msgpack.Packer(use_bin_type=False, unicode_errors=TEXT_ERRORS)
         return cast(bytes, packer.pack(value))
     except TypeError:  # the value contains a Single, or cannot be packed at all
-        return _pack_slowly(value)
+        return _pack_with_float32(value)
 
 
 class Single:
@@ -74,7 +74,7 @@ class Single:
         self.value = value
 
 
-def _pack_slowly(value: object) -> bytes:
+def _pack_with_float32(value: object) -> bytes:
     """Pack a value that contains a Single. This needs a slow path because the library uses one size for all floats."""
     if isinstance(value, Single):
         return cast(bytes, msgpack.packb(value.value, use_single_float=True))
@@ -144,7 +144,7 @@ def to_plain(value: object) -> Any:
 def plain_fields(value: Any) -> dict[str, Any]:
     """Convert a struct to a sorted plain map."""
     kind: Any = type(value)
-    return {name: to_plain(item) for name, item in _fields_opener(kind)(value).items()}
+    return {name: to_plain(item) for name, item in _fields_converter(kind)(value).items()}
 
 
 # --- encoding -------------------------------------------------------------------------------------------------
@@ -155,10 +155,10 @@ _SCALARS = frozenset({str, bytes, int, float, bool, type(None), Single})
 
 def to_plain_shallow(value: Any) -> Any:
     """Convert a value to a scalar, list or dict, one level deep. The packer calls this again for nested values."""
-    return _OPENERS[type(value)](value)
+    return _SHALLOW_CONVERTERS[type(value)](value)
 
 
-def _opener(kind: type) -> Convert:
+def _shallow_converter(kind: type) -> Convert:
     """Return the function that `to_plain_shallow` uses for exactly this type."""
     if kind is tuple:
         return list
@@ -167,14 +167,14 @@ def _opener(kind: type) -> Convert:
     if kind in OWN_FORMS:
         return _custom_codec(kind)[0]
     if kind is not Single and is_record(kind):
-        return _fields_opener(kind)
+        return _fields_converter(kind)
     for base, convert in ((Mapping, dict), (int, int), (str, str)):  # the last two are for enumerations
         if issubclass(kind, base):
             return cast(Convert, convert)
     raise TypeError(f"cannot be sent as msgpack: {kind.__name__}")
 
 
-_OPENERS = ByType(_opener)
+_SHALLOW_CONVERTERS = ByType(_shallow_converter)
 
 
 @cache
@@ -184,7 +184,7 @@ def _custom_codec(kind: type) -> tuple[Convert, Convert]:
 
 
 @cache
-def _fields_opener(kind: type) -> Callable[[Any], dict[str, Any]]:
+def _fields_converter(kind: type) -> Callable[[Any], dict[str, Any]]:
     """Return a function that converts a struct to a map of its field values, sorted by wire name."""
     hints = field_types(kind)
     members = []
@@ -202,7 +202,7 @@ def _fields_opener(kind: type) -> Callable[[Any], dict[str, Any]]:
 
 @cache
 def _builder(form: Any, strict: bool = False) -> Convert:
-    simple = _SIMPLE.get(form)
+    simple = _SCALAR_DECODERS.get(form)
     if simple is not None:
         return simple
     origin, arguments = typing.get_origin(form), typing.get_args(form)
@@ -285,7 +285,7 @@ def _decode_any(value: Any) -> Any:
     return value
 
 
-_SIMPLE: dict[Any, Convert] = {
+_SCALAR_DECODERS: dict[Any, Convert] = {
     str: _decode_text,
     bytes: _decode_raw,
     int: _decode_integer,
@@ -342,7 +342,7 @@ def fields_builder(kind: type, strict: bool = False) -> Convert:
     return keeping_unknown(kind, builder) if issubclass(kind, Open) else builder
 
 
-_AS_IS: dict[Any, str] = {
+_UNCONVERTED_TYPES: dict[Any, str] = {
     bytes: "bytes",
     bytes | None: "bytes",
     int: "int",
@@ -366,18 +366,18 @@ def _compiled_builder(kind: Any, strict: bool) -> Convert:
     for field in fields(kind):
         name, hint = field.name, hints[field.name]
         names[f"zero_{name}"] = getattr(names["zero"], name)
-        names[f"build_{name}"] = partial(_resolve, names, f"build_{name}", hint, strict)
+        names[f"build_{name}"] = partial(_resolve_builder, names, f"build_{name}", hint, strict)
         built = f"zero_{name} if item is None else build_{name}(item)"
         if hint is str:
             built = f"item.decode('utf-8', {TEXT_ERRORS!r}) if type(item) is bytes else {built}"
-        elif hint in _AS_IS:
-            built = f"item if type(item) is {_AS_IS[hint]} else {built}"
+        elif hint in _UNCONVERTED_TYPES:
+            built = f"item if type(item) is {_UNCONVERTED_TYPES[hint]} else {built}"
         lines += [f"item = get({field.metadata['wire'].encode()!r})", f"field_{name} = {built}"]
     lines.append(f"return kind({', '.join(f'{field.name}=field_{field.name}' for field in fields(kind))})")
     return compile_function(f"{kind.__name__} from msgpack{', strictly' if strict else ''}", lines, names)
 
 
-def _resolve(names: dict[str, Any], name: str, hint: Any, strict: bool, value: Any) -> Any:
+def _resolve_builder(names: dict[str, Any], name: str, hint: Any, strict: bool, value: Any) -> Any:
     """Replace this stub with the field's builder on the first non-nil value.
 
     This is lazy because structs can nest recursively.

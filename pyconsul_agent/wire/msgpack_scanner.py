@@ -20,18 +20,20 @@ ITEMS_MAX = 1 << 20
 A batch of 64 log entries has about a thousand.
 """
 
-_FIXED: dict[int, int] = {0xC0: 1, 0xC2: 1, 0xC3: 1, 0xCA: 5, 0xCB: 9, 0xCC: 2, 0xCD: 3, 0xCE: 5, 0xCF: 9}
-_FIXED |= {0xD0: 2, 0xD1: 3, 0xD2: 5, 0xD3: 9, 0xD4: 3, 0xD5: 4, 0xD6: 6, 0xD7: 10, 0xD8: 18}
-_FIXED |= dict.fromkeys((*range(128), *range(224, 256)), 1) | {lead: 1 + (lead & 0x1F) for lead in range(0xA0, 0xC0)}
-_SCALAR = tuple(_FIXED.get(lead, 0) for lead in range(256))
+_FIXED_SIZES: dict[int, int] = {0xC0: 1, 0xC2: 1, 0xC3: 1, 0xCA: 5, 0xCB: 9, 0xCC: 2, 0xCD: 3, 0xCE: 5, 0xCF: 9}
+_FIXED_SIZES |= {0xD0: 2, 0xD1: 3, 0xD2: 5, 0xD3: 9, 0xD4: 3, 0xD5: 4, 0xD6: 6, 0xD7: 10, 0xD8: 18}
+_FIXED_SIZES |= dict.fromkeys((*range(128), *range(224, 256)), 1) | {
+    lead: 1 + (lead & 0x1F) for lead in range(0xA0, 0xC0)
+}
+_SCALAR_SIZES = tuple(_FIXED_SIZES.get(lead, 0) for lead in range(256))
 """The encoded size of a value, indexed by its first byte, or 0 if that byte does not determine the size."""
-_CHILDREN = tuple(2 * (lead & 0x0F) if lead < 0x90 else lead & 0x0F for lead in range(0x80, 0xA0))
+_CHILD_COUNTS = tuple(2 * (lead & 0x0F) if lead < 0x90 else lead & 0x0F for lead in range(0x80, 0xA0))
 """The number of child values in a short map or array, indexed by its first byte starting at 0x80."""
 # lead byte -> (bytes of the length field, further bytes that are not in the length)
-_SIZED: dict[int, tuple[int, int]] = {0xC4: (1, 0), 0xC5: (2, 0), 0xC6: (4, 0), 0xC7: (1, 1), 0xC8: (2, 1)}
-_SIZED |= {0xC9: (4, 1), 0xD9: (1, 0), 0xDA: (2, 0), 0xDB: (4, 0)}
+_LENGTH_PREFIXED: dict[int, tuple[int, int]] = {0xC4: (1, 0), 0xC5: (2, 0), 0xC6: (4, 0), 0xC7: (1, 1), 0xC8: (2, 1)}
+_LENGTH_PREFIXED |= {0xC9: (4, 1), 0xD9: (1, 0), 0xDA: (2, 0), 0xDB: (4, 0)}
 # lead byte -> (bytes of the count field, values per count)
-_NESTED: dict[int, tuple[int, int]] = {0xDC: (2, 1), 0xDD: (4, 1), 0xDE: (2, 2), 0xDF: (4, 2)}
+_CONTAINER_FORMATS: dict[int, tuple[int, int]] = {0xDC: (2, 1), 0xDD: (4, 1), 0xDE: (2, 2), 0xDF: (4, 2)}
 
 
 class ValueScanner:
@@ -40,7 +42,7 @@ class ValueScanner:
     def __init__(self, bytes_max: int, *, items_max: int = ITEMS_MAX) -> None:
         self._bytes_max = bytes_max
         self._items_max = items_max
-        self._short_max = min(SHORT_BYTES_MAX, bytes_max, items_max)
+        self._short_value_max = min(SHORT_BYTES_MAX, bytes_max, items_max)
         self._unpacker: msgpack.Unpacker | None = None
         self.begin(0)
 
@@ -56,15 +58,15 @@ class ValueScanner:
 
         Raises DecodeError if it is invalid or over a limit.
         """
-        if self._position == self._start < len(buffer) and (end := self._short_end(buffer)):
+        if self._position == self._start < len(buffer) and (end := self._short_value_end(buffer)):
             self._pending, self._position = [], end
             return end
         return self._scan(buffer)
 
-    def _short_end(self, buffer: bytearray | bytes) -> int:
+    def _short_value_end(self, buffer: bytearray | bytes) -> int:
         """Return the end of a complete value that is too short to exceed the size limits, or 0 for any other value."""
         unpacker, self._unpacker = self._unpacker or msgpack.Unpacker(read_size=1024), None
-        short, before = buffer[self._start : self._start + self._short_max], unpacker.tell()
+        short, before = buffer[self._start : self._start + self._short_value_max], unpacker.tell()
         try:
             unpacker.feed(short)
             unpacker.skip()
@@ -78,7 +80,7 @@ class ValueScanner:
     def _scan(self, buffer: bytearray | bytes) -> int | None:
         pending, position, items = self._pending, self._position, self._items
         available, limit, items_max = len(buffer), self._start + self._bytes_max, self._items_max
-        stop, scalar = min(available, limit), _SCALAR
+        stop, scalar = min(available, limit), _SCALAR_SIZES
         left = pending[-1] if pending else 0
         while True:
             while not left:
@@ -109,7 +111,7 @@ class ValueScanner:
             children = 0
             if not size:
                 if lead < 0xA0:
-                    size, children = 1, _CHILDREN[lead - 0x80]
+                    size, children = 1, _CHILD_COUNTS[lead - 0x80]
                 else:
                     found = _read_long_header(buffer, position, available)
                     if found is None:
@@ -141,13 +143,13 @@ def _read_long_header(buffer: bytearray | bytes, position: int, available: int) 
     lead = buffer[position]
     if lead == 0xDA and position + 3 <= available:  # by far the most common case: log entry data
         return 3 + (buffer[position + 1] << 8 | buffer[position + 2]), 0
-    width, more = _SIZED.get(lead) or _NESTED.get(lead) or (0, 0)
+    width, more = _LENGTH_PREFIXED.get(lead) or _CONTAINER_FORMATS.get(lead) or (0, 0)
     if not width:
         raise DecodeError(f"not msgpack: byte {lead:#04x}", offset=position)
     head = 1 + width
     if position + head > available:
         return None
     number = int.from_bytes(buffer[position + 1 : position + head], "big")
-    if lead in _NESTED:
+    if lead in _CONTAINER_FORMATS:
         return head, number * more
     return head + more + number, 0

@@ -38,7 +38,7 @@ EMPTY_BODY = b"\x80"
 
 UNSIGNED = rb"[\x00-\x7f]|\xcc.|\xcd..|\xce.{4}|\xcf.{8}"
 """A pattern for msgpack's unsigned integers."""
-_REQUEST = patterns.pattern(rb"\x82\xa3Seq(?:%b)\xadServiceMethod[\xa0-\xbf]" % UNSIGNED, re.DOTALL)
+_REQUEST_HEADER_PATTERN = patterns.pattern(rb"\x82\xa3Seq(?:%b)\xadServiceMethod[\xa0-\xbf]" % UNSIGNED, re.DOTALL)
 SHORT_BYTES_MAX = 64 * 1024
 
 
@@ -93,7 +93,7 @@ def encode_error(header: RequestHeader, text: str, code: str = "") -> bytes:
 
 def split_request(data: bytes) -> tuple[bytes, str, bytes] | None:
     """Return (fields that the response echoes, method name, remaining bytes), or None for an unusual header."""
-    match = _REQUEST.match(data)
+    match = _REQUEST_HEADER_PATTERN.match(data)
     if match is None:
         return None
     begin = match.end()
@@ -120,7 +120,7 @@ def _encode_seq(seq: int) -> bytes:
 
 
 def _method_field(method: str) -> bytes:
-    return _known_name(method) if len(method) <= NAME_MAX else _encode_method(method)
+    return _encode_method_cached(method) if len(method) <= NAME_MAX else _encode_method(method)
 
 
 def _encode_method(method: str) -> bytes:
@@ -128,7 +128,7 @@ def _encode_method(method: str) -> bytes:
     return b"\xadServiceMethod" + encode(method)
 
 
-_known_name = lru_cache(maxsize=NAMES_MAX)(_encode_method)
+_encode_method_cached = lru_cache(maxsize=NAMES_MAX)(_encode_method)
 
 
 class WholeValueCheck:
@@ -163,24 +163,24 @@ class MessageReader(Generic[HeaderT]):
     """
 
     def __init__(self, header: type[HeaderT], *, body_bytes_max: int = BODY_BYTES_MAX) -> None:
-        self._form = header
+        self._header_type = header
         self._body_bytes_max = body_bytes_max
         self._unpacker: msgpack.Unpacker | None = None
-        self._raw = bytearray()
+        self._buffer = bytearray()
         self._partial_value: BytesIO | None = None
-        """The start of a large value, preceding `_raw`. BytesIO can return its contents without copying them."""
+        """The start of a large value, preceding `_buffer`. BytesIO can return its contents without copying them."""
         self._consumed = 0
         self._header: HeaderT | None = None
 
     @property
     def buffered(self) -> int:
         """The number of bytes that have been fed but not yet returned."""
-        return len(self._raw) + (0 if self._partial_value is None else self._partial_value.tell())
+        return len(self._buffer) + (0 if self._partial_value is None else self._partial_value.tell())
 
     @property
     def in_message(self) -> bool:
         """Whether a partial message is buffered."""
-        return bool(self._raw) or self._header is not None or self._partial_value is not None
+        return bool(self._buffer) or self._header is not None or self._partial_value is not None
 
     def feed(self, data: bytes) -> None:
         """Buffer bytes, which may be split anywhere. Raises DecodeError if far more than one message is buffered."""
@@ -193,29 +193,29 @@ class MessageReader(Generic[HeaderT]):
             self._unpacker.feed(data)
         except msgpack.BufferFull as error:
             raise DecodeError("message too large") from error
-        self._raw += data
+        self._buffer += data
 
     def next(self) -> tuple[HeaderT, bytes] | None:
         """Return the next complete message, or None. Raises DecodeError."""
         if self._header is None:
-            raw = self._value(HEADER_BYTES_MAX)
+            raw = self._next_value(HEADER_BYTES_MAX)
             if raw is None:
                 return None
             self._header = self._decode_header(raw)
-        body = self._value(self._body_bytes_max)
+        body = self._next_value(self._body_bytes_max)
         if body is None:
             return None
         header, self._header = self._header, None
-        if not self._raw:
+        if not self._buffer:
             self._unpacker = None
         return header, body
 
     def _decode_header(self, raw: bytes) -> HeaderT:
         if raw[0] & 0xF0 != 0x80 and raw[0] not in (0xDE, 0xDF):
             raise DecodeError("an RPC header must be a map")
-        return decode(self._form, raw)
+        return decode(self._header_type, raw)
 
-    def _value(self, bytes_max: int) -> bytes | None:
+    def _next_value(self, bytes_max: int) -> bytes | None:
         """Return the next value's bytes.
 
         `skip` resumes where it stopped, so a slowly arriving value is scanned once.
@@ -227,10 +227,10 @@ class MessageReader(Generic[HeaderT]):
         except msgpack.OutOfData:
             if self.buffered > bytes_max:
                 raise DecodeError("message too large") from None
-            if len(self._raw) > SHORT_BYTES_MAX:
+            if len(self._buffer) > SHORT_BYTES_MAX:
                 self._partial_value = self._partial_value or BytesIO()
-                self._partial_value.write(self._raw)
-                self._raw.clear()
+                self._partial_value.write(self._buffer)
+                self._buffer.clear()
             return None
         except (ValueError, msgpack.UnpackException, RecursionError) as error:
             raise DecodeError(f"malformed msgpack: {type(error).__name__}") from error
@@ -240,8 +240,8 @@ class MessageReader(Generic[HeaderT]):
         self._consumed += end
         begun, self._partial_value = self._partial_value, None
         end -= 0 if begun is None else begun.tell()
-        raw = bytes(memoryview(self._raw)[:end])
-        del self._raw[:end]
+        raw = bytes(memoryview(self._buffer)[:end])
+        del self._buffer[:end]
         if begun is None:
             return raw
         begun.write(raw)

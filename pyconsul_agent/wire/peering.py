@@ -27,11 +27,11 @@ PEERING_SERVICE = "/hashicorp.consul.internal.peering.PeeringService/"
 STREAM_PATH = "/hashicorp.consul.internal.peerstream.PeerStreamService/StreamResources"
 EXCHANGE_PATH = "/hashicorp.consul.internal.peerstream.PeerStreamService/ExchangeSecret"
 
-_TYPES = "type.googleapis.com/hashicorp.consul.internal."
-SERVICE = f"{_TYPES}peerstream.ExportedService"
-SERVICE_LIST = f"{_TYPES}peerstream.ExportedServiceList"
-BUNDLE = f"{_TYPES}peering.PeeringTrustBundle"
-ADDRESSES = f"{_TYPES}peering.PeeringServerAddresses"
+_TYPE_URL_PREFIX = "type.googleapis.com/hashicorp.consul.internal."
+SERVICE = f"{_TYPE_URL_PREFIX}peerstream.ExportedService"
+SERVICE_LIST = f"{_TYPE_URL_PREFIX}peerstream.ExportedServiceList"
+BUNDLE = f"{_TYPE_URL_PREFIX}peering.PeeringTrustBundle"
+ADDRESSES = f"{_TYPE_URL_PREFIX}peering.PeeringServerAddresses"
 UPSERT = 1
 
 MESSAGE_BYTES_MAX = 8 * 1024 * 1024
@@ -41,8 +41,8 @@ _EXTENSION_FIELD = 1000
 
 _TIME = Message(GoTime, Unsigned(1, "unix_seconds"), Unsigned(2, "nanoseconds"))
 _LOCALITY = Message(Locality, Text(1, "region"), Text(2, "zone"))
-_REMOTE = Message(RemoteInfo, Text(1, "partition"), Text(2, "datacenter"), Nested(3, "locality", _LOCALITY))
-_STATUS = Message(
+_REMOTE_INFO = Message(RemoteInfo, Text(1, "partition"), Text(2, "datacenter"), Nested(3, "locality", _LOCALITY))
+_STREAM_STATUS = Message(
     StreamStatus,
     RepeatedText(1, "imported_services"),
     RepeatedText(2, "exported_services"),
@@ -54,7 +54,7 @@ _STATUS = Message(
 )
 
 
-def _meta(number: int) -> MapOf:
+def _meta_field(number: int) -> MapOf:
     return MapOf(number, "meta", Text(2, "value"), "")
 
 
@@ -64,7 +64,7 @@ PEERING = Message(
     Text(2, "name"),
     Text(3, "partition"),
     Nested(4, "deleted_at", _TIME),
-    _meta(5),
+    _meta_field(5),
     Unsigned(6, "state"),
     Text(7, "peer_id"),
     RepeatedText(8, "peer_ca_pems"),
@@ -72,8 +72,8 @@ PEERING = Message(
     RepeatedText(10, "peer_server_addresses"),
     Unsigned(11, "create_index"),
     Unsigned(12, "modify_index"),
-    Nested(13, "stream_status", _STATUS),
-    Nested(17, "remote", _REMOTE),
+    Nested(13, "stream_status", _STREAM_STATUS),
+    Nested(17, "remote", _REMOTE_INFO),
     RepeatedText(18, "manual_server_addresses"),
 )
 TRUST_BUNDLE = Message(
@@ -84,12 +84,14 @@ TRUST_BUNDLE = Message(
     RepeatedText(4, "root_pems"),
     Text(5, "exported_partition"),
 )
-_NAME = Text(1, "peer_name")
+_PEER_NAME_FIELD = Text(1, "peer_name")
 GENERATE_REQUEST = Message(
-    PeeringRequest, _NAME, Text(2, "partition"), _meta(5), RepeatedText(6, "server_external_addresses")
+    PeeringRequest, _PEER_NAME_FIELD, Text(2, "partition"), _meta_field(5), RepeatedText(6, "server_external_addresses")
 )
-ESTABLISH_REQUEST = Message(PeeringRequest, _NAME, Text(2, "peering_token"), Text(3, "partition"), _meta(4))
-NAME_REQUEST = Message(PeeringRequest, _NAME, Text(2, "partition"))
+ESTABLISH_REQUEST = Message(
+    PeeringRequest, _PEER_NAME_FIELD, Text(2, "peering_token"), Text(3, "partition"), _meta_field(4)
+)
+NAME_REQUEST = Message(PeeringRequest, _PEER_NAME_FIELD, Text(2, "partition"))
 EXCHANGE_REQUEST = Message(ExchangeRequest, Text(1, "peer_id"), Text(2, "establishment_secret"))
 EXCHANGE_REPLY = Message(ExchangeOutcome, Text(1, "stream_secret"))
 
@@ -163,18 +165,18 @@ class Names(Record, kw_only=True):
 
 NAMES = Message(Names, RepeatedText(1, "names"))
 _REFUSAL = Message(Refusal, Signed(1, "code"), Text(2, "message"))
-_PACKED = Message(Packed, Text(1, "type_url"), Blob(2, "value"))
+_PROTOBUF_ANY = Message(Packed, Text(1, "type_url"), Blob(2, "value"))
 _RESPONSE = Message(
     Response,
     Text(1, "nonce"),
     Text(2, "type_url"),
     Text(3, "resource_id"),
-    Nested(4, "resource", _PACKED),
+    Nested(4, "resource", _PROTOBUF_ANY),
     Unsigned(5, "operation"),
 )
 _REQUEST = Message(Request, Text(1, "peer_id"), Text(2, "nonce"), Text(3, "type_url"), Nested(5, "error", _REFUSAL))
 _OPEN = Message(
-    Open, Text(1, "peer_id"), Text(2, "stream_secret"), Nested(3, "remote", _REMOTE), Flag(1000, "is_standby")
+    Open, Text(1, "peer_id"), Text(2, "stream_secret"), Nested(3, "remote", _REMOTE_INFO), Flag(1000, "is_standby")
 )
 STREAM_MESSAGE = Message(
     StreamMessage,

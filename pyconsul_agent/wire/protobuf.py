@@ -23,7 +23,7 @@ ELEMENTS_MAX = 200_000
 DEPTH_MAX = 32
 """The maximum nesting of messages. Only a free-form `Struct` can be deeply nested."""
 
-_U64 = (1 << 64) - 1
+_UINT64_MASK = (1 << 64) - 1
 
 
 # --- bytes ----------------------------------------------------------------------------------------------------
@@ -31,7 +31,7 @@ _U64 = (1 << 64) - 1
 
 def varint(value: int) -> bytes:
     """Encode a varint. Negative numbers take 10 bytes, as usual in proto3."""
-    value &= _U64
+    value &= _UINT64_MASK
     if value < 0x80:
         return bytes((value,))
     out = bytearray()
@@ -77,7 +77,7 @@ def _read_varint(data: bytes, at: int) -> tuple[int, int]:
         at += 1
         value |= (byte & 0x7F) << (7 * length)
         if byte < 0x80:
-            if value > _U64:
+            if value > _UINT64_MASK:
                 break
             return value, at
     raise DecodeError("protobuf number is too long", offset=at)
@@ -248,14 +248,14 @@ class Inline(Field):
     def __init__(self, number: int, *inner: Field) -> None:
         super().__init__(number, "")
         self._inner = inner
-        self._by_number = {field.number: field for field in inner}
+        self._fields_by_number = {field.number: field for field in inner}
 
     def write_of(self, source: Any) -> bytes:
         return bytes_field(self.number, b"".join(field.write_of(source) for field in self._inner))
 
     def decode_into(self, into: dict[str, Any], value: Any, budget: Budget, depth: int) -> None:
         for number, kind, inside in _fields(value, budget, depth + 1):
-            field = self._by_number.get(number)
+            field = self._fields_by_number.get(number)
             if field is not None and field.wire_type == kind:
                 field.decode_into(into, inside, budget, depth + 1)
 
@@ -269,7 +269,7 @@ class MapOf(Field):
     def __init__(self, number: int, name: str, inner: Field, zero: Any) -> None:
         super().__init__(number, name)
         self._inner = inner
-        self._zero = zero
+        self._zero_value = zero
 
     def write(self, value: Any) -> bytes:
         out = []
@@ -288,7 +288,7 @@ class MapOf(Field):
             elif kind == BYTES and number == 2:
                 entry.pop(self._inner.name, None)
                 self._inner.decode_into(entry, inside, budget, depth + 1)
-        found = entry.get(self._inner.name, self._zero)
+        found = entry.get(self._inner.name, self._zero_value)
         into.setdefault(self.name, {})[entry.get("key", "")] = tuple(found) if isinstance(found, list) else found
 
 
@@ -319,9 +319,9 @@ class Message(Generic[StructT]):
     """The mapping between a struct and a protobuf message."""
 
     def __init__(self, form: Callable[..., StructT], *fields: Field) -> None:
-        self._form = form
+        self._struct_type = form
         self._fields = tuple(sorted(fields, key=lambda field: field.number))
-        self._by_number = {field.number: field for field in fields}
+        self._fields_by_number = {field.number: field for field in fields}
 
     def encode(self, value: StructT) -> bytes:
         """Encode the message without a length prefix."""
@@ -335,13 +335,15 @@ class Message(Generic[StructT]):
         """Decode a nested message, sharing the budget of the enclosing one."""
         found: dict[str, Any] = {}
         for number, kind, value in _fields(data, budget, depth):
-            field = self._by_number.get(number)
+            field = self._fields_by_number.get(number)
             if field is None:
                 continue
             if field.wire_type != kind:
                 raise DecodeError(f"protobuf field {number} has unexpected wire type {kind}")
             field.decode_into(found, value, budget, depth)
-        return self._form(**{key: tuple(item) if isinstance(item, list) else item for key, item in found.items()})
+        return self._struct_type(
+            **{key: tuple(item) if isinstance(item, list) else item for key, item in found.items()}
+        )
 
 
 class FreeForm(Field):
@@ -357,12 +359,12 @@ class FreeForm(Field):
         into[self.name] = _read_struct(value, budget, depth + 1)
 
 
-def _as_text(value: Any) -> bytes:
+def _text_bytes(value: Any) -> bytes:
     return bytes(value) if isinstance(value, (bytes, bytearray)) else str(value).encode("utf-8", "surrogateescape")
 
 
 def _write_struct(value: Mapping[Any, Any], depth: int) -> bytes:
-    named = sorted((_as_text(key), item) for key, item in value.items())
+    named = sorted((_text_bytes(key), item) for key, item in value.items())
     return b"".join(
         bytes_field(1, bytes_field(1, key) + bytes_field(2, _write_value(item, depth + 1))) for key, item in named
     )
@@ -374,15 +376,15 @@ def _write_value(value: Any, depth: int) -> bytes:
     if isinstance(value, bool):
         return number_field(4, value)
     if isinstance(value, (int, float)):
-        return varint(2 << 3 | FIXED64) + _double(float(value))
+        return varint(2 << 3 | FIXED64) + _pack_double(float(value))
     if isinstance(value, Mapping):
         return bytes_field(5, _write_struct(value, depth))
     if isinstance(value, (list, tuple)):
         return bytes_field(6, b"".join(bytes_field(1, _write_value(item, depth + 1)) for item in value))
-    return bytes_field(3, _as_text(value))
+    return bytes_field(3, _text_bytes(value))
 
 
-def _double(value: float) -> bytes:
+def _pack_double(value: float) -> bytes:
     return struct.pack("<d", value)
 
 

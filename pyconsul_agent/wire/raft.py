@@ -106,9 +106,9 @@ class RequestEncoder:
         count = len(fields) + 1 + bool(before)
         # The type byte is 0. A map with fewer than 16 entries has its length in its first byte.
         head = bytes((0, 0x80 | count)) + before
-        return b"".join((head, _ENTRIES_KEY, self._entries(message.entries), msgpack.pack(fields)[1:]))
+        return b"".join((head, _ENTRIES_KEY, self._encode_batch(message.entries), msgpack.pack(fields)[1:]))
 
-    def _entries(self, entries: tuple[LogEntry, ...]) -> bytes:
+    def _encode_batch(self, entries: tuple[LogEntry, ...]) -> bytes:
         first, last = entries[0], entries[-1]
         known = self._batches.get(first.index)
         if known is not None and known[0] is first and known[1] is last:
@@ -136,7 +136,7 @@ class RequestDecoder:
     def __init__(self, bytes_max: int = MESSAGE_BYTES_MAX) -> None:
         self._buffer = bytearray()
         self._scanner = ValueScanner(bytes_max)
-        self._begun = False
+        self._is_scan_started = False
 
     @property
     def pending(self) -> bool:
@@ -154,21 +154,21 @@ class RequestDecoder:
             return None
         if buffer[0] >= len(REQUEST_TYPES):
             raise DecodeError(f"unknown raft RPC type {buffer[0]}")
-        if not self._begun:
+        if not self._is_scan_started:
             self._scanner.begin(1)
-            self._begun = True
+            self._is_scan_started = True
         end = self._scanner.end(buffer)
         if end is None:
             return None
         form = REQUEST_TYPES[buffer[0]]
         body = bytes(memoryview(buffer)[1:end])
         del buffer[:end]
-        self._begun = False
+        self._is_scan_started = False
         return _validate_message(form, msgpack.decode(form, body))
 
     def take(self, count: int) -> bytes:
         """Return up to `count` raw bytes that follow the last request (snapshot data)."""
-        assert not self._begun, "cannot read raw bytes in the middle of a message"
+        assert not self._is_scan_started, "cannot read raw bytes in the middle of a message"
         data = bytes(memoryview(self._buffer)[:count])
         del self._buffer[:count]
         return data
@@ -180,7 +180,7 @@ class ReplyDecoder:
     def __init__(self, bytes_max: int = REPLY_BYTES_MAX) -> None:
         self._buffer = bytearray()
         self._scanner = ValueScanner(bytes_max)
-        self._begun = False
+        self._is_scan_started = False
         self._error_end: int | None = None
 
     @property
@@ -194,9 +194,9 @@ class ReplyDecoder:
 
     def next(self, request: type[RaftRequest]) -> tuple[str, RaftResponse | None] | None:
         """Return (error text, response) for a request of this type, or None if incomplete. Raises DecodeError."""
-        if not self._begun:
+        if not self._is_scan_started:
             self._scanner.begin(0)
-            self._begun = True
+            self._is_scan_started = True
         if self._error_end is None:
             self._error_end = self._scanner.end(self._buffer)
             if self._error_end is None:
@@ -209,7 +209,7 @@ class ReplyDecoder:
         error_bytes, body = bytes(view[: self._error_end]), bytes(view[self._error_end : end])
         view.release()
         del self._buffer[:end]
-        self._begun, self._error_end = False, None
+        self._is_scan_started, self._error_end = False, None
         error = msgpack.decode(str, error_bytes)
         if body == b"\xc0":
             return error, None
@@ -336,7 +336,7 @@ def decode_chunk_info(data: bytes) -> ChunkInfo:
     return ChunkInfo(op_num, sequence_num & 0xFFFFFFFF, num_chunks & 0xFFFFFFFF, next_extensions, note)
 
 
-_NOTE = b"pyconsul-note-1"
+_NOTE_MAGIC = b"pyconsul-note-1"
 NOTES_CACHED = 1024
 
 
@@ -347,15 +347,15 @@ def encode_note(actor: str, forgets: bytes = b"") -> bytes:
     is encoded as a one-chunk operation. It must not go in `next_extensions`: Consul 1.10 (go-raftchunking 0.6.1) parses
     that as another `ChunkInfo`, and silently drops the command if parsing fails.
     """
-    return _NOTE + bytes_field(1, actor.encode("utf-8", "surrogateescape")) + bytes_field(2, forgets)
+    return _NOTE_MAGIC + bytes_field(1, actor.encode("utf-8", "surrogateescape")) + bytes_field(2, forgets)
 
 
 def decode_note(data: bytes) -> tuple[str, bytes]:
     """Return the actor and key of a note. Both are empty if the note is foreign or malformed."""
-    if not data.startswith(_NOTE):
+    if not data.startswith(_NOTE_MAGIC):
         return "", b""
     try:
-        found = {number: value for number, kind, value in parse_fields(data[len(_NOTE) :]) if kind == BYTES}
+        found = {number: value for number, kind, value in parse_fields(data[len(_NOTE_MAGIC) :]) if kind == BYTES}
     except DecodeError:
         return "", b""
     return found.get(1, b"").decode("utf-8", "surrogateescape"), found.get(2, b"")

@@ -23,18 +23,18 @@ class RawMessage:
             raise DecodeError(f"unknown protobuf field {min(unknown)}")
         return self
 
-    def _values(self, number: int, wire_type: int) -> list[Any]:
+    def _field_values(self, number: int, wire_type: int) -> list[Any]:
         if any(at == number and kind != wire_type for at, kind, _ in self._fields):
             raise DecodeError(f"protobuf field {number} does not have wire type {wire_type}")
         return [value for at, _, value in self._fields if at == number]
 
     def integer(self, number: int) -> int:
         """Return a varint field."""
-        return int([0, *self._values(number, VARINT)][-1])
+        return int([0, *self._field_values(number, VARINT)][-1])
 
     def texts(self, number: int) -> list[str]:
         """Return a repeated string field."""
-        return [item.decode("utf-8", "surrogateescape") for item in self._values(number, BYTES)]
+        return [item.decode("utf-8", "surrogateescape") for item in self._field_values(number, BYTES)]
 
     def text(self, number: int) -> str:
         """Return a string field."""
@@ -42,11 +42,15 @@ class RawMessage:
 
     def message(self, number: int) -> RawMessage:
         """Return a nested message field."""
-        return RawMessage(b"".join(self._values(number, BYTES)))
+        return RawMessage(b"".join(self._field_values(number, BYTES)))
 
     def replace(self, changes: Mapping[int, int | str | list[str] | RawMessage | None]) -> RawMessage:
         """Return a copy with these fields set, sorted by number. None or a zero value removes a field."""
-        parts = [(number, _field(number, kind, value)) for number, kind, value in self._fields if number not in changes]
+        parts = [
+            (number, _encode_field(number, kind, value))
+            for number, kind, value in self._fields
+            if number not in changes
+        ]
         for number, value in changes.items():
             if not value:
                 continue
@@ -60,7 +64,7 @@ class RawMessage:
         return RawMessage(b"".join(data for _, data in sorted(parts, key=lambda part: part[0])))
 
 
-def _field(number: int, kind: int, value: Any) -> bytes:
+def _encode_field(number: int, kind: int, value: Any) -> bytes:
     if kind == BYTES:
         return bytes_field(number, value)
     if kind == VARINT:

@@ -24,10 +24,10 @@ ReplyCallback = Callable[[bytes | RPCError | None], None]
 NOT_BLOCKING = b"\xadMinQueryIndex\x00"
 """A byte sequence that appears in the encoded body of every non-blocking read."""
 
-_TOKEN = b"\xa5Token"
-_KEY = b"\xa3Key"
-_LAST_CONTACT = b"\xabLastContact"
-_DURATION = re.compile(UNSIGNED + rb"|\xd1[\x00-\x7f].|\xd2[\x00-\x7f].{3}|\xd3[\x00-\x7f].{7}", re.DOTALL)
+_TOKEN_FIELD = b"\xa5Token"
+_KEY_FIELD = b"\xa3Key"
+_LAST_CONTACT_FIELD = b"\xabLastContact"
+_DURATION_PATTERN = re.compile(UNSIGNED + rb"|\xd1[\x00-\x7f].|\xd2[\x00-\x7f].{3}|\xd3[\x00-\x7f].{7}", re.DOTALL)
 
 
 def is_plain(method: Method[Any, Any], request: Any, datacenter: str) -> bool:
@@ -42,36 +42,38 @@ def is_plain(method: Method[Any, Any], request: Any, datacenter: str) -> bool:
 def split_at_token(request: QueryOptions) -> tuple[bytes, bytes]:
     """Return the bytes of an encoded request before and after the value of its `Token`."""
     encoded, token = encode(request), encode(request.token)
-    end = encoded.rindex(_TOKEN + token) + len(_TOKEN)  # only boolean fields follow it
+    end = encoded.rindex(_TOKEN_FIELD + token) + len(_TOKEN_FIELD)  # only boolean fields follow it
     return encoded[:end], encoded[end + len(token) :]
 
 
 class CachedReply:
     """Recognizes an encoded reply apart from its `LastContact`, which differs in every reply from a follower."""
 
-    __slots__ = ("_after", "_before", "_last_contact")
+    __slots__ = ("_after_last_contact", "_before_last_contact", "_last_contact")
 
     def __init__(self, data: bytes, last_contact: int) -> None:
         self._last_contact = last_contact
-        self._before = data
-        self._after: bytes | None = None
-        """None if the position of the field is unknown. `_before` is then the whole reply."""
+        self._before_last_contact = data
+        self._after_last_contact: bytes | None = None
+        """None if the position of the field is unknown. `_before_last_contact` is then the whole reply."""
         # A nonzero value means that the field is present, so a single occurrence of its name cannot be user data.
-        if last_contact and data.count(_LAST_CONTACT) == 1:
-            number = _DURATION.match(data, data.index(_LAST_CONTACT) + len(_LAST_CONTACT))
+        if last_contact and data.count(_LAST_CONTACT_FIELD) == 1:
+            number = _DURATION_PATTERN.match(data, data.index(_LAST_CONTACT_FIELD) + len(_LAST_CONTACT_FIELD))
             if number is not None:
-                self._before, self._after = data[: number.start()], data[number.end() :]
+                self._before_last_contact, self._after_last_contact = data[: number.start()], data[number.end() :]
 
     def __len__(self) -> int:
-        return len(self._before) + len(self._after or b"")
+        return len(self._before_last_contact) + len(self._after_last_contact or b"")
 
     def last_contact_of(self, data: bytes) -> int | None:
         """Return the `LastContact` of another reply, or None if it differs from this one in anything else."""
-        if self._after is None:
-            return self._last_contact if data == self._before else None
-        if not data.startswith(self._before) or not data.endswith(self._after):
+        if self._after_last_contact is None:
+            return self._last_contact if data == self._before_last_contact else None
+        if not data.startswith(self._before_last_contact) or not data.endswith(self._after_last_contact):
             return None
-        number = _DURATION.fullmatch(data, len(self._before), len(data) - len(self._after))
+        number = _DURATION_PATTERN.fullmatch(
+            data, len(self._before_last_contact), len(data) - len(self._after_last_contact)
+        )
         return None if number is None else int.from_bytes(number[0][1:] or number[0], "big")
 
 
@@ -80,7 +82,7 @@ class CachedReply:
 
 def split_key_call(body: bytes) -> tuple[bytes, bytes, bytes] | None:
     """Split a request into the bytes before the `Key` field, its value, and the bytes after it."""
-    parts = body.split(_KEY)
+    parts = body.split(_KEY_FIELD)
     if len(parts) != 2 or not parts[1]:
         return None
     before, rest = parts

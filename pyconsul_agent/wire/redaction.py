@@ -13,10 +13,10 @@ _SECRET_NAME = patterns.pattern(
     r"|key(?![a-z])|(?<![a-z])(?:pass|pw|auth|sig|jwt|dsn)(?![a-z])",
     re.IGNORECASE,
 )
-_USER = patterns.pattern(r"""(?<=://)([^\s/?#"\\]*)@""")
-_SETTING = patterns.pattern(r"""(?<![\w.-])([\w.-]+)=([^\s&;?"'\\]+)""")
-_OPTION = patterns.pattern(r"-[\w.-]+")
-_AUTHORITY = patterns.pattern(r"(?:[^/?#]*@)?(?:\[[^\]/]*\]|[^:/?#@]*)(?::[0-9]*)?(?=[/?#]|\Z)")
+_URL_USER_INFO = patterns.pattern(r"""(?<=://)([^\s/?#"\\]*)@""")
+_NAME_VALUE_PAIR = patterns.pattern(r"""(?<![\w.-])([\w.-]+)=([^\s&;?"'\\]+)""")
+_COMMAND_OPTION = patterns.pattern(r"-[\w.-]+")
+_URL_AUTHORITY = patterns.pattern(r"(?:[^/?#]*@)?(?:\[[^\]/]*\]|[^:/?#@]*)(?::[0-9]*)?(?=[/?#]|\Z)")
 
 
 def is_secret_name(name: str) -> bool:
@@ -26,14 +26,16 @@ def is_secret_name(name: str) -> bool:
 
 def redacted(text: str) -> str:
     """Redact URL passwords, and the values of `name=value` pairs whose name suggests a secret."""
-    text = _USER.sub(lambda found: f"{_redact_user(found[1])}@", text)
-    return _SETTING.sub(lambda found: f"{found[1]}={MASK}" if is_secret_name(found[1]) else found[0], text)
+    text = _URL_USER_INFO.sub(lambda found: f"{_redact_user(found[1])}@", text)
+    return _NAME_VALUE_PAIR.sub(lambda found: f"{found[1]}={MASK}" if is_secret_name(found[1]) else found[0], text)
 
 
 def redacted_arguments(words: Sequence[str]) -> list[str]:
     """Redact a command line, including the word after an option such as `--password`."""
     return [
-        MASK if _OPTION.fullmatch(before) and is_secret_name(before) and not word.startswith("-") else redacted(word)
+        MASK
+        if _COMMAND_OPTION.fullmatch(before) and is_secret_name(before) and not word.startswith("-")
+        else redacted(word)
         for before, word in zip(("", *words), words, strict=False)
     ]
 
@@ -41,7 +43,7 @@ def redacted_arguments(words: Sequence[str]) -> list[str]:
 def redacted_url(url: str) -> str:
     """Redact a single URL, even if it is malformed or its password is not escaped."""
     scheme, slashes, rest = url.partition("://") if "://" in url else ("", "", url)
-    authority = _AUTHORITY.match(rest)
+    authority = _URL_AUTHORITY.match(rest)
     user, at, _ = (authority[0] if authority else rest).rpartition("@")
     return redacted(f"{scheme}{slashes}{_redact_user(user)}{rest[len(user) :]}" if at else url)
 

@@ -16,10 +16,10 @@ LOCK_MARKS = (0x2DDCCBC058A50C18, 0xE0F69A2BAA414DE0)
 """The flags with which Consul's client libraries mark the keys of locks and semaphores."""
 AGENT_PREFIXES = (EXTERNAL_CHECKS.decode(), "_rexec/")
 
-_VAULT_OWN = ("core/keyring", "core/seal-config")
-_VAULT_OTHERS = ("core/master", "core/mounts", "core/auth", "core/audit", "core/lock", "core/cluster/local/info")
+_VAULT_UNIQUE_KEYS = ("core/keyring", "core/seal-config")
+_VAULT_OTHER_KEYS = ("core/master", "core/mounts", "core/auth", "core/audit", "core/lock", "core/cluster/local/info")
 _VAULT_DIRECTORIES = ("core/", "sys/", "logical/", "auth/", "audit/", "namespaces/")
-_PATRONI_OTHERS = ("config", "leader", "status", "history", "optime/leader", "sync", "failover")
+_PATRONI_OTHER_KEYS = ("config", "leader", "status", "history", "optime/leader", "sync", "failover")
 _POSTGRES_SYSTEM_ID = pattern(r"[0-9]{15,20}")
 _TERRAFORM_PART = pattern(r"(.+)/(?:tfstate\.[0-9a-f]{32}/[0-9]+|\.lockinfo)")
 _GZIP_MAGIC = b"\x1f\x8b"
@@ -64,7 +64,7 @@ class ProgramFinder:
 
     def __init__(self, *lookups: Lookup) -> None:
         self._lookups = lookups
-        self._programs: dict[str, str | None] = {}
+        self._program_by_directory: dict[str, str | None] = {}
         """The result for each directory that was checked."""
 
     def state_of(self, key: str) -> ProgramState | None:
@@ -77,36 +77,36 @@ class ProgramFinder:
                 return ProgramState(key[:end], program)
         if part := _TERRAFORM_PART.fullmatch(key):
             return ProgramState(part[1], "Terraform")
-        if any(map(_is_terraform_state, self._values(key))):
+        if any(map(_is_terraform_state, self._look_up_values(key))):
             return ProgramState(key, "Terraform")
         return None
 
-    def _values(self, key: str) -> list[bytes]:
+    def _look_up_values(self, key: str) -> list[bytes]:
         return [value for lookup in self._lookups if (value := lookup(key)) is not None]
 
     def _count(self, directory: str, names: tuple[str, ...]) -> int:
-        return sum(bool(self._values(directory + name)) for name in names)
+        return sum(bool(self._look_up_values(directory + name)) for name in names)
 
     def _program_in(self, directory: str) -> str | None:
-        if directory not in self._programs:
+        if directory not in self._program_by_directory:
             program = None
             if self._is_vault(directory):
                 program = "Vault"
             elif self._is_patroni(directory):
                 program = "Patroni"
-            self._programs[directory] = program
-        return self._programs[directory]
+            self._program_by_directory[directory] = program
+        return self._program_by_directory[directory]
 
     def _is_vault(self, directory: str) -> bool:
-        own = self._count(directory, _VAULT_OWN)
-        return own > 0 and own + self._count(directory, _VAULT_OTHERS) > 1
+        own = self._count(directory, _VAULT_UNIQUE_KEYS)
+        return own > 0 and own + self._count(directory, _VAULT_OTHER_KEYS) > 1
 
     def _is_patroni(self, directory: str) -> bool:
         # The key `initialize` holds PostgreSQL's system identifier, and is empty while the first node bootstraps.
-        values = self._values(f"{directory}initialize")
+        values = self._look_up_values(f"{directory}initialize")
         if any(_POSTGRES_SYSTEM_ID.fullmatch(value[:32].decode("latin-1")) for value in values):
             return True
-        return bool(values) and self._count(directory, _PATRONI_OTHERS) > 1
+        return bool(values) and self._count(directory, _PATRONI_OTHER_KEYS) > 1
 
 
 def _is_terraform_state(value: bytes) -> bool:

@@ -222,7 +222,7 @@ def decode(data: bytes) -> Message:
     """Decode a serf message that starts with its type byte. Raises DecodeError."""
     if not data:
         raise DecodeError("empty serf message")
-    form = _FORMS.get(data[0])
+    form = _CLASS_BY_TYPE.get(data[0])
     if form is None:
         raise DecodeError(f"serf message of unknown type {data[0]}", offset=0)
     value, end = _unpack_first(data, 1)
@@ -241,7 +241,7 @@ def decode_as(form: type[T], data: bytes) -> T:
     return message
 
 
-_FORMS: dict[int, Any] = {
+_CLASS_BY_TYPE: dict[int, Any] = {
     kind.TYPE: kind
     for kind in (
         LeaveIntent,

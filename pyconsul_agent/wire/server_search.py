@@ -18,18 +18,18 @@ QUESTION, ANSWER = b"pcq1", b"pca1"
 NONCE_BYTES = 16
 PROOF_BYTES = 16
 PROOFS_MAX = 32
-_HEAD = len(QUESTION) + NONCE_BYTES
+_HEADER_BYTES = len(QUESTION) + NONCE_BYTES
 _PORT_BYTES = 2
 HOST_BYTES_MAX = 64
 
 
-def _proof(secret: bytes, kind: bytes, data: bytes) -> bytes:
+def _hmac_proof(secret: bytes, kind: bytes, data: bytes) -> bytes:
     return hmac.digest(secret, b"pyconsul-agent " + kind + data, "sha256")[:PROOF_BYTES]
 
 
 def encode_query(secrets: Iterable[bytes], nonce: bytes) -> bytes:
     """Encode a query for agents that know one of the secrets. Only the first `PROOFS_MAX` secrets are used."""
-    proofs = [_proof(secret, QUESTION, nonce) for secret in secrets][:PROOFS_MAX]
+    proofs = [_hmac_proof(secret, QUESTION, nonce) for secret in secrets][:PROOFS_MAX]
     return QUESTION + nonce + b"".join(proofs)
 
 
@@ -38,25 +38,25 @@ def build_response(data: bytes, secrets: Sequence[bytes], host: str, port: int) 
 
     Raises DecodeError if `data` is not a query.
     """
-    proofs = data[_HEAD:]
+    proofs = data[_HEADER_BYTES:]
     if not data.startswith(QUESTION) or len(proofs) % PROOF_BYTES or not 0 < len(proofs) <= PROOFS_MAX * PROOF_BYTES:
         raise DecodeError("packet is not a server discovery query")
-    nonce = data[len(QUESTION) : _HEAD]
+    nonce = data[len(QUESTION) : _HEADER_BYTES]
     for secret in secrets:
-        expected = _proof(secret, QUESTION, nonce)
+        expected = _hmac_proof(secret, QUESTION, nonce)
         for start in range(0, len(proofs), PROOF_BYTES):
             if hmac.compare_digest(expected, proofs[start : start + PROOF_BYTES]):
                 where = port.to_bytes(_PORT_BYTES, "big") + host.encode()
-                return ANSWER + nonce + _proof(secret, ANSWER, nonce + where) + where
+                return ANSWER + nonce + _hmac_proof(secret, ANSWER, nonce + where) + where
     return None
 
 
 def verify_response(data: bytes, secrets: Iterable[bytes], nonce: bytes) -> tuple[str, int]:
     """Verify a response to the query with this nonce and return the sender's address. Raises DecodeError if invalid."""
-    proof, where = data[_HEAD : _HEAD + PROOF_BYTES], data[_HEAD + PROOF_BYTES :]
-    if data[:_HEAD] != ANSWER + nonce or not _PORT_BYTES < len(where) <= _PORT_BYTES + HOST_BYTES_MAX:
+    proof, where = data[_HEADER_BYTES : _HEADER_BYTES + PROOF_BYTES], data[_HEADER_BYTES + PROOF_BYTES :]
+    if data[:_HEADER_BYTES] != ANSWER + nonce or not _PORT_BYTES < len(where) <= _PORT_BYTES + HOST_BYTES_MAX:
         raise DecodeError("packet is not a response to this agent's discovery query")
-    if not any(hmac.compare_digest(_proof(secret, ANSWER, nonce + where), proof) for secret in secrets):
+    if not any(hmac.compare_digest(_hmac_proof(secret, ANSWER, nonce + where), proof) for secret in secrets):
         raise DecodeError("discovery response failed authentication")
     try:
         host = str(ipaddress.ip_address(where[_PORT_BYTES:].decode("ascii")))

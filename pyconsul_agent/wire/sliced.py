@@ -17,14 +17,14 @@ from pyconsul_agent.structs.slices import LARGE_ROW_COUNT, SLICE_ROWS, HoldsRows
 from pyconsul_agent.wire.msgpack import build, decode, encode, encode_rows, to_plain_shallow
 
 T = TypeVar("T")
-_Run = tuple[bytes, tuple[Any, ...]]
+_DecodedRun = tuple[bytes, tuple[Any, ...]]
 """The bytes of consecutive rows, and the decoded rows."""
 
 LARGE_BYTES = 256 * 1024
 SLICE_BYTES = 64 * 1024
 RUN_BYTES = 16 * 1024
-_MAPS = frozenset({*range(0x80, 0x90), 0xDE, 0xDF})
-_ARRAYS = frozenset({*range(0x90, 0xA0), 0xDC, 0xDD})
+_MAP_MARKERS = frozenset({*range(0x80, 0x90), 0xDE, 0xDF})
+_ARRAY_MARKERS = frozenset({*range(0x90, 0xA0), 0xDC, 0xDD})
 _ARRAY_32 = b"\xdd"
 
 
@@ -70,7 +70,7 @@ class DecodedRuns:
 
     def __init__(self, bytes_max: int) -> None:
         self.bytes_max = bytes_max
-        self.runs: dict[Any, dict[bytes, _Run]] = {}
+        self.runs: dict[Any, dict[bytes, _DecodedRun]] = {}
         """The runs by the type of their list."""
 
 
@@ -79,7 +79,7 @@ def decode_in_steps(form: type[T], data: bytes, known: DecodedRuns | None = None
     if len(data) <= LARGE_BYTES:
         return decode(form, data)
     yield
-    reader = _Reader(data, known or DecodedRuns(0))
+    reader = _SlicedDecoder(data, known or DecodedRuns(0))
     try:
         value: T = yield from reader.read(form)
     except (ValueError, msgpack.UnpackException, RecursionError, TypeError) as error:
@@ -91,12 +91,12 @@ def decode_in_steps(form: type[T], data: bytes, known: DecodedRuns | None = None
     return value
 
 
-class _Reader:
+class _SlicedDecoder:
     """A decoder that descends into `HoldsRows` and their lists and maps, and decodes other values in one step."""
 
     def __init__(self, data: bytes, known: DecodedRuns) -> None:
-        self._known = known
-        self.runs: dict[Any, dict[bytes, _Run]] = {}
+        self._known_runs = known
+        self.runs: dict[Any, dict[bytes, _DecodedRun]] = {}
         self._data = data
         self.unpacker = msgpack.Unpacker(
             BytesIO(data),
@@ -105,23 +105,23 @@ class _Reader:
             strict_map_key=False,
             max_buffer_size=len(data),
         )
-        self._paused_at = 0
+        self._last_pause_offset = 0
 
     def read(self, form: Any) -> Steps[Any]:
         unpacker = self.unpacker
         at = unpacker.tell()
-        if at - self._paused_at > SLICE_BYTES:
-            self._paused_at = at
+        if at - self._last_pause_offset > SLICE_BYTES:
+            self._last_pause_offset = at
             yield
-        container, inner = _shape(form)
+        container, inner = _slicing_plan(form)
         if (
             container is None
             or at >= len(self._data)
-            or self._data[at] not in (_ARRAYS if container is tuple else _MAPS)
+            or self._data[at] not in (_ARRAY_MARKERS if container is tuple else _MAP_MARKERS)
         ):
             unpacker.skip()
             return decode(form, self._data[at : unpacker.tell()])
-        if container is tuple and _shape(inner)[0] is None:
+        if container is tuple and _slicing_plan(inner)[0] is None:
             return (yield from self._read_rows(form))
         if container is tuple:
             rows = []
@@ -142,7 +142,7 @@ class _Reader:
 
     def _read_rows(self, form: Any) -> Steps[tuple[Any, ...]]:
         """Read an array whose rows need no slicing themselves. Each new run is decoded as an array of its own."""
-        unpacker, data, known = self.unpacker, self._data, self._known.runs.get(form)
+        unpacker, data, known = self.unpacker, self._data, self._known_runs.runs.get(form)
         rows: list[Any] = []
         left = unpacker.read_array_header()
         bounds = [unpacker.tell()]  # the start of the rows that are not decoded yet, and the end of each
@@ -152,11 +152,11 @@ class _Reader:
             run = known.get(data[start:end]) if known else None
             if run is not None and len(run[1]) <= left and data.startswith(run[0], start):
                 rows += self._decode_run(form, bounds)
-                rows += self._keep(form, start, end, run)
+                rows += self._cache_run(form, start, end, run)
                 left -= len(run[1])
                 bounds = [start + len(run[0])]
                 unpacker.read_bytes(bounds[0] - end)
-                self._paused_at += len(run[0]) * 7 // 8  # reusing a run takes a fraction of the time
+                self._last_pause_offset += len(run[0]) * 7 // 8  # reusing a run takes a fraction of the time
             else:
                 left -= 1
                 bounds.append(end)
@@ -164,8 +164,8 @@ class _Reader:
                     continue
                 rows += self._decode_run(form, bounds)
                 bounds = [end]
-            if bounds[0] - self._paused_at > SLICE_BYTES:
-                self._paused_at = bounds[0]
+            if bounds[0] - self._last_pause_offset > SLICE_BYTES:
+                self._last_pause_offset = bounds[0]
                 yield
         return tuple(rows)
 
@@ -174,23 +174,23 @@ class _Reader:
             return ()
         encoded = self._data[bounds[0] : bounds[-1]]
         rows = decode(form, _ARRAY_32 + (len(bounds) - 1).to_bytes(4, "big") + encoded)
-        return self._keep(form, bounds[0], bounds[1], (encoded, rows))
+        return self._cache_run(form, bounds[0], bounds[1], (encoded, rows))
 
-    def _keep(self, form: Any, start: int, first_end: int, run: _Run) -> tuple[Any, ...]:
-        if start + len(run[0]) <= self._known.bytes_max:
+    def _cache_run(self, form: Any, start: int, first_end: int, run: _DecodedRun) -> tuple[Any, ...]:
+        if start + len(run[0]) <= self._known_runs.bytes_max:
             self.runs.setdefault(form, {})[self._data[start:first_end]] = run
         return run[1]
 
 
 @cache
-def _shape(form: Any) -> tuple[Any, Any]:
+def _slicing_plan(form: Any) -> tuple[Any, Any]:
     """Describe how to decode a type in slices.
 
     Return `tuple` or `dict` with the item type, a `HoldsRows` class with its fields by wire name, or (None, None).
     """
     origin, arguments = typing.get_origin(form), typing.get_args(form)
     if origin in (types.UnionType, typing.Union) and arguments[1:] == (type(None),):
-        return _shape(arguments[0])
+        return _slicing_plan(arguments[0])
     if origin is tuple:
         return tuple, arguments[0]
     if origin in (Mapping, dict):

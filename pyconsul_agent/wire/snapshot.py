@@ -100,54 +100,61 @@ def decode_meta(data: bytes) -> tuple[SnapshotMeta, Checksums]:
         raise DecodeError(f"meta.json is not JSON: {error}"[:200]) from error
     if not isinstance(document, dict):
         raise DecodeError("meta.json is not an object")
-    version = _number(document, "Version")
+    version = _number_field(document, "Version")
     if version not in (0, 1):
         raise DecodeError(f"unsupported snapshot version {version}")
-    index = _number(document, "Index")
+    index = _number_field(document, "Index")
     if version == 1:
-        configuration, configuration_index = _configuration(document), _number(document, "ConfigurationIndex")
+        configuration, configuration_index = (
+            _decode_configuration(document),
+            _number_field(document, "ConfigurationIndex"),
+        )
     else:
-        configuration, configuration_index = decode_peers(_base64(document, "Peers")), index
+        configuration, configuration_index = decode_peers(_base64_field(document, "Peers")), index
     meta = SnapshotMeta(
-        id=_string(document, "ID"),
+        id=_string_field(document, "ID"),
         index=index,
-        term=_number(document, "Term"),
+        term=_number_field(document, "Term"),
         configuration=configuration,
         configuration_index=configuration_index,
-        size=_number(document, "Size"),
+        size=_number_field(document, "Size"),
         recovered=document.get("Recovered") is True,
     )
-    return meta, Checksums(_base64(document, "CRC"), _base64(document, "SHA256"))
+    return meta, Checksums(_base64_field(document, "CRC"), _base64_field(document, "SHA256"))
 
 
-def _configuration(document: dict[str, Any]) -> Configuration:
+def _decode_configuration(document: dict[str, Any]) -> Configuration:
     outer = document.get("Configuration")
     rows = (outer.get("Servers") if isinstance(outer, dict) else None) or []
     if not isinstance(rows, list) or len(rows) > SERVERS_MAX or not all(isinstance(row, dict) for row in rows):
         raise DecodeError("meta.json: Servers is not a list of servers")
     return Configuration(
         servers=tuple(
-            Server(suffrage=_number(row, "Suffrage"), id=_string(row, "ID"), address=_string(row, "Address"))
+            Server(
+                suffrage=_number_field(row, "Suffrage"),
+                id=_string_field(row, "ID"),
+                address=_string_field(row, "Address"),
+            )
             for row in rows
         )
     )
 
 
-def _number(document: dict[str, Any], name: str) -> int:
+def _number_field(document: dict[str, Any], name: str) -> int:
     value = document.get(name, 0)
     if type(value) is not int or not 0 <= value <= NUMBER_MAX:
         raise DecodeError(f"meta.json: {name} is not a number or is out of range")
     return value
 
 
-def _string(document: dict[str, Any], name: str) -> str:
+def _string_field(document: dict[str, Any], name: str) -> str:
     value = document.get(name, "")
     if not isinstance(value, str):
         raise DecodeError(f"meta.json: {name} is not a string")
     return value
 
 
-def _base64(document: dict[str, Any], name: str) -> bytes:
+def _base64_field(document: dict[str, Any], name: str) -> bytes:
     try:
         return base64.b64decode(document.get(name) or "", validate=True)
     except (binascii.Error, TypeError, ValueError) as error:
@@ -156,8 +163,8 @@ def _base64(document: dict[str, Any], name: str) -> bytes:
 
 # --- CRC-64/ECMA ------------------------------------------------------------------------------------------------
 
-_POLYNOMIAL = 0xC96C5795D7870F42
-_ONES = 0xFFFFFFFFFFFFFFFF
+_CRC64_POLYNOMIAL = 0xC96C5795D7870F42
+_UINT64_MASK = 0xFFFFFFFFFFFFFFFF
 
 
 @cache
@@ -166,7 +173,7 @@ def _crc_table() -> tuple[int, ...]:
     for byte in range(256):
         value = byte
         for _ in range(8):
-            value = value >> 1 ^ _POLYNOMIAL if value & 1 else value >> 1
+            value = value >> 1 ^ _CRC64_POLYNOMIAL if value & 1 else value >> 1
         table.append(value)
     return tuple(table)
 
@@ -180,10 +187,10 @@ def crc64(data: bytes, previous: int = 0) -> int:
     '0x995dc9bbdf1939fa'
     """
     table = _crc_table()
-    value = previous ^ _ONES
+    value = previous ^ _UINT64_MASK
     for byte in data:
         value = table[(value ^ byte) & 0xFF] ^ value >> 8
-    return value ^ _ONES
+    return value ^ _UINT64_MASK
 
 
 # --- writing an archive -----------------------------------------------------------------------------------------
@@ -192,16 +199,16 @@ def crc64(data: bytes, previous: int = 0) -> int:
 def write_archive(meta: SnapshotMeta, state: Iterable[bytes], modified_unix_s: int) -> Iterator[bytes]:
     """Yield the archive in pieces. Raises ValueError unless `state` yields exactly `meta.size` bytes."""
     deflate = zlib.compressobj(wbits=31)
-    for piece in _tar(meta, state, modified_unix_s):
+    for piece in _tar_pieces(meta, state, modified_unix_s):
         if packed := deflate.compress(piece):
             yield packed
     yield deflate.flush()
 
 
-def _tar(meta: SnapshotMeta, state: Iterable[bytes], modified_unix_s: int) -> Iterator[bytes]:
+def _tar_pieces(meta: SnapshotMeta, state: Iterable[bytes], modified_unix_s: int) -> Iterator[bytes]:
     meta_json = encode_meta(meta)
-    yield _header(META_NAME, len(meta_json), modified_unix_s) + meta_json + _padding(len(meta_json))
-    yield _header(STATE_NAME, meta.size, modified_unix_s)
+    yield _tar_header(META_NAME, len(meta_json), modified_unix_s) + meta_json + _padding(len(meta_json))
+    yield _tar_header(STATE_NAME, meta.size, modified_unix_s)
     digest, written = hashlib.sha256(), 0
     for piece in state:
         digest.update(piece)
@@ -210,11 +217,11 @@ def _tar(meta: SnapshotMeta, state: Iterable[bytes], modified_unix_s: int) -> It
     if written != meta.size:
         raise ValueError(f"state has {written} bytes, but the snapshot metadata declares {meta.size}")
     sums = f"{hashlib.sha256(meta_json).hexdigest()}  {META_NAME}\n{digest.hexdigest()}  {STATE_NAME}\n".encode()
-    yield _padding(written) + _header(SUMS_NAME, len(sums), modified_unix_s) + sums + _padding(len(sums))
+    yield _padding(written) + _tar_header(SUMS_NAME, len(sums), modified_unix_s) + sums + _padding(len(sums))
     yield bytes(2 * BLOCK)
 
 
-def _header(name: str, size: int, modified_unix_s: int) -> bytes:
+def _tar_header(name: str, size: int, modified_unix_s: int) -> bytes:
     if size > TAR_SIZE_MAX:
         raise ValueError(f"{name} is too large for an archive: {size} bytes")
     block = bytearray(BLOCK)
@@ -250,41 +257,41 @@ class ArchiveReader:
     def __init__(self, write_state: Callable[[bytes], object], *, state_bytes_max: int = STATE_BYTES_MAX) -> None:
         self._write_state = write_state
         self._state_bytes_max = state_bytes_max
-        self._inflate = zlib.decompressobj(wbits=31)
-        self._head = bytearray()
-        self._rest = bytearray()
+        self._decompressor = zlib.decompressobj(wbits=31)
+        self._gzip_header = bytearray()
+        self._trailing_data = bytearray()
         self._buffer = bytearray()
         self._member = ""
         self._bytes_left = 0
-        self._skip = 0
+        self._bytes_to_skip = 0
         self._ended = False
-        self._after_end = 0
-        self._sizes: dict[str, int] = {}
+        self._bytes_after_end = 0
+        self._member_sizes: dict[str, int] = {}
         self._digests = {META_NAME: hashlib.sha256(), STATE_NAME: hashlib.sha256()}
         self._small_members: dict[str, bytearray] = {META_NAME: bytearray(), SUMS_NAME: bytearray()}
 
     def feed(self, data: bytes) -> None:
         """Process the next bytes of the archive. Raises DecodeError."""
-        if len(self._head) < GZIP_HEAD_BYTES:
-            self._head += data
-            if len(self._head) < GZIP_HEAD_BYTES:
+        if len(self._gzip_header) < GZIP_HEAD_BYTES:
+            self._gzip_header += data
+            if len(self._gzip_header) < GZIP_HEAD_BYTES:
                 return
-            if not self._head.startswith(GZIP_MAGIC):
+            if not self._gzip_header.startswith(GZIP_MAGIC):
                 raise DecodeError("failed to decompress snapshot: gzip: invalid header")
-            data = bytes(self._head)
-        while data and not self._inflate.eof:
-            plain = self._inflated(data)
-            data = self._inflate.unconsumed_tail or self._inflate.unused_data
+            data = bytes(self._gzip_header)
+        while data and not self._decompressor.eof:
+            plain = self._decompress(data)
+            data = self._decompressor.unconsumed_tail or self._decompressor.unused_data
             self._consume(plain)
         # Drain the data that zlib still buffers if the last output chunk was exactly full.
-        while not self._inflate.eof and (plain := self._inflated(b"")):
+        while not self._decompressor.eof and (plain := self._decompress(b"")):
             self._consume(plain)
         if data:
             self._reject_trailing_data(data)
 
-    def _inflated(self, data: bytes) -> bytes:
+    def _decompress(self, data: bytes) -> bytes:
         try:
-            return self._inflate.decompress(data, INFLATE_BYTES_MAX)
+            return self._decompressor.decompress(data, INFLATE_BYTES_MAX)
         except zlib.error as error:
             text = str(error)
             checked = "data check" in text or "length check" in text
@@ -293,9 +300,9 @@ class ArchiveReader:
 
     def _reject_trailing_data(self, data: bytes) -> None:
         """Reject data after the gzip stream. Even another valid gzip member is an error."""
-        self._rest += data[:GZIP_HEAD_BYTES]
-        if len(self._rest) >= GZIP_HEAD_BYTES:
-            good = self._rest.startswith(GZIP_MAGIC)
+        self._trailing_data += data[:GZIP_HEAD_BYTES]
+        if len(self._trailing_data) >= GZIP_HEAD_BYTES:
+            good = self._trailing_data.startswith(GZIP_MAGIC)
             raise DecodeError("unread uncompressed bytes remain" if good else "gzip: invalid header")
 
     def _error_prefix(self) -> str:
@@ -311,32 +318,34 @@ class ArchiveReader:
 
     def finish(self) -> SnapshotMeta:
         """Verify the complete archive and return its metadata. Raises DecodeError."""
-        if len(self._head) < GZIP_HEAD_BYTES:
-            raise DecodeError(f"failed to decompress snapshot: {'unexpected EOF' if self._head else 'EOF'}")
-        if not self._inflate.eof or self._bytes_left or self._buffer:
+        if len(self._gzip_header) < GZIP_HEAD_BYTES:
+            raise DecodeError(f"failed to decompress snapshot: {'unexpected EOF' if self._gzip_header else 'EOF'}")
+        if not self._decompressor.eof or self._bytes_left or self._buffer:
             raise DecodeError(f"{self._error_prefix()}unexpected EOF")
-        if self._rest:
+        if self._trailing_data:
             raise DecodeError("unexpected EOF")
         self._check_sums()
         try:
             meta, _ = decode_meta(bytes(self._small_members[META_NAME]))
         except DecodeError as error:
             raise DecodeError(f"{READ_FAILED}failed to decode snapshot metadata: {error}") from error
-        if meta.size != self._sizes[STATE_NAME]:
-            raise DecodeError(f"{READ_FAILED}state.bin has {self._sizes[STATE_NAME]} bytes, meta.json says {meta.size}")
+        if meta.size != self._member_sizes[STATE_NAME]:
+            raise DecodeError(
+                f"{READ_FAILED}state.bin has {self._member_sizes[STATE_NAME]} bytes, meta.json says {meta.size}"
+            )
         return meta
 
     def _consume(self, plain: bytes) -> None:
         self._buffer += plain
-        while self._buffer and self._step():
+        while self._buffer and self._consume_next():
             pass
 
-    def _step(self) -> bool:
+    def _consume_next(self) -> bool:
         """Consume part of the buffer. Return False if more input is needed."""
         buffer = self._buffer
         if self._ended:
-            self._after_end += len(buffer)
-            if any(buffer) or self._after_end > PADDING_BYTES_MAX:
+            self._bytes_after_end += len(buffer)
+            if any(buffer) or self._bytes_after_end > PADDING_BYTES_MAX:
                 raise DecodeError(f"{READ_FAILED}{READING_FAILED}unexpected data after the last file in the archive")
             buffer.clear()
             return False
@@ -344,12 +353,12 @@ class ArchiveReader:
             piece = bytes(memoryview(buffer)[: self._bytes_left])
             del buffer[: len(piece)]
             self._bytes_left -= len(piece)
-            self._member_bytes(piece)
+            self._store_member_bytes(piece)
             return True
-        if self._skip:
-            count = min(self._skip, len(buffer))
+        if self._bytes_to_skip:
+            count = min(self._bytes_to_skip, len(buffer))
             del buffer[:count]
-            self._skip -= count
+            self._bytes_to_skip -= count
             return True
         if len(buffer) < BLOCK:
             return False
@@ -362,22 +371,22 @@ class ArchiveReader:
         return True
 
     def _begin_member(self, block: bytes) -> None:
-        if sum(block[:148]) + sum(block[156:]) + 8 * 32 != _octal(block[148:156]):
+        if sum(block[:148]) + sum(block[156:]) + 8 * 32 != _parse_octal(block[148:156]):
             raise DecodeError(f"{READ_FAILED}{READING_FAILED}archive/tar: invalid tar header")
         name = block[:100].rstrip(b"\x00").decode("utf-8", "replace")
         limits = {META_NAME: META_BYTES_MAX, STATE_NAME: self._state_bytes_max, SUMS_NAME: SUMS_BYTES_MAX}
         prefixed = block[257:262] == b"ustar" and any(block[345:500])
         if name not in limits or prefixed or block[156:157] not in (b"0", b"\x00"):
             raise DecodeError(f'{READ_FAILED}unexpected file "{name}" in snapshot')
-        if name in self._sizes:
+        if name in self._member_sizes:
             raise DecodeError(f'{READ_FAILED}file "{name}" appears twice in snapshot')
-        size = _octal(block[124:136])
+        size = _parse_octal(block[124:136])
         if size > limits[name]:
             raise DecodeError(f'{READ_FAILED}file "{name}" in snapshot is larger than {limits[name]} bytes')
-        self._member, self._bytes_left, self._skip = name, size, -size % BLOCK
-        self._sizes[name] = size
+        self._member, self._bytes_left, self._bytes_to_skip = name, size, -size % BLOCK
+        self._member_sizes[name] = size
 
-    def _member_bytes(self, piece: bytes) -> None:
+    def _store_member_bytes(self, piece: bytes) -> None:
         digest = self._digests.get(self._member)
         if digest is not None:
             digest.update(piece)
@@ -395,7 +404,7 @@ class ArchiveReader:
             digest = self._digests.get(name)
             if digest is None:
                 raise DecodeError(f'{prefix}list missing hash for "{name}"')
-            if parts[0].lower() != digest.hexdigest() or name not in self._sizes:
+            if parts[0].lower() != digest.hexdigest() or name not in self._member_sizes:
                 raise DecodeError(f'{prefix}hash check failed for "{name}"')
             seen.add(name)
         for name in self._digests:
@@ -403,7 +412,7 @@ class ArchiveReader:
                 raise DecodeError(f'{prefix}file missing for "{name}"')
 
 
-def _octal(field: bytes) -> int:
+def _parse_octal(field: bytes) -> int:
     """Parse a tar number: octal digits terminated by NUL or a space. Base 256 and signs are rejected."""
     text = field.rstrip(b"\x00 ").lstrip(b" ")
     if not text or not all(0x30 <= digit <= 0x37 for digit in text):

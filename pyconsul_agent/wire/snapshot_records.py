@@ -121,22 +121,24 @@ def documents(stream: Iterable[bytes]) -> Iterator[tuple[str, Any]]:
             if kind == CommandType.CONFIG_ENTRY:
                 document = render(build(ConfigEntryRequest, value))
             else:
-                document = _plain(value, "", BINARY_FIELDS | {"Value"} if kind == CommandType.KVS else BINARY_FIELDS)
+                document = _to_json_value(
+                    value, "", BINARY_FIELDS | {"Value"} if kind == CommandType.KVS else BINARY_FIELDS
+                )
         except RecursionError:
             raise DecodeError("malformed snapshot: a record is nested too deeply") from None
         yield NAMES.get(kind, f"Unknown({kind})"), document
 
 
-def _plain(value: Any, name: str, binary: frozenset[str]) -> Any:
+def _to_json_value(value: Any, name: str, binary: frozenset[str]) -> Any:
     """Convert a value to JSON.
 
     Consul's msgpack uses one type for text, times and bytes, so the field name and content decide which it is.
     """
     if isinstance(value, dict):
-        named = ((str(_plain(key, "", binary)), item) for key, item in value.items())
-        return {key: _plain(item, "" if name.endswith("Meta") else key, binary) for key, item in named}
+        named = ((str(_to_json_value(key, "", binary)), item) for key, item in value.items())
+        return {key: _to_json_value(item, "" if name.endswith("Meta") else key, binary) for key, item in named}
     if isinstance(value, list):
-        return [_plain(item, name, binary) for item in value]
+        return [_to_json_value(item, name, binary) for item in value]
     if isinstance(value, str | int | float | None):
         return value
     if not isinstance(value, bytes):

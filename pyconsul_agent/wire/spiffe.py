@@ -7,8 +7,8 @@ from typing import NamedTuple
 from urllib.parse import quote, unquote
 
 _SEGMENT = r"([^/?#\s]+)"
-_SERVICE = f"/ns/default/dc/{_SEGMENT}/svc/{_SEGMENT}"
-_AGENT = f"/agent/client/dc/{_SEGMENT}/id/{_SEGMENT}"
+_SERVICE_PATH = f"/ns/default/dc/{_SEGMENT}/svc/{_SEGMENT}"
+_AGENT_PATH = f"/agent/client/dc/{_SEGMENT}/id/{_SEGMENT}"
 SERVER, MESH_GATEWAY = "agent/server", "gateway/mesh"
 
 
@@ -43,11 +43,11 @@ def parse_identity(uri: str) -> Identity:
     host, slash, path = uri.removeprefix("spiffe://").partition("/")
     if not slash:
         raise ValueError("SPIFFE ID in CSR must be a service or agent ID")
-    for pattern in (_SERVICE, _AGENT):
+    for pattern in (_SERVICE_PATH, _AGENT_PATH):
         if match := re.fullmatch(pattern, slash + path):
             datacenter, name = map(unquote, match.groups())
             if "/" not in datacenter + name:
-                return Identity(host.lower(), datacenter, name, is_agent=pattern == _AGENT)
+                return Identity(host.lower(), datacenter, name, is_agent=pattern == _AGENT_PATH)
     raise ValueError(f"SPIFFE ID is not in the expected format: {uri}")
 
 

@@ -76,11 +76,11 @@ class _SubIfSet(Nested):
         return super().write(value) if value else b""
 
 
-def _raft_index(number: int) -> Inline:
+def _raft_index_field(number: int) -> Inline:
     return Inline(number, Unsigned(1, "create_index"), Unsigned(2, "modify_index"))
 
 
-def _texts(number: int, name: str) -> MapOf:
+def _string_map_field(number: int, name: str) -> MapOf:
     return MapOf(number, name, Text(2, "value"), "")
 
 
@@ -96,9 +96,9 @@ _NODE = Message(
     Text(2, "node"),
     Text(3, "address"),
     Text(4, "datacenter"),
-    _texts(5, "tagged_addresses"),
-    _texts(6, "meta"),
-    _raft_index(7),
+    _string_map_field(5, "tagged_addresses"),
+    _string_map_field(6, "meta"),
+    _raft_index_field(7),
     Text(9, "peer_name"),
     Nested(10, "locality", _LOCALITY),
 )
@@ -173,7 +173,7 @@ _SERVICE = Message(
     Text(3, "service"),
     RepeatedText(4, "tags"),
     Text(5, "address"),
-    _texts(6, "meta"),
+    _string_map_field(6, "meta"),
     Signed(7, "port"),
     Nested(8, "weights", _WEIGHTS),
     Flag(9, "enable_tag_override"),
@@ -181,7 +181,7 @@ _SERVICE = Message(
     # A sidecar's definition (3) is never in the catalog: the agent registers it as a service of its own.
     Nested(12, "connect", Message(ServiceConnect, Flag(1, "native"), Nested(4, "peer_meta", _PEER_META))),
     Flag(13, "locally_registered_as_sidecar"),
-    _raft_index(14),
+    _raft_index_field(14),
     MapOf(
         15,
         "tagged_addresses",
@@ -205,16 +205,16 @@ class _HeaderValues(RepeatedText):
         return bytes_field(2, super().write(value))
 
     def decode_into(self, into: dict[str, Any], value: Any, budget: Budget, depth: int) -> None:
-        into[self.name] = _HEADER.read(value, budget, depth + 1)
+        into[self.name] = _HEADER_VALUES.read(value, budget, depth + 1)
 
 
-def _values(value: tuple[str, ...] = ()) -> tuple[str, ...]:
+def _header_values(value: tuple[str, ...] = ()) -> tuple[str, ...]:
     return value
 
 
-_HEADER: Message[tuple[str, ...]] = Message(_values, RepeatedText(1, "value"))
+_HEADER_VALUES: Message[tuple[str, ...]] = Message(_header_values, RepeatedText(1, "value"))
 
-_DEFINITION = Message(
+_CHECK_DEFINITION = Message(
     HealthCheckDefinition,
     Text(1, "http"),
     Flag(2, "tls_skip_verify"),
@@ -259,8 +259,8 @@ _CHECK = Message(
     Text(7, "service_id"),
     Text(8, "service_name"),
     RepeatedText(9, "service_tags"),
-    Nested(10, "definition", _DEFINITION),
-    _raft_index(11),
+    Nested(10, "definition", _CHECK_DEFINITION),
+    _raft_index_field(11),
     Text(12, "type"),
     Inline(13),
     Signed(14, "exposed_port"),
@@ -271,16 +271,16 @@ _CHECK = Message(
 INSTANCE = Message(
     CheckServiceNode, Nested(1, "node", _NODE), Nested(2, "service", _SERVICE), RepeatedNested(3, "checks", _CHECK)
 )
-_UPDATE = Message(ServiceHealthUpdate, Unsigned(1, "op"), Nested(2, "check_service_node", INSTANCE))
+_HEALTH_UPDATE = Message(ServiceHealthUpdate, Unsigned(1, "op"), Nested(2, "check_service_node", INSTANCE))
 # A batch holds plain events, never another batch.
-_IN_BATCH = Message(SubscribeEvent, Unsigned(1, "index"), Nested(10, "service_health", _UPDATE))
+_BATCHED_EVENT = Message(SubscribeEvent, Unsigned(1, "index"), Nested(10, "service_health", _HEALTH_UPDATE))
 EVENT = Message(
     SubscribeEvent,
     Unsigned(1, "index"),
     Flag(2, "end_of_snapshot"),
     Flag(3, "new_snapshot_to_follow"),
-    Nested(4, "event_batch", Message(EventBatch, RepeatedNested(1, "events", _IN_BATCH))),
-    Nested(10, "service_health", _UPDATE),
+    Nested(4, "event_batch", Message(EventBatch, RepeatedNested(1, "events", _BATCHED_EVENT))),
+    Nested(10, "service_health", _HEALTH_UPDATE),
 )
 
 
@@ -289,14 +289,14 @@ EVENT = Message(
 
 def encode_registered(instance: CheckServiceNode) -> bytes:
     """Encode a registered instance as the part of an event that follows the index."""
-    return bytes_field(10, _UPDATE.encode(ServiceHealthUpdate(check_service_node=instance)))
+    return bytes_field(10, _HEALTH_UPDATE.encode(ServiceHealthUpdate(check_service_node=instance)))
 
 
 def encode_deregistered(instance: CheckServiceNode) -> bytes:
     """Encode a deregistered instance. As in Consul, it has only the node's name and no checks."""
     node = None if instance.node is None else Node(node=instance.node.node, peer_name=instance.node.peer_name)
     gone = CheckServiceNode(node=node, service=instance.service)
-    return bytes_field(10, _UPDATE.encode(ServiceHealthUpdate(op=CatalogOp.DEREGISTER, check_service_node=gone)))
+    return bytes_field(10, _HEALTH_UPDATE.encode(ServiceHealthUpdate(op=CatalogOp.DEREGISTER, check_service_node=gone)))
 
 
 def encode_event(index: int, part: bytes) -> bytes:

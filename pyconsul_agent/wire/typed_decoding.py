@@ -36,7 +36,7 @@ class _Unsupported(Exception):
     """Raised for a type that only `wire.msgpack` can decode."""
 
 
-class _Plan(Record):
+class _DecodePlan(Record):
     """The type that msgspec decodes, and the function, if any, that checks its result and returns the final value."""
 
     decoded: Any
@@ -50,7 +50,7 @@ def typed_decoder(form: Any) -> Callable[[bytes], Any] | None:
     The decoder raises one of `FALLBACK_ERRORS`.
     """
     try:
-        plan = _plan(form)
+        plan = _plan_for_type(form)
     except _Unsupported:
         return None
     decode, finish = msgspec.msgpack.Decoder(plan.decoded).decode, plan.finish
@@ -58,54 +58,54 @@ def typed_decoder(form: Any) -> Callable[[bytes], Any] | None:
 
 
 @cache
-def _plan(hint: Any) -> _Plan:
+def _plan_for_type(hint: Any) -> _DecodePlan:
     if hint in _SCALARS:
-        return _Plan(hint)
+        return _DecodePlan(hint)
     if hint is bytes:
-        return _Plan(str, str.encode)
+        return _DecodePlan(str, str.encode)
     if hint is Any:
-        return _Plan(Any, _check_free_form)
+        return _DecodePlan(Any, _check_free_form)
     if is_plain_struct(hint):
         return _struct_plan(hint)
     return _container_plan(hint)
 
 
-def _container_plan(hint: Any) -> _Plan:
+def _container_plan(hint: Any) -> _DecodePlan:
     origin, arguments = typing.get_origin(hint), typing.get_args(hint)
     is_map = origin in (Mapping, dict) and arguments[0] is str
     if not (is_map or origin is list or arguments[1:] == (...,) or _is_optional(hint)):
         raise _Unsupported
-    item = _plan(arguments[1] if is_map else arguments[0])
+    item = _plan_for_type(arguments[1] if is_map else arguments[0])
     finish = item.finish
     if finish is None:
-        return _Plan(hint)
+        return _DecodePlan(hint)
     if is_map:
-        return _Plan(origin[str, item.decoded], lambda value: {key: finish(item) for key, item in value.items()})
+        return _DecodePlan(origin[str, item.decoded], lambda value: {key: finish(item) for key, item in value.items()})
     if _is_optional(hint):
-        return _Plan(item.decoded | None, lambda value: None if value is None else finish(value))
-    return _Plan(origin[item.decoded, *arguments[1:]], lambda value: origin(map(finish, value)))
+        return _DecodePlan(item.decoded | None, lambda value: None if value is None else finish(value))
+    return _DecodePlan(origin[item.decoded, *arguments[1:]], lambda value: origin(map(finish, value)))
 
 
-def _struct_plan(kind: Any) -> _Plan:
+def _struct_plan(kind: Any) -> _DecodePlan:
     hints, zero = field_types(kind), kind()
     plans, needs_twin = {}, False
     for name in (field.name for field in fields(kind)):
         hint = typing.get_args(hints[name])[0] if _is_optional(hints[name]) else hints[name]
-        is_recursive = _contains(hint, kind, set())
-        plans[name] = _Plan(hint, _decline) if is_recursive else _plan(hint)
+        is_recursive = _can_contain(hint, kind, set())
+        plans[name] = _DecodePlan(hint, _raise_for_fallback) if is_recursive else _plan_for_type(hint)
         # Nil means the field's default, but msgspec would store None in any field that allows it.
         loses_default = (hint is Any or _is_optional(hints[name])) and getattr(zero, name) is not None
         needs_twin |= loses_default or plans[name].decoded != hint
     if needs_twin:
-        return _twin_plan(kind, plans)
+        return _mirror_struct_plan(kind, plans)
     checks = {f"check_{name}": plan.finish for name, plan in plans.items() if plan.finish}
     lines = [f"if value.{name} is not None: check_{name}(value.{name})" for name, plan in plans.items() if plan.finish]
-    return _Plan(
+    return _DecodePlan(
         kind, compile_function(f"{kind.__name__}, checked", [*lines, "return value"], checks) if lines else None
     )
 
 
-def _twin_plan(kind: Any, plans: Mapping[str, _Plan]) -> _Plan:
+def _mirror_struct_plan(kind: Any, plans: Mapping[str, _DecodePlan]) -> _DecodePlan:
     """Define a struct that has the decoded types of these fields, and generate the function that copies it."""
     twin = msgspec.defstruct(
         kind.__name__,
@@ -118,23 +118,23 @@ def _twin_plan(kind: Any, plans: Mapping[str, _Plan]) -> _Plan:
     for name, plan in plans.items():
         finished = f"finish_{name}(value.{name})" if plan.finish else f"value.{name}"
         lines.append(f"    {name}=zero.{name} if value.{name} is None else {finished},")
-    return _Plan(twin, compile_function(f"{kind.__name__} from its twin", ["return kind(", *lines, ")"], names))
+    return _DecodePlan(twin, compile_function(f"{kind.__name__} from its twin", ["return kind(", *lines, ")"], names))
 
 
 def _is_optional(hint: Any) -> bool:
     return typing.get_origin(hint) in (types.UnionType, typing.Union) and typing.get_args(hint)[1:] == (type(None),)
 
 
-def _contains(hint: Any, kind: type, seen: set[Any]) -> bool:
+def _can_contain(hint: Any, kind: type, seen: set[Any]) -> bool:
     """Return whether a value of the type `hint` can be or contain a `kind`."""
     if hint in _SCALARS or hint in seen:
         return False
     seen.add(hint)
     parts = field_types(hint).values() if is_plain_struct(hint) else typing.get_args(hint)
-    return hint is kind or any(_contains(part, kind, seen) for part in parts)
+    return hint is kind or any(_can_contain(part, kind, seen) for part in parts)
 
 
-def _decline(value: Any) -> Any:
+def _raise_for_fallback(value: Any) -> Any:
     raise ValueError("the value needs the lenient decoder")
 
 
@@ -143,7 +143,7 @@ def _check_free_form(value: Any, depth: int = 0) -> Any:
     if type(value) in _SCALARS:
         return value
     if type(value) not in (list, dict) or depth > DEPTH_MAX:
-        _decline(value)
+        _raise_for_fallback(value)
     for part in value if type(value) is list else (*value, *value.values()):
         _check_free_form(part, depth + 1)
     return value

@@ -32,12 +32,12 @@ class TypedEncoder:
     """Encodes structs, containers and strings. All other values are passed to `general`."""
 
     def __init__(self, general: Callable[[Any], bytes]) -> None:
-        self._general = general
-        self._by_type = ByType(self._preparer)
+        self._fallback_encode = general
+        self._preparers = ByType(self._preparer)
 
     def encode(self, value: object) -> bytes:
         """Encode one message."""
-        return _write(self._by_type[type(value)](value))
+        return _write(self._preparers[type(value)](value))
 
     def _preparer(self, kind: type) -> Callable[[Any], Any]:
         simple: dict[type, Callable[[Any], Any]] = {
@@ -53,12 +53,12 @@ class TypedEncoder:
             return lambda value: value
         if has_template(kind):
             return self._struct_preparer(kind)
-        return lambda value: Raw(self._general(value))
+        return lambda value: Raw(self._fallback_encode(value))
 
     def _prepare_sequence(self, value: Sequence[Any]) -> Any:
         for item in value:
             if not (type(item) is str and len(item) < SHORT and item.isascii()):
-                return [self._by_type[type(item)](item) for item in value]
+                return [self._preparers[type(item)](item) for item in value]
         return value
 
     def _prepare_mapping(self, value: dict[Any, Any]) -> Any:
@@ -67,7 +67,7 @@ class TypedEncoder:
             if not (type(key) is str and len(key) < SHORT and key.isascii()):
                 return self._encoded_mapping(value)
             is_short = type(item) is str and len(item) < SHORT and item.isascii()
-            result[key] = item if is_short else self._by_type[type(item)](item)
+            result[key] = item if is_short else self._preparers[type(item)](item)
         return result
 
     def _encoded_mapping(self, value: dict[Any, Any]) -> Raw:
@@ -77,12 +77,12 @@ class TypedEncoder:
 
     def _struct_preparer(self, kind: type) -> Callable[[Any], Any]:
         template: dict[str, Raw] = {}
-        names: dict[str, Any] = {"template": template, "by_type": self._by_type}
+        names: dict[str, Any] = {"template": template, "by_type": self._preparers}
         zero, lines = kind(), ["result = template.copy()"]
         for field in sorted(fields(kind), key=lambda field: str(field.metadata["wire"])):
             key, item, hint = field.metadata["wire"], f"value.{field.name}", field_types(kind)[field.name]
             default = names[f"zero_{field.name}"] = getattr(zero, field.name)
-            template[key] = Raw(self._general(default))
+            template[key] = Raw(self._fallback_encode(default))
             prepared = f"by_type[type({item})]({item})"
             if hint is str:
                 prepared = (

@@ -39,14 +39,14 @@ def _unknown_fields(form: Any, value: Any, lost_only: bool) -> list[str]:
         if (form := struct_for_kind(kind)) is None:  # an entry of an unknown kind is kept whole
             return []
     found: set[str] = set()
-    _walk(form, value, found, lost_only)
+    _collect_unknown(form, value, found, lost_only)
     return sorted(found)
 
 
-def _walk(form: Any, value: Any, found: set[str], lost_only: bool) -> None:
+def _collect_unknown(form: Any, value: Any, found: set[str], lost_only: bool) -> None:
     if type(value) is list:
         for element in value:
-            _walk(form, element, found, lost_only)
+            _collect_unknown(form, element, found, lost_only)
     elif type(value) is dict:
         known, nested = struct_shape(form)
         if not known.issuperset(value) and not (lost_only and issubclass(form, Open)):
@@ -55,7 +55,9 @@ def _walk(form: Any, value: Any, found: set[str], lost_only: bool) -> None:
             )
         for key, inner, is_map in nested:
             if item := value.get(key):
-                _walk(inner, list(item.values()) if is_map and type(item) is dict else item, found, lost_only)
+                _collect_unknown(
+                    inner, list(item.values()) if is_map and type(item) is dict else item, found, lost_only
+                )
 
 
 def printable_name(name: object) -> str:

@@ -39,10 +39,10 @@ def template_of(request: KVSRequest) -> WriteTemplate | None:
 def encode_write(template: WriteTemplate, key: bytes, value: bytes) -> bytes:
     """Fill in a key and a value, each shorter than 64 KiB. An empty value is nil."""
     before_key, before_value, after_value = template
-    value_header = _header(value) if value else _NIL
-    return b"".join((before_key, _header(key), key, before_value, value_header, value, after_value))
+    value_header = _string_header(value) if value else _NIL
+    return b"".join((before_key, _string_header(key), key, before_value, value_header, value, after_value))
 
 
-def _header(text: bytes) -> bytes:
+def _string_header(text: bytes) -> bytes:
     size = len(text)
     return (0xA0 + size).to_bytes(1) if size < 32 else (0xDA0000 + size).to_bytes(3)

@@ -48,13 +48,13 @@ def typed_any(message: str, document: Document) -> Document:
     return {"@type": TYPE_PREFIX + message, **document}
 
 
-_LINES = dict(line.partition(" ")[::2] for line in MESSAGES.splitlines())
-_ENUM_LINES = dict(line.partition(" ")[::2] for line in ENUMS.splitlines())
+_MESSAGE_SCHEMAS = dict(line.partition(" ")[::2] for line in MESSAGES.splitlines())
+_ENUM_SCHEMAS = dict(line.partition(" ")[::2] for line in ENUMS.splitlines())
 
 
 def is_known(message: str) -> bool:
     """Return whether the schema table contains this message."""
-    return message in _LINES
+    return message in _MESSAGE_SCHEMAS
 
 
 @cache
@@ -62,41 +62,47 @@ def message_fields(message: str) -> dict[str, tuple[int, str]]:
     """Return the (number, type) of each field, by name. Raises KeyError for an unknown message."""
     return {
         name: (int(number), kind)
-        for name, number, kind in (field_spec.split(":") for field_spec in _LINES[message].split())
+        for name, number, kind in (field_spec.split(":") for field_spec in _MESSAGE_SCHEMAS[message].split())
     }
 
 
 @cache
 def enum_values(kind: str) -> dict[str, int]:
     """Return an enum's numbers by name, or an empty dict if the type is not an enum."""
-    return {name: int(number) for name, number in (member.split(":") for member in _ENUM_LINES.get(kind, "").split())}
+    return {name: int(number) for name, number in (member.split(":") for member in _ENUM_SCHEMAS.get(kind, "").split())}
 
 
 def encode(message: str, document: Mapping[str, Any]) -> bytes:
     """Encode a document as a protobuf message. Raises KeyError for a name that is not in the schema table."""
     fields = message_fields(message.removeprefix(TYPE_PREFIX))
     return b"".join(
-        [_field(*fields[name], value) for name, value in document.items() if value is not None and name != "@type"]
+        [
+            _encode_field(*fields[name], value)
+            for name, value in document.items()
+            if value is not None and name != "@type"
+        ]
     )
 
 
-def _field(number: int, kind: str, value: Any) -> bytes:
-    if (write := _WRITERS.get(kind)) is not None:
+def _encode_field(number: int, kind: str, value: Any) -> bytes:
+    if (write := _FIELD_ENCODERS.get(kind)) is not None:
         return write(number, value)
     match kind[0]:
         case "*":
-            return b"".join([_field(number, kind[1:], item) for item in value])
+            return b"".join([_encode_field(number, kind[1:], item) for item in value])
         case "%":
-            entries = (_field(1, "string", key) + _field(2, kind[1:], item) for key, item in value.items())
+            entries = (
+                _encode_field(1, "string", key) + _encode_field(2, kind[1:], item) for key, item in value.items()
+            )
             return b"".join(bytes_field(number, entry) for entry in entries)
         case "?":
-            return bytes_field(number, _field(1, kind[1:], value))
-    if kind in _ENUM_LINES:
+            return bytes_field(number, _encode_field(1, kind[1:], value))
+    if kind in _ENUM_SCHEMAS:
         return number_field(number, enum_values(kind)[value])
     return bytes_field(number, encode(kind, value))
 
 
-_WRITERS: dict[str, Callable[[int, Any], bytes]] = {
+_FIELD_ENCODERS: dict[str, Callable[[int, Any], bytes]] = {
     "string": lambda number, value: bytes_field(number, value.encode("utf-8", "replace")),
     "bytes": bytes_field,
     "bool": number_field,
@@ -171,11 +177,11 @@ class DeltaRequest(Record):
     error: str | None = None
 
 
-_VERSION = Message(lambda major=0, minor=0: (major, minor), Unsigned(1, "major"), Unsigned(2, "minor"))
-_BUILD = Message(lambda version=None: version, Nested(1, "version", _VERSION))
+_ENVOY_VERSION = Message(lambda major=0, minor=0: (major, minor), Unsigned(1, "major"), Unsigned(2, "minor"))
+_BUILD_VERSION = Message(lambda version=None: version, Nested(1, "version", _ENVOY_VERSION))
 REQUEST = Message(
     DeltaRequest,
-    Nested(1, "node", Message(EnvoyNode, Text(1, "id"), Nested(8, "version", _BUILD))),
+    Nested(1, "node", Message(EnvoyNode, Text(1, "id"), Nested(8, "version", _BUILD_VERSION))),
     Text(2, "type_url"),
     RepeatedText(3, "subscribe"),
     RepeatedText(4, "unsubscribe"),

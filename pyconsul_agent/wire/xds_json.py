@@ -44,10 +44,10 @@ def parse(message: str, text: str) -> Document:
     message, found = message.removeprefix(TYPE_PREFIX), parse_object(text)
     if found.pop("@type", TYPE_PREFIX + message) != TYPE_PREFIX + message:
         raise ValueError(f"@type must be {TYPE_PREFIX}{message}")
-    return _message(message, found, "")
+    return _parse_message(message, found, "")
 
 
-def _message(message: str, given: Document, path: str) -> Document:
+def _parse_message(message: str, given: Document, path: str) -> Document:
     fields, found = message_fields(message), {}
     spellings = {re.sub(r"_(.)", lambda letter: letter[1].upper(), name): name for name in fields}
     for key, value in given.items():
@@ -55,44 +55,44 @@ def _message(message: str, given: Document, path: str) -> Document:
         if name not in fields:
             raise ValueError(f"unknown field {path}{key[:SHOWN_MAX]}")
         if value is not None:
-            found[name] = _value(fields[name][1], value, path + name)
+            found[name] = _parse_value(fields[name][1], value, path + name)
     return found
 
 
-def _value(kind: str, value: Any, path: str) -> Any:
+def _parse_value(kind: str, value: Any, path: str) -> Any:
     if kind[0] == "*":  # as Envoy does in its own files, one object counts as a list of one
-        return [_value(kind[1:], item, path) for item in (value if isinstance(value, list) else [value])]
+        return [_parse_value(kind[1:], item, path) for item in (value if isinstance(value, list) else [value])]
     if kind[0] != "%" and kind not in ("any", "struct") and not is_known(kind):
-        if (found := _scalar(kind.removeprefix("?"), value)) is None:
+        if (found := _parse_scalar(kind.removeprefix("?"), value)) is None:
             raise ValueError(f"invalid value for {path}")
         return found
     if not isinstance(value, dict):
         raise ValueError(f"{path} must be an object")
     if kind[0] == "%":
-        return {key: _value(kind[1:], item, path) for key, item in value.items()}
+        return {key: _parse_value(kind[1:], item, path) for key, item in value.items()}
     if kind == "any":
-        return _any(value, path)
-    return value if kind == "struct" else _message(kind, value, f"{path}.")
+        return _parse_any(value, path)
+    return value if kind == "struct" else _parse_message(kind, value, f"{path}.")
 
 
-def _any(value: Document, path: str) -> Document:
+def _parse_any(value: Document, path: str) -> Document:
     url, rest = value.get("@type"), {key: item for key, item in value.items() if key != "@type"}
     if not isinstance(url, str):
         raise ValueError(f"{path} needs @type")
     message = url.rpartition("/")[2]
     if is_known(message):
-        return typed_any(message, _message(message, rest, f"{path}."))
+        return typed_any(message, _parse_message(message, rest, f"{path}."))
     if message == "udpa.type.v1.TypedStruct":
-        return typed_any(TYPED_STRUCT, _message(TYPED_STRUCT, rest, f"{path}."))
+        return typed_any(TYPED_STRUCT, _parse_message(TYPED_STRUCT, rest, f"{path}."))
     return typed_any(TYPED_STRUCT, {"type_url": url, "value": rest})
 
 
-def _scalar(kind: str, value: Any) -> Any:
+def _parse_scalar(kind: str, value: Any) -> Any:
     """Convert a JSON value to a scalar type. Return None if it is not of that type."""
     if kind == "bool" or isinstance(value, bool):
         return value if kind == "bool" and isinstance(value, bool) else None
     if kind in ("int", "double", "float"):
-        return _number(kind, value)
+        return _parse_number(kind, value)
     if names := enum_values(kind):
         return next(
             (name for name, number in names.items() if value == number or str(value).upper() == name.upper()), None
@@ -107,7 +107,7 @@ def _scalar(kind: str, value: Any) -> Any:
     return value
 
 
-def _number(kind: str, value: Any) -> int | float | None:
+def _parse_number(kind: str, value: Any) -> int | float | None:
     if not re.fullmatch(r"-?[0-9]{1,40}(\.[0-9]{1,40})?([eE][+-]?[0-9]{1,2})?", str(value)):
         return None
     number = Decimal(str(value))

@@ -50,7 +50,7 @@ CONTROL_FRAMES_MAX = 4096
 
 OPEN_TIMEOUT_S = 75.0
 CLOSE_TIMEOUT_S = 300.0
-_DATA = int(FrameType.DATA)
+_DATA_FRAME = int(FrameType.DATA)
 
 
 class _Stream(MutableRecord):
@@ -83,23 +83,23 @@ class Session:
         self._next_id = 1 if is_client else 2
         self._pings = Pings(now, keepalive_s)
         self._streams: dict[int, _Stream] = {}
-        self._backlog = 0
-        self._unread = 0
-        self._opening: dict[int, float] = {}
-        self._closing: dict[int, float] = {}
+        self._unaccepted_count = 0
+        self._unread_bytes = 0
+        self._opening_streams: dict[int, float] = {}
+        self._closing_streams: dict[int, float] = {}
         self._events: list[Event] = []
-        self._ended: str | None = None
+        self._end_reason: str | None = None
         self._peer_went_away = False
-        self._went_away = False
+        self._sent_go_away = False
         # input
-        self._partial = bytearray()
+        self._partial_header = bytearray()
         self._payload_left = 0
         self._payload_stream: _Stream | None = None
-        self._payload_finishes = False
+        self._payload_has_fin = False
         # output
-        self._framed = bytearray()
-        self._control: deque[bytes] = deque()
-        self._updates: dict[int, None] = {}
+        self._output_buffer = bytearray()
+        self._control_frames: deque[bytes] = deque()
+        self._pending_window_updates: dict[int, None] = {}
         self._ready: deque[int] = deque()
 
     # --- what the user of the session does ------------------------------------------------------------------------
@@ -107,7 +107,7 @@ class Session:
     @property
     def ended(self) -> str | None:
         """The reason why the session ended, or None while it is active."""
-        return self._ended
+        return self._end_reason
 
     @property
     def stream_count(self) -> int:
@@ -120,7 +120,7 @@ class Session:
 
         If false, it may become true later, unless the peer sent go-away or the session ended.
         """
-        return self._ended is None and not self._peer_went_away and len(self._opening) < ACCEPT_BACKLOG
+        return self._end_reason is None and not self._peer_went_away and len(self._opening_streams) < ACCEPT_BACKLOG
 
     @property
     def accepts_new_streams(self) -> bool:
@@ -128,7 +128,7 @@ class Session:
 
         False after go-away or the session's end, when the caller must reconnect.
         """
-        return self._ended is None and not self._peer_went_away
+        return self._end_reason is None and not self._peer_went_away
 
     def open(self, first: bytes, now: float) -> int:
         """Open a stream and send `first`, which must not be empty (see the module docstring).
@@ -143,8 +143,8 @@ class Session:
         self._next_id += 2
         stream = _Stream(number, must_syn=True)
         self._streams[number] = stream
-        self._opening[number] = now + OPEN_TIMEOUT_S
-        self._updates[number] = None
+        self._opening_streams[number] = now + OPEN_TIMEOUT_S
+        self._pending_window_updates[number] = None
         self.send(number, first)
         return number
 
@@ -155,8 +155,8 @@ class Session:
             return
         stream.accepted = True
         stream.must_ack = True
-        self._backlog -= 1
-        self._updates[number] = None
+        self._unaccepted_count -= 1
+        self._pending_window_updates[number] = None
 
     def send(self, number: int, data: bytes) -> None:
         """Queue bytes to be sent as the peer's window allows. Do nothing if the stream no longer exists."""
@@ -165,7 +165,7 @@ class Session:
             return
         stream.queue.append(memoryview(data))
         stream.queued += len(data)
-        self._schedule(stream)
+        self._schedule_send(stream)
 
     def send_short(self, number: int, data: bytes) -> bool:
         """Send data like `send`, but frame it immediately if possible, with no `StreamDrained` event.
@@ -177,12 +177,12 @@ class Session:
             stream is None
             or (stream.queued or stream.finish_wanted or stream.must_ack or not stream.accepted)
             or not 0 < size <= stream.send_window
-            or len(self._framed) + size > CHUNK_BYTES
+            or len(self._output_buffer) + size > CHUNK_BYTES
         ):
             self.send(number, data)
             return False
         stream.send_window -= size
-        self._framed += HEADER.pack(VERSION, _DATA, 0, number, size) + data
+        self._output_buffer += HEADER.pack(VERSION, _DATA_FRAME, 0, number, size) + data
         return True
 
     def unsent(self, number: int) -> int:
@@ -201,12 +201,12 @@ class Session:
         if stream is None:
             return
         stream.unread -= count
-        self._unread -= count
+        self._unread_bytes -= count
         delta = WINDOW_BYTES - stream.unread - stream.receive_window
         if delta >= WINDOW_BYTES // 2 and not stream.peer_finished:
             stream.receive_window += delta
             stream.delta += delta
-            self._updates[number] = None
+            self._pending_window_updates[number] = None
 
     def finish(self, number: int) -> None:
         """Half-close the stream: send the queued data, then FIN."""
@@ -218,7 +218,7 @@ class Session:
             return
         stream.finish_wanted = True
         if not stream.queued:
-            self._updates[number] = None
+            self._pending_window_updates[number] = None
 
     def reset(self, number: int) -> None:
         """Abort the stream immediately in both directions.
@@ -234,21 +234,21 @@ class Session:
 
     def go_away(self) -> None:
         """Ask the peer not to open new streams. Any streams that it opens anyway are reset."""
-        if not self._went_away:
-            self._went_away = True
+        if not self._sent_go_away:
+            self._sent_go_away = True
             self._queue_control_frame(encode_header(FrameType.GO_AWAY, 0, 0, GoAwayCode.NORMAL))
 
     def end(self, reason: str = "session shutdown") -> None:
         """End the session from this side."""
-        if self._ended is None:
-            self._ended = reason
+        if self._end_reason is None:
+            self._end_reason = reason
             self._streams.clear()
-            self._opening.clear()
-            self._closing.clear()
-            self._updates.clear()
+            self._opening_streams.clear()
+            self._closing_streams.clear()
+            self._pending_window_updates.clear()
             self._ready.clear()
-            self._framed.clear()
-            self._control.clear()
+            self._output_buffer.clear()
+            self._control_frames.clear()
             self._pings.answers.clear()
             self._events.append(SessionEnded(reason))
 
@@ -256,25 +256,25 @@ class Session:
 
     def receive(self, data: bytes, now: float) -> None:
         """Process bytes from the peer, which may be split anywhere."""
-        position = 0 if self._partial or self._payload_left else self._process_data_frames(data)
+        position = 0 if self._partial_header or self._payload_left else self._process_data_frames(data)
         view, size = memoryview(data), len(data)
-        while position < size and self._ended is None:
+        while position < size and self._end_reason is None:
             if self._payload_left:
                 count = min(self._payload_left, size - position)
                 self._on_payload(view[position : position + count])
                 position += count
                 continue
-            if not self._partial and size - position >= HEADER.size:
+            if not self._partial_header and size - position >= HEADER.size:
                 header = HEADER.unpack_from(view, position)
                 position += HEADER.size
             else:
-                count = min(HEADER.size - len(self._partial), size - position)
-                self._partial += view[position : position + count]
+                count = min(HEADER.size - len(self._partial_header), size - position)
+                self._partial_header += view[position : position + count]
                 position += count
-                if len(self._partial) < HEADER.size:
+                if len(self._partial_header) < HEADER.size:
                     return
-                header = HEADER.unpack(self._partial)
-                self._partial.clear()
+                header = HEADER.unpack(self._partial_header)
+                self._partial_header.clear()
             version, kind, flags, number, length = header
             self._on_header(version, kind, flags, number, length, now)
 
@@ -286,58 +286,64 @@ class Session:
     @property
     def has_output(self) -> bool:
         """Whether `take_output` would return something."""
-        return bool(self._framed or self._control or self._pings.answers or self._updates or self._ready)
+        return bool(
+            self._output_buffer
+            or self._control_frames
+            or self._pings.answers
+            or self._pending_window_updates
+            or self._ready
+        )
 
     @property
     def framed_bytes(self) -> int:
         """The size of the frames that `send_short` has built since the last `take_output`."""
-        return len(self._framed)
+        return len(self._output_buffer)
 
     def take_output(self, now: float, limit: int = OUTPUT_BYTES) -> bytes:
         """Return up to roughly `limit` bytes for the peer. Call it until it returns empty bytes."""
-        out, self._framed = self._framed, bytearray()
+        out, self._output_buffer = self._output_buffer, bytearray()
         while self._pings.answers:
             out += self._pings.answers.popleft()
-        while self._control:
-            out += self._control.popleft()
-        while self._updates and len(out) < limit:
-            number = next(iter(self._updates))
-            del self._updates[number]
-            self._emit_update(self._streams[number], out, now)
+        while self._control_frames:
+            out += self._control_frames.popleft()
+        while self._pending_window_updates and len(out) < limit:
+            number = next(iter(self._pending_window_updates))
+            del self._pending_window_updates[number]
+            self._emit_window_update(self._streams[number], out, now)
         while self._ready and len(out) < limit:
             stream = self._streams[self._ready.popleft()]
             stream.scheduled = False
             self._emit_data(stream, out)
-            self._schedule(stream)
+            self._schedule_send(stream)
             if stream.finish_wanted and not stream.queued:
-                self._emit_update(stream, out, now)
+                self._emit_window_update(stream, out, now)
         return bytes(out)
 
     def next_deadline(self) -> float | None:
         """Return when `tick` must next be called, or None if the session has ended."""
-        if self._ended is not None:
+        if self._end_reason is not None:
             return None
         deadline = self._pings.due
-        for deadlines in (self._opening, self._closing):
+        for deadlines in (self._opening_streams, self._closing_streams):
             if deadlines:
                 deadline = min(deadline, next(iter(deadlines.values())))
         return deadline
 
     def tick(self, now: float) -> None:
         """Act on deadlines that have passed."""
-        if self._ended is not None:
+        if self._end_reason is not None:
             return
         if now >= self._pings.due:
             if self._pings.outstanding is not None:
                 self.end("keepalive timeout")
                 return
             self._queue_control_frame(self._pings.ping(now))
-        if self._opening and now >= next(iter(self._opening.values())):
+        if self._opening_streams and now >= next(iter(self._opening_streams.values())):
             self.end("stream open timeout")
             return
         # A dict keeps insertion order and all timeouts of one kind are equal, so the first deadline is the earliest.
-        while self._closing:
-            number, deadline = next(iter(self._closing.items()))
+        while self._closing_streams:
+            number, deadline = next(iter(self._closing_streams.items()))
             if now < deadline:
                 break
             self.reset(number)
@@ -345,19 +351,19 @@ class Session:
     # --- output ---------------------------------------------------------------------------------------------------
 
     def _queue_control_frame(self, frame: bytes) -> None:
-        if self._ended is not None:
+        if self._end_reason is not None:
             return
-        if len(self._control) >= CONTROL_FRAMES_MAX:
+        if len(self._control_frames) >= CONTROL_FRAMES_MAX:
             self.end("too many frames are waiting to be sent")
         else:
-            self._control.append(frame)
+            self._control_frames.append(frame)
 
-    def _schedule(self, stream: _Stream) -> None:
+    def _schedule_send(self, stream: _Stream) -> None:
         if not stream.scheduled and not stream.must_syn and stream.queued and stream.send_window:
             stream.scheduled = True
             self._ready.append(stream.id)
 
-    def _emit_update(self, stream: _Stream, out: bytearray, now: float) -> None:
+    def _emit_window_update(self, stream: _Stream, out: bytearray, now: float) -> None:
         """Emit a window update with the stream's pending flags. A SYN is immediately followed by data."""
         flags = (SYN if stream.must_syn else 0) | (ACK if stream.must_ack else 0)
         must_finish = stream.finish_wanted and not stream.queued and not stream.finish_sent
@@ -368,15 +374,15 @@ class Session:
         is_new, stream.must_syn, stream.must_ack, stream.delta = stream.must_syn, False, False, 0
         if is_new:
             self._emit_data(stream, out)
-            self._schedule(stream)
+            self._schedule_send(stream)
             if stream.finish_wanted and not stream.queued:
-                self._emit_update(stream, out, now)
+                self._emit_window_update(stream, out, now)
         if must_finish:
             stream.finish_sent = True
             if stream.peer_finished:
                 self._remove_stream(stream)
             else:
-                self._closing[stream.id] = now + CLOSE_TIMEOUT_S
+                self._closing_streams[stream.id] = now + CLOSE_TIMEOUT_S
 
     def _emit_data(self, stream: _Stream, out: bytearray) -> None:
         """Emit one data frame, as large as the window and chunk size allow."""
@@ -400,14 +406,14 @@ class Session:
     def _remove_stream(self, stream: _Stream) -> None:
         number = stream.id
         del self._streams[number]
-        self._unread -= stream.unread
-        self._opening.pop(number, None)
-        self._closing.pop(number, None)
-        self._updates.pop(number, None)
+        self._unread_bytes -= stream.unread
+        self._opening_streams.pop(number, None)
+        self._closing_streams.pop(number, None)
+        self._pending_window_updates.pop(number, None)
         if stream.scheduled:
             self._ready.remove(number)
         if not stream.accepted:
-            self._backlog -= 1
+            self._unaccepted_count -= 1
 
     # --- input ----------------------------------------------------------------------------------------------------
 
@@ -417,7 +423,7 @@ class Session:
         while (begin := position + HEADER.size) < size:
             version, kind, flags, number, length = HEADER.unpack_from(data, position)
             stream = self._streams.get(number)
-            if version != VERSION or kind != _DATA or flags or stream is None or stream.peer_finished:
+            if version != VERSION or kind != _DATA_FRAME or flags or stream is None or stream.peer_finished:
                 break
             if not 0 < length <= size - begin or not self._charge_window(stream, length):
                 break
@@ -432,12 +438,12 @@ class Session:
         """
         stream.receive_window -= length
         stream.unread += length
-        self._unread += length
+        self._unread_bytes += length
         if stream.receive_window < 0:
             self.end("receive window exceeded")
-        elif self._unread > UNREAD_BYTES_MAX:
+        elif self._unread_bytes > UNREAD_BYTES_MAX:
             self.end("too many bytes are waiting to be read")
-        return self._ended is None
+        return self._end_reason is None
 
     def _on_header(self, version: int, kind: int, flags: int, number: int, length: int, now: float) -> None:
         if version != VERSION:
@@ -463,13 +469,13 @@ class Session:
             self._on_syn(number)
         stream = self._streams.get(number)
         if stream is not None:
-            if flags & ACK and self._opening.pop(number, None) is not None:
+            if flags & ACK and self._opening_streams.pop(number, None) is not None:
                 self._events.append(StreamAcked(number))
             if flags & RST:
                 self._remove_stream(stream)
                 self._events.append(StreamReset(number))
                 stream = None
-        if self._ended is not None:
+        if self._end_reason is not None:
             return
         finishes = bool(flags & FIN) and stream is not None
         if finishes and stream is not None and stream.peer_finished:
@@ -482,11 +488,11 @@ class Session:
     def _on_syn(self, number: int) -> None:
         if number == 0 or number in self._streams:
             self.end("duplicate stream" if number else "stream 0 cannot be opened")
-        elif self._is_client or self._went_away or self._backlog >= ACCEPT_BACKLOG:
+        elif self._is_client or self._sent_go_away or self._unaccepted_count >= ACCEPT_BACKLOG:
             self._queue_control_frame(encode_header(FrameType.WINDOW_UPDATE, RST, number, 0))
         else:
             self._streams[number] = _Stream(number, accepted=False)
-            self._backlog += 1
+            self._unaccepted_count += 1
             self._events.append(StreamOpened(number))
 
     def _on_window_update(self, stream: _Stream | None, delta: int, finishes: bool) -> None:
@@ -496,7 +502,7 @@ class Session:
         if stream.send_window > WINDOW_MAX:
             self.end("send window overflow")
             return
-        self._schedule(stream)
+        self._schedule_send(stream)
         if finishes:
             self._on_finish(stream)
 
@@ -504,7 +510,7 @@ class Session:
         """Handle a data frame's header. The window is checked here, without waiting for the announced payload."""
         if stream is not None and not self._charge_window(stream, length):
             return
-        self._payload_stream, self._payload_left, self._payload_finishes = stream, length, finishes
+        self._payload_stream, self._payload_left, self._payload_has_fin = stream, length, finishes
         if not length and finishes and stream is not None:
             self._on_finish(stream)
 
@@ -515,7 +521,7 @@ class Session:
             return
         if not stream.peer_finished:
             self._events.append(StreamData(stream.id, bytes(piece)))
-        if not self._payload_left and self._payload_finishes:
+        if not self._payload_left and self._payload_has_fin:
             self._on_finish(stream)
 
     def _on_finish(self, stream: _Stream) -> None:

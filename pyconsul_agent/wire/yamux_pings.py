@@ -21,12 +21,12 @@ class Pings:
         self.answers: deque[bytes] = deque(maxlen=PING_ANSWERS_MAX)
         """The ping responses waiting to be sent."""
         self._keepalive_s = keepalive_s
-        self._value = 0
+        self._ping_id = 0
 
     def ping(self, now: float) -> bytes:
         """Return the next ping frame and start its timeout."""
-        self.outstanding, self.due = self._value, now + PING_TIMEOUT_S
-        self._value = (self._value + 1) & 0xFFFFFFFF
+        self.outstanding, self.due = self._ping_id, now + PING_TIMEOUT_S
+        self._ping_id = (self._ping_id + 1) & 0xFFFFFFFF
         return encode_header(FrameType.PING, SYN, 0, self.outstanding)
 
     def received(self, flags: int, value: int, now: float) -> None:

@@ -13,10 +13,10 @@ class ByType(dict[type, Callable[[Any], Any]]):
     """A codec's function for each type, which `choose` provides at first use. A lookup makes no Python call."""
 
     def __init__(self, choose: Callable[[Any], Callable[[Any], Any]]) -> None:
-        self._choose = choose
+        self._choose_function = choose
 
     def __missing__(self, kind: type) -> Callable[[Any], Any]:
-        self[kind] = self._choose(kind)
+        self[kind] = self._choose_function(kind)
         return self[kind]
 
 

@@ -28,7 +28,7 @@ BYTE_ORDER_MARKS: Mapping[bytes, str] = {
 CODE_PAGE = "Windows-1252"
 """The encoding assumed for non-Unicode Western European text. It includes ISO 8859-1."""
 
-_CONTROL = patterns.pattern(r"[\x00-\x08\x0b\x0e-\x1f]")
+_CONTROL_CHARACTER = patterns.pattern(r"[\x00-\x08\x0b\x0e-\x1f]")
 _WORD_AROUND_MAX = 20
 
 
@@ -44,16 +44,16 @@ def decode_text(data: bytes, doubts: list[str] | None = None) -> str:
 def _decode_text(data: bytes, doubts: list[str] | None) -> str:
     for mark, encoding in BYTE_ORDER_MARKS.items():
         if data.startswith(mark):
-            return _decoded(data[len(mark) :], encoding)
+            return _decode_as(data[len(mark) :], encoding)
     if 0 in data[:2] and any(data[:2]):  # JSON and HCL begin with an ASCII character
-        return _decoded(data, "utf-16-le" if data[0] else "utf-16-be")
+        return _decode_as(data, "utf-16-le" if data[0] else "utf-16-be")
     try:
         return data.decode("utf-8")
     except UnicodeDecodeError as error:
         return _of_code_page(data, error.start, doubts)
 
 
-def _decoded(data: bytes, encoding: str) -> str:
+def _decode_as(data: bytes, encoding: str) -> str:
     try:
         return data.decode(encoding)
     except UnicodeDecodeError as error:
@@ -70,7 +70,7 @@ def _of_code_page(data: bytes, at: int, doubts: list[str] | None) -> str:
         text = data.decode(CODE_PAGE)
     except UnicodeDecodeError:
         raise DecodeError(where) from None
-    if _CONTROL.search(text):
+    if _CONTROL_CHARACTER.search(text):
         raise DecodeError(f"{where}; this is not a text file")
     word = quote(_word_at(text, at))
     if doubts is None:
@@ -90,7 +90,7 @@ def _word_at(text: str, at: int) -> str:
 
 _BEGINS_AS_JSON = patterns.pattern(r"(?:\s|#[^\n]*|//[^\n]*|/\*.*?\*/)*+\{", re.DOTALL)
 _COMMENT = patterns.pattern(r'("(?:[^"\\\n]|\\.)*+")|#[^\n]*|//[^\n]*|/\*.*?\*/', re.DOTALL)
-_SURPLUS_COMMA = patterns.pattern(r'("(?:[^"\\\n]|\\.)*+")|,(?=\s*+[}\]])')
+_TRAILING_COMMA = patterns.pattern(r'("(?:[^"\\\n]|\\.)*+")|,(?=\s*+[}\]])')
 
 
 def detect_language(text: str, name: str) -> str:
@@ -106,7 +106,7 @@ def read(text: str, language: str, doubts: list[str]) -> Any:
         repeated += _duplicate_keys(block)
         value = hcl.to_plain_values(block)
     else:
-        value = _json(text, repeated)
+        value = _parse_json(text, repeated)
     doubts += [f"{quote(name)} is set twice in one object; the last value is used" for name in dict.fromkeys(repeated)]
     return value
 
@@ -123,7 +123,7 @@ def _duplicate_keys(block: hcl.Block) -> Iterator[str]:
             seen.add(item.keys[0])
 
 
-def _json(text: str, repeated: list[str]) -> Any:
+def _parse_json(text: str, repeated: list[str]) -> Any:
     def pairs(found: list[tuple[str, Any]]) -> dict[str, Any]:
         made: dict[str, Any] = {}
         for name, value in found:
@@ -145,7 +145,7 @@ def _parse_lenient_json(text: str, pairs: Any) -> Any:
     try:
         return _parse_single_value(text, pairs)
     except Malformed:
-        return _parse_single_value(_SURPLUS_COMMA.sub(_blank_out, _COMMENT.sub(_blank_out, text)), pairs)
+        return _parse_single_value(_TRAILING_COMMA.sub(_blank_out, _COMMENT.sub(_blank_out, text)), pairs)
 
 
 def _parse_single_value(text: str, pairs: Any) -> Any:

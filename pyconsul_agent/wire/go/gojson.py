@@ -53,18 +53,18 @@ def encode(value: object, *, pretty: bool = False) -> bytes:
 
 def encode_chunks(value: Any, *, pretty: bool = False, each: Render | None = None) -> Iterator[bytes]:
     """Yield the output of `encode`, one slice of rows at a time. `each` converts the rows of a list first."""
-    depth, held, compact = 0, b"", _pieces(value, each)
+    depth, held, compact = 0, b"", _encode_pieces(value, each)
     del value
     for piece in compact:
         held += piece
-        if len(piece) > 1 and not held.endswith((b"[", b"{")):  # `_indented` looks at what follows these
-            held, depth = _indented(held, depth) if pretty else (held, 0)
+        if len(piece) > 1 and not held.endswith((b"[", b"{")):  # `_indent_piece` looks at what follows these
+            held, depth = _indent_piece(held, depth) if pretty else (held, 0)
             yield held
             held = b""
-    yield _indented(held, depth)[0] + b"\n" if pretty else held
+    yield _indent_piece(held, depth)[0] + b"\n" if pretty else held
 
 
-def _pieces(value: Any, each: Render | None = None) -> Iterator[bytes]:
+def _encode_pieces(value: Any, each: Render | None = None) -> Iterator[bytes]:
     if each is None and (type(value) is Rendered or count_rows(value) <= LARGE_ROW_COUNT):
         yield dump(render(value))
     elif isinstance(value, list | tuple):
@@ -74,7 +74,7 @@ def _pieces(value: Any, each: Render | None = None) -> Iterator[bytes]:
         while waiting:
             rows = waiting.popleft() if each is None else list(map(each, waiting.popleft()))
             yield comma
-            yield from _pieces(rows[0]) if len(rows) == 1 else (dump(render(rows))[1:-1],)
+            yield from _encode_pieces(rows[0]) if len(rows) == 1 else (dump(render(rows))[1:-1],)
             comma = b","
         yield b"]"
     else:
@@ -84,7 +84,7 @@ def _pieces(value: Any, each: Render | None = None) -> Iterator[bytes]:
 def _object_pieces(value: Any) -> Iterator[bytes]:
     if isinstance(value, HoldsRows):
         holder: Any = value
-        large = [field for field in fields(holder) if _has_parts(getattr(holder, field.name))]
+        large = [field for field in fields(holder) if _is_splittable(getattr(holder, field.name))]
         value = Ordered(render(replace(holder, **{field.name: (0,) for field in large})))
         value.update(
             {field.metadata.get("json", field.metadata["wire"]): getattr(holder, field.name) for field in large}
@@ -92,16 +92,16 @@ def _object_pieces(value: Any) -> Iterator[bytes]:
     keys = list(value) if type(value) is Ordered else sorted(value, key=_sort_key)
     if len(keys) > LARGE_ROW_COUNT:
         for at in range(0, len(keys), SLICE_ROWS):
-            part = {_utf8(key): render(value[key]) for key in keys[at : at + SLICE_ROWS]}
+            part = {_replace_invalid_utf8(key): render(value[key]) for key in keys[at : at + SLICE_ROWS]}
             yield (b"," if at else b"{") + dump(part)[1:-1]
     else:
         for at, key in enumerate(keys):
-            yield (b"," if at else b"{") + dump(_utf8(key)) + b":"
-            yield from _pieces(value[key])
+            yield (b"," if at else b"{") + dump(_replace_invalid_utf8(key)) + b":"
+            yield from _encode_pieces(value[key])
     yield b"}"
 
 
-def _has_parts(value: object) -> bool:
+def _is_splittable(value: object) -> bool:
     return bool(value) and (isinstance(value, tuple | dict) or is_record(value))
 
 
@@ -113,7 +113,7 @@ def render(value: Any) -> Any:
 def _renderer(kind: Any) -> Render:
     """Return the function that `render` uses for exactly this type."""
     simple: dict[type, Render] = {
-        str: _utf8,
+        str: _replace_invalid_utf8,
         bytes: _render_bytes,
         float: _plain_float,
         tuple: _render_list,
@@ -155,7 +155,7 @@ def _render_ordered(value: Ordered) -> dict[str, Any]:
 
 def _render_map(value: Mapping[str, Any]) -> dict[str, Any]:
     if not "".join(value).isascii():  # Python's order of these keys may differ from the order of their bytes
-        return {_utf8(key): render(value[key]) for key in sorted(value, key=_sort_key)}
+        return {_replace_invalid_utf8(key): render(value[key]) for key in sorted(value, key=_sort_key)}
     result = {}
     for key in sorted(value):
         item = value[key]
@@ -177,7 +177,7 @@ def dump(plain: Any) -> bytes:
         data = _dump_slowly(plain).encode()
     for first_byte in b"&<>\xe2":  # many times faster than a search for the pattern
         if first_byte in data:
-            return _ESCAPED.sub(_escape, data)
+            return _NEEDS_ESCAPE.sub(_escape, data)
     return data
 
 
@@ -197,11 +197,11 @@ def _plain_float(value: float) -> Any:
     """Return a plain number if all serializers format it as Go does, or else a `_Number`."""
     if value.is_integer() and 0 < abs(value) < 1e15:
         return int(value)
-    text = _float(value)
+    text = _format_float(value)
     return value if text == repr(value) and "e" not in text else _Number(text)
 
 
-def _plain_single(value: float) -> Any:
+def _plain_float32(value: float) -> Any:
     """Round a float32 to the fewest digits that identify it."""
     with contextlib.suppress(OverflowError):  # the value does not fit in a float32
         stored = struct.pack("<f", value)
@@ -231,7 +231,7 @@ def _dump_slowly(plain: Any) -> str:
     return json.dumps(plain, ensure_ascii=False)
 
 
-_ESCAPED = patterns.pattern(rb"[<>&]|\xe2\x80[\xa8\xa9]")
+_NEEDS_ESCAPE = patterns.pattern(rb"[<>&]|\xe2\x80[\xa8\xa9]")
 _ESCAPES = {
     b"<": b"\\u003c",
     b">": b"\\u003e",
@@ -248,14 +248,14 @@ def _escape(match: re.Match[bytes]) -> bytes:
 _SURROGATE = patterns.pattern("[\ud800-\udfff]")
 
 
-def _utf8(text: str) -> str:
+def _replace_invalid_utf8(text: str) -> str:
     """Replace each invalid UTF-8 byte in `text` with U+FFFD."""
     if text.isascii():
         return text
     return _SURROGATE.sub("\ufffd", text)
 
 
-def _float(value: float) -> str:
+def _format_float(value: float) -> str:
     """Format a float64 as Go's JSON encoder does."""
     if math.isnan(value) or math.isinf(value):
         raise ValueError(f"json: unsupported value: {'NaN' if math.isnan(value) else '+Inf' if value > 0 else '-Inf'}")
@@ -277,8 +277,13 @@ def _float(value: float) -> str:
 
 def _struct_renderer(kind: Any) -> Render:
     hints, members = field_types(kind), []
-    names: dict[str, Any] = {"by_type": _RENDERERS, "utf8": _utf8, "as_key": _render_key, "duration": format_duration}
-    names |= {"single": _plain_single, "_Number": _Number}
+    names: dict[str, Any] = {
+        "by_type": _RENDERERS,
+        "utf8": _replace_invalid_utf8,
+        "as_key": _render_key,
+        "duration": format_duration,
+    }
+    names |= {"single": _plain_float32, "_Number": _Number}
     for field in fields(kind):
         if field.metadata.get("json_hidden"):
             continue
@@ -307,7 +312,7 @@ def _struct_renderer(kind: Any) -> Render:
 
 
 def _render_key(item: bytes) -> str:
-    return _utf8(item.decode("utf-8", "surrogateescape"))
+    return _replace_invalid_utf8(item.decode("utf-8", "surrogateescape"))
 
 
 # --- pretty ---------------------------------------------------------------------------------------------------
@@ -317,10 +322,10 @@ _TOKEN = patterns.pattern(rb'"[^"\\]*(?:\\.[^"\\]*)*"|[{}\[\],:]|[^"{}\[\],:]+')
 
 def indent(compact: bytes) -> bytes:
     """Indent compact JSON by four spaces per level and add a final newline. Empty containers stay on one line."""
-    return _indented(compact, 0)[0] + b"\n"
+    return _indent_piece(compact, 0)[0] + b"\n"
 
 
-def _indented(compact: bytes, depth: int) -> tuple[bytes, int]:
+def _indent_piece(compact: bytes, depth: int) -> tuple[bytes, int]:
     """Indent a piece that starts at `depth`. Return it with the depth at its end."""
     out: list[bytes] = []
     tokens = _TOKEN.findall(compact)

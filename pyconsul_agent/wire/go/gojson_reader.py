@@ -41,7 +41,7 @@ def scan(text: str, pairs: Callable[[list[tuple[str, Any]]], Any] | None = None)
     """Return the first JSON value in `text` and its end offset. `pairs` builds the objects. Raises Malformed."""
     start = len(text) - len(text.lstrip(" \t\r\n"))
     try:
-        value, end = (_decoder(pairs) if pairs else _DECODER).raw_decode(text, start)
+        value, end = (_make_decoder(pairs) if pairs else _DECODER).raw_decode(text, start)
         return (_replace_surrogates(value) if "\\u" in text else value), end
     except Malformed:
         raise
@@ -79,31 +79,31 @@ class Truncated(Malformed):
     """The input ends before its JSON value does."""
 
 
-def _too_large(text: str) -> Malformed:
+def _number_range_error(text: str) -> Malformed:
     return Malformed(f"json: cannot unmarshal number {text[:NUMBER_SHOWN_MAX]} into Go value of type float64")
 
 
 def _parse_integer(text: str) -> int:
     """Parse an integer. Reject one too large for a float64 immediately, since any later use would fail."""
     if len(text) > NUMBER_DIGITS_MAX:
-        raise _too_large(text)
+        raise _number_range_error(text)
     return int(text)
 
 
 def _parse_float(text: str) -> float:
     value = float(text)
     if math.isinf(value):
-        raise _too_large(text)
+        raise _number_range_error(text)
     return value
 
 
-def _decoder(pairs: Callable[[list[tuple[str, Any]]], Any] | None = None) -> json.JSONDecoder:
+def _make_decoder(pairs: Callable[[list[tuple[str, Any]]], Any] | None = None) -> json.JSONDecoder:
     return json.JSONDecoder(
         object_pairs_hook=pairs, parse_constant=_reject_constant, parse_int=_parse_integer, parse_float=_parse_float
     )
 
 
-_DECODER = _decoder()
+_DECODER = _make_decoder()
 
 
 def quote_character(character: str) -> str:
@@ -121,7 +121,7 @@ class SyntaxErrorFinder:
     def explain(self) -> NoReturn:
         """Scan the input and raise Malformed with Go's message for the first syntax error."""
         try:
-            self._skip()
+            self._skip_whitespace()
             if self._position >= len(self._decode_text):
                 raise Truncated("EOF")
             self._scan_value(0)
@@ -131,12 +131,12 @@ class SyntaxErrorFinder:
         except ValueError as error:
             raise Malformed(str(error), self._position) from None
 
-    def _skip(self) -> None:
+    def _skip_whitespace(self) -> None:
         while self._position < len(self._decode_text) and self._decode_text[self._position] in " \t\r\n":
             self._position += 1
 
     def _peek(self) -> str:
-        self._skip()
+        self._skip_whitespace()
         if self._position >= len(self._decode_text):
             raise Truncated("unexpected EOF")
         return self._decode_text[self._position]
@@ -248,12 +248,12 @@ def decode(form: type[T], value: Any, *, lenient: bool = False, snake: bool = Tr
     return made
 
 
-class _Rules(NamedTuple):
+class _DecodeRules(NamedTuple):
     lenient: bool
     snake: bool
 
 
-_RULES = {(lenient, snake): _Rules(lenient, snake) for lenient in (False, True) for snake in (False, True)}
+_RULES = {(lenient, snake): _DecodeRules(lenient, snake) for lenient in (False, True) for snake in (False, True)}
 
 
 def go_type_name(value: Any) -> str:
@@ -287,7 +287,7 @@ class _Field(NamedTuple):
 
 
 @cache
-def _fields(form: Any, rules: _Rules) -> dict[str, _Field]:
+def _fields(form: Any, rules: _DecodeRules) -> dict[str, _Field]:
     """Return the struct's fields, keyed by lowercase name."""
     hints = typing.get_type_hints(form)
     found: dict[str, _Field] = {}
@@ -296,9 +296,9 @@ def _fields(form: Any, rules: _Rules) -> dict[str, _Field]:
             continue
         go_name, convert = field.metadata["wire"], _converter(hints[field.name], rules)
         if convert is _decode_duration and issubclass(form, CheckType):
-            convert = _check_duration
+            convert = _decode_check_duration
         elif form is Expectation and field.name == "status":
-            convert = partial(_status_codes, convert)
+            convert = partial(_decode_status_codes, convert)
         if rules.snake and field.metadata.get("snake"):
             for name in (field.name, field.metadata.get("key", field.name)):
                 found.setdefault(name, _Field(field.name, go_name, convert, is_snake=True))
@@ -306,7 +306,7 @@ def _fields(form: Any, rules: _Rules) -> dict[str, _Field]:
     return found
 
 
-def _status_codes(convert: Convert, value: Any, path: str) -> Any:
+def _decode_status_codes(convert: Convert, value: Any, path: str) -> Any:
     """Convert `Expect.Status`, treating a single code as a list of one."""
     try:
         return convert(value if isinstance(value, list) else [value], path)
@@ -314,7 +314,7 @@ def _status_codes(convert: Convert, value: Any, path: str) -> Any:
         raise ValueError("Expect.Status takes a status code or a list of them, such as [200, 401]") from None
 
 
-def _decode_struct(form: Any, rules: _Rules, value: Any, path: str) -> Any:
+def _decode_struct(form: Any, rules: _DecodeRules, value: Any, path: str) -> Any:
     if value is None:
         return form()
     if not isinstance(value, dict):
@@ -343,7 +343,7 @@ class UnknownField(ValueError):
         self.name = name
 
 
-def _is_ignored_field(form: Any, name: str, rules: _Rules) -> bool:
+def _is_ignored_field(form: Any, name: str, rules: _DecodeRules) -> bool:
     """Return whether Consul ignores this unknown field. It decodes some structs separately and less strictly."""
     if rules.lenient or form is HealthCheckDefinition or (form is ServiceConnect and rules.snake):
         return True
@@ -353,9 +353,9 @@ def _is_ignored_field(form: Any, name: str, rules: _Rules) -> bool:
 _GO_TYPES: dict[Any, str] = {str: "string", int: "int", bool: "bool", float: "float64", bytes: "string"}
 
 
-def _converter(hint: Any, rules: _Rules) -> Convert:
+def _converter(hint: Any, rules: _DecodeRules) -> Convert:
     """Return the converter for a type hint. Computed once per field."""
-    if (simple := _SIMPLE.get(hint)) is not None:
+    if (simple := _SCALAR_CONVERTERS.get(hint)) is not None:
         return simple
     if is_record(hint):
         return partial(_decode_struct, hint, rules)
@@ -370,12 +370,12 @@ def _converter(hint: Any, rules: _Rules) -> Convert:
     return lambda value, path: value
 
 
-def _item_converter(hint: Any, rules: _Rules) -> Convert:
+def _item_converter(hint: Any, rules: _DecodeRules) -> Convert:
     """Return the converter for list and map items. It is like `_converter`, but treats `null` as the zero value."""
     convert = _converter(hint, rules)
     if type(None) in typing.get_args(hint):
         return lambda value, path: None if value is None else convert(value, path)
-    if hint in _SIMPLE and hint is not Duration:
+    if hint in _SCALAR_CONVERTERS and hint is not Duration:
         return lambda value, path: hint() if value is None else convert(value, path)
     return convert
 
@@ -401,7 +401,7 @@ def _decode_duration(value: Any, path: str) -> Duration:
     return Duration(int(value))
 
 
-def _check_duration(value: Any, path: str) -> Duration:
+def _decode_check_duration(value: Any, path: str) -> Duration:
     # compat: Consul rejects an empty string, but `Agent.service(check={...})` sends one
     return _decode_duration(value or 0, path)
 
@@ -452,7 +452,7 @@ def _decode_time(value: Any, path: str) -> GoTime:
     return parse_time(_decode_text(value, path))
 
 
-_SIMPLE: dict[Any, Convert] = {
+_SCALAR_CONVERTERS: dict[Any, Convert] = {
     Duration: _decode_duration,
     GoTime: _decode_time,
     str: _decode_text,

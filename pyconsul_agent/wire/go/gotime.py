@@ -21,14 +21,14 @@ from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.structs.base import ZERO_TIME_UNIX_SECONDS, GoTime
 from pyconsul_agent.wire.go.gotypes import quote
 
-_LAYOUT = struct.Struct(">Bqih")
+_BINARY_LAYOUT = struct.Struct(">Bqih")
 _EPOCH = datetime.datetime(1970, 1, 1)
 _RFC3339 = patterns.pattern(r"(\d{4}-\d\d-\d\d)T(\d\d:\d\d:\d\d)(?:\.(\d+))?(?:Z|([+-])(\d\d):(\d\d))")
 
 
 def encode_time(value: GoTime) -> bytes:
     """Encode a time in Go's 15-byte binary form."""
-    return _LAYOUT.pack(1, value.unix_seconds - ZERO_TIME_UNIX_SECONDS, value.nanoseconds, value.offset_minutes)
+    return _BINARY_LAYOUT.pack(1, value.unix_seconds - ZERO_TIME_UNIX_SECONDS, value.nanoseconds, value.offset_minutes)
 
 
 def decode_time(data: bytes) -> GoTime:
@@ -37,7 +37,7 @@ def decode_time(data: bytes) -> GoTime:
         return GoTime()
     if len(data) not in (15, 16) or data[0] != len(data) - 14:
         raise DecodeError(f"not a Go time: {len(data)} bytes")
-    _, since_year_one, nanoseconds, offset = _LAYOUT.unpack_from(data)
+    _, since_year_one, nanoseconds, offset = _BINARY_LAYOUT.unpack_from(data)
     return GoTime(since_year_one + ZERO_TIME_UNIX_SECONDS, nanoseconds, offset)
 
 

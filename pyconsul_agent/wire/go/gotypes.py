@@ -17,7 +17,7 @@ from pyconsul_agent import patterns
 if TYPE_CHECKING:  # the blocking client imports this module, and works without msgspec
     from pyconsul_agent.structs.base import Duration
 
-_UNITS = {
+_DURATION_UNITS = {
     "ns": 1,
     "us": 1_000,
     "\u00b5s": 1_000,
@@ -27,7 +27,7 @@ _UNITS = {
     "m": 60_000_000_000,
     "h": 3_600_000_000_000,
 }
-_PART = patterns.pattern(r"([0-9]*)(?:\.([0-9]*))?([^0-9.]*)")
+_DURATION_PART = patterns.pattern(r"([0-9]*)(?:\.([0-9]*))?([^0-9.]*)")
 """Matches the integer part, fraction and unit. It matches at any position, possibly with zero length."""
 _INTEGER = patterns.pattern(r"[+-]?[0-9]+")
 INTEGER_CHARACTERS_MAX = 40
@@ -42,8 +42,8 @@ def quote(text: str) -> str:
         code = ord(character)
         if character in '"\\':
             out.append("\\" + character)
-        elif character in _QUOTED:
-            out.append(_QUOTED[character])
+        elif character in _QUOTE_ESCAPES:
+            out.append(_QUOTE_ESCAPES[character])
         elif code < 0x20 or code == 0x7F:
             out.append(f"\\x{code:02x}")
         elif 0xDC80 <= code <= 0xDCFF:
@@ -55,7 +55,7 @@ def quote(text: str) -> str:
     return '"' + "".join(out) + '"'
 
 
-_QUOTED = {"\n": "\\n", "\t": "\\t", "\r": "\\r", "\a": "\\a", "\b": "\\b", "\f": "\\f", "\v": "\\v"}
+_QUOTE_ESCAPES = {"\n": "\\n", "\t": "\\t", "\r": "\\r", "\a": "\\a", "\b": "\\b", "\f": "\\f", "\v": "\\v"}
 
 
 def parse_duration(text: str) -> Duration:
@@ -70,7 +70,7 @@ def parse_duration(text: str) -> Duration:
         raise ValueError(f"time: invalid duration {quote(text)}")
     total = 0
     while at < len(text):
-        part = _PART.match(text, at)
+        part = _DURATION_PART.match(text, at)
         assert part is not None
         whole, fraction, unit = part.group(1), part.group(2) or "", part.group(3)
         count = _parse_digits(whole)
@@ -78,7 +78,7 @@ def parse_duration(text: str) -> Duration:
             raise ValueError(f"time: invalid duration {quote(text)}")
         if not unit:
             raise ValueError(f"time: missing unit in duration {quote(text)}")
-        scale = _UNITS.get(unit)
+        scale = _DURATION_UNITS.get(unit)
         if scale is None:
             raise ValueError(f"time: unknown unit {quote(unit)} in duration {quote(text)}")
         total += count * scale
@@ -116,10 +116,10 @@ def format_duration(value: int) -> str:
     sign, value = ("-", -value) if value < 0 else ("", value)
     for unit, scale in (("ns", 1), ("\u00b5s", 1_000), ("ms", 1_000_000)):
         if value < scale * 1_000:
-            return f"{sign}{_fraction(value, scale)}{unit}"
+            return f"{sign}{_format_fraction(value, scale)}{unit}"
     seconds, nanoseconds = divmod(value, 1_000_000_000)
     minutes, seconds = divmod(seconds, 60)
-    text = _fraction(seconds * 1_000_000_000 + nanoseconds, 1_000_000_000) + "s"
+    text = _format_fraction(seconds * 1_000_000_000 + nanoseconds, 1_000_000_000) + "s"
     if minutes:
         hours, minutes = divmod(minutes, 60)
         text = f"{minutes}m{text}"
@@ -128,7 +128,7 @@ def format_duration(value: int) -> str:
     return sign + text
 
 
-def _fraction(value: int, scale: int) -> str:
+def _format_fraction(value: int, scale: int) -> str:
     whole, rest = divmod(value, scale)
     if not rest:
         return str(whole)
@@ -144,8 +144,8 @@ def parse_uint(text: str, bits: int = 64) -> int:
     return value
 
 
-_TRUE = {"1", "t", "T", "TRUE", "true", "True"}
-_FALSE = {"0", "f", "F", "FALSE", "false", "False"}
+_TRUE_SPELLINGS = {"1", "t", "T", "TRUE", "true", "True"}
+_FALSE_SPELLINGS = {"0", "f", "F", "FALSE", "false", "False"}
 
 
 def parse_int(text: str) -> int:
@@ -159,9 +159,9 @@ def parse_int(text: str) -> int:
 
 def parse_bool(text: str) -> bool:
     """Parse like strconv.ParseBool. Raises ValueError with Go's message."""
-    if text in _TRUE:
+    if text in _TRUE_SPELLINGS:
         return True
-    if text in _FALSE:
+    if text in _FALSE_SPELLINGS:
         return False
     raise ValueError(f"strconv.ParseBool: parsing {quote(text)}: invalid syntax")
 
@@ -173,7 +173,8 @@ def from_base64(text: str) -> bytes:
         return base64.b64decode(text.encode("ascii", "replace"), validate=True)
     except binascii.Error:
         wrong = next(
-            (position for position, character in enumerate(text) if character not in _BASE64), len(text) // 4 * 4
+            (position for position, character in enumerate(text) if character not in _BASE64_ALPHABET),
+            len(text) // 4 * 4,
         )
         raise ValueError(f"illegal base64 data at input byte {wrong}") from None
 
@@ -187,4 +188,4 @@ def base64_problem(text: str) -> str | None:
     return None
 
 
-_BASE64 = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/"
+_BASE64_ALPHABET = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/"

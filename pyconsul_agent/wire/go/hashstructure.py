@@ -15,9 +15,9 @@ from pyconsul_agent.record import fields
 from pyconsul_agent.structs.base import GoTime
 from pyconsul_agent.structs.config_effect import AFTER_1_16
 
-_OFFSET = 0xCBF29CE484222325
-_PRIME = 0x100000001B3
-_MASK = 0xFFFF_FFFF_FFFF_FFFF
+_FNV_OFFSET = 0xCBF29CE484222325
+_FNV_PRIME = 0x100000001B3
+_UINT64_MASK = 0xFFFF_FFFF_FFFF_FFFF
 IGNORED_FIELDS = ("", "Hash", "CreateIndex", "ModifyIndex")
 TENANTED = frozenset(
     {"UpstreamConfig", "IngressService", "LinkedService", "SourceIntention"}
@@ -27,9 +27,9 @@ TENANTED = frozenset(
 
 
 def _fnv(data: bytes) -> int:
-    value = _OFFSET
+    value = _FNV_OFFSET
     for byte in data:
-        value = value * _PRIME & _MASK ^ byte
+        value = value * _FNV_PRIME & _UINT64_MASK ^ byte
     return value
 
 
@@ -58,7 +58,7 @@ def hash_value(value: Any, bits: int = 64) -> int:
     if isinstance(value, bool):
         return _fnv(bytes([value]))
     if value is None or isinstance(value, int):
-        return _fnv(bytes(8) if value is None else (value & _MASK).to_bytes(8, "little")[: bits // 8])
+        return _fnv(bytes(8) if value is None else (value & _UINT64_MASK).to_bytes(8, "little")[: bits // 8])
     if isinstance(value, float):
         return _fnv(struct.pack("<f" if bits == 32 else "<d", value))
     total = 0

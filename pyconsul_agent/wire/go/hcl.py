@@ -94,13 +94,15 @@ def position(text: str, offset: int) -> str:
     return f"{text.count(chr(10), 0, offset) + 1}:{offset - text.rfind(chr(10), 0, offset)}"
 
 
-_SPACE = patterns.pattern(r"(?:[ \t\r\n]+|\#[^\n]*|//[^\n]*|/\*.*?\*/)*", re.DOTALL)
+_SPACE_OR_COMMENT = patterns.pattern(r"(?:[ \t\r\n]+|\#[^\n]*|//[^\n]*|/\*.*?\*/)*", re.DOTALL)
 _IDENTIFIER = patterns.pattern(r"[^\W\d][\w.\-]*")
 _NUMBER = patterns.pattern(r"-?(?:0[xX][0-9a-fA-F]+|\d+(?:\.\d*)?(?:[eE][+-]?\d+)?|\.\d+(?:[eE][+-]?\d+)?)")
 _HEREDOC = patterns.pattern(r"<<(-?)([^\W_][\w]*|_\w+)[ \t]*\r?\n")
 _PLAIN_CHARACTERS = patterns.pattern(r'[^"\\$\n]+')
-_ESCAPE = patterns.pattern(r"\\(?:([abfnrtv\\\"])|([0-7]{3})|x([0-9a-fA-F]{2})|u([0-9a-fA-F]{4})|U([0-9a-fA-F]{8}))")
-_ESCAPED = {"a": "\a", "b": "\b", "f": "\f", "n": "\n", "r": "\r", "t": "\t", "v": "\v", "\\": "\\", '"': '"'}
+_ESCAPE_PATTERN = patterns.pattern(
+    r"\\(?:([abfnrtv\\\"])|([0-7]{3})|x([0-9a-fA-F]{2})|u([0-9a-fA-F]{4})|U([0-9a-fA-F]{8}))"
+)
+_ESCAPE_VALUES = {"a": "\a", "b": "\b", "f": "\f", "n": "\n", "r": "\r", "t": "\t", "v": "\v", "\\": "\\", '"': '"'}
 
 
 class _Parser:
@@ -115,7 +117,7 @@ class _Parser:
 
     def peek(self) -> str:
         """Skip whitespace and comments, and return the next character, or "" at the end."""
-        match = _SPACE.match(self.text, self.at)
+        match = _SPACE_OR_COMMENT.match(self.text, self.at)
         assert match is not None
         self.at = match.end()
         if self.text.startswith("/*", self.at):
@@ -246,13 +248,13 @@ class _Parser:
                 raise self.fail("literal not terminated", start)
 
     def escape(self) -> str:
-        match = _ESCAPE.match(self.text, self.at)
+        match = _ESCAPE_PATTERN.match(self.text, self.at)
         if match is None:
             raise self.fail("illegal char escape")
         self.at = match.end()
         simple, octal, byte, short, long = match.groups()
         if simple is not None:
-            return _ESCAPED[simple]
+            return _ESCAPE_VALUES[simple]
         code = int(octal, 8) if octal is not None else int(byte or short or long, 16)
         if code > 0x10FFFF or 0xD800 <= code <= 0xDFFF:
             raise self.fail("illegal char escape: invalid Unicode code point", match.start())

@@ -48,7 +48,7 @@ def decode(form: type[T], value: object, *, newer_fields: bool = True) -> tuple[
     """
     outcome = DecodeResult()
     try:
-        result = _Decoder(outcome, _WEAK if newer_fields else _WEAK_REFERENCE).struct(form, value, "", 0)
+        result = _Decoder(outcome, _WEAK_RULES if newer_fields else _WEAK_REFERENCE_RULES).struct(form, value, "", 0)
     except _Problems as error:
         raise ValueError(str(error)) from None
     if outcome.errors:
@@ -60,7 +60,7 @@ def decode(form: type[T], value: object, *, newer_fields: bool = True) -> tuple[
 def decode_file(form: type[T], value: object, path: str, outcome: DecodeResult) -> T:
     """Build a struct from the block at `path` in a configuration file, recording problems in `outcome`."""
     try:
-        return cast(T, _Decoder(outcome, _STRICT).struct(form, value, path, 0))
+        return cast(T, _Decoder(outcome, _STRICT_RULES).struct(form, value, path, 0))
     except _Problems as error:
         outcome.errors.append(str(error))
         return form()
@@ -88,7 +88,7 @@ class _Field(NamedTuple):
     hint: Any
 
 
-def _folded(name: str) -> str:
+def _fold_name(name: str) -> str:
     return name.replace("_", "").lower()
 
 
@@ -96,18 +96,18 @@ def _folded(name: str) -> str:
 def _go_fields(form: type, newer_fields: bool = True) -> dict[str, _Field]:
     hints = typing.get_type_hints(form)
     return {
-        _folded(field.metadata["wire"]): _Field(field.name, field.metadata["wire"], hints[field.name])
+        _fold_name(field.metadata["wire"]): _Field(field.name, field.metadata["wire"], hints[field.name])
         for field in fields(form)
         if field.metadata["wire"] and (newer_fields or not field.metadata.get("own"))
     } | {
-        _folded(field.metadata["alias"]): _Field(field.name, field.metadata["wire"], hints[field.name])
+        _fold_name(field.metadata["alias"]): _Field(field.name, field.metadata["wire"], hints[field.name])
         for field in fields(form)
         if "alias" in field.metadata
     }
 
 
 @cache
-def _unset(form: type) -> dict[str, Any]:
+def _unset_values(form: type) -> dict[str, Any]:
     return {field.name: field.metadata["unset"] for field in fields(form) if field.metadata.get("unset")}
 
 
@@ -123,7 +123,7 @@ def _file_fields(form: type) -> dict[str, _Field]:
     return found
 
 
-class _Rules(NamedTuple):
+class _DecodeRules(NamedTuple):
     """The differences between `decode` and `decode_file`."""
 
     fields: Callable[[type], dict[str, _Field]]
@@ -144,7 +144,7 @@ class _Rules(NamedTuple):
 class _Decoder:
     """A single decoding run. Methods take the value, its path and its nesting depth."""
 
-    def __init__(self, outcome: DecodeResult, rules: _Rules) -> None:
+    def __init__(self, outcome: DecodeResult, rules: _DecodeRules) -> None:
         self._outcome = outcome
         self._rules = rules
 
@@ -193,9 +193,9 @@ class _Decoder:
             return self._rules.opaque(value, depth)
         if is_record(hint):
             return self.struct(cast(type, hint), {} if value is None else value, path, depth)
-        return self._mapping(arguments[1], value, path, depth)
+        return self._decode_mapping(arguments[1], value, path, depth)
 
-    def _mapping(self, hint: Any, value: Any, path: str, depth: int) -> Mapping[str, Any]:
+    def _decode_mapping(self, hint: Any, value: Any, path: str, depth: int) -> Mapping[str, Any]:
         value = self._rules.mapped(value)
         if not isinstance(value, dict):
             raise _Problems(f"'{path}' expected a map, got '{go_kind(value)}'")
@@ -214,7 +214,7 @@ def _weak_list(value: Any, path: str) -> list[Any]:
     return value if isinstance(value, list) else [] if value == {} else [value]
 
 
-def _merged(value: Any) -> Any:
+def _merge_blocks(value: Any) -> Any:
     if isinstance(value, list) and all(isinstance(item, dict) for item in value):
         return {key: item for block in value for key, item in block.items()}
     return value
@@ -236,7 +236,7 @@ def convert_untyped(value: Any, depth: int = 0) -> Any:
     return value
 
 
-def _unconvertible(value: Any, path: str, wanted: str) -> _Problems:
+def _unconvertible_error(value: Any, path: str, wanted: str) -> _Problems:
     names = {"map": "map[string]interface {}", "slice": "[]interface {}"}
     kind = go_kind(value)
     return _Problems(f"'{path}' expected type '{wanted}', got unconvertible type '{names.get(kind, kind)}'")
@@ -253,7 +253,7 @@ def _decode_text(value: Any, path: str) -> str:
         return format(value, "f").rstrip("0").rstrip(".")
     if value == []:
         return ""
-    raise _unconvertible(value, path, "string")
+    raise _unconvertible_error(value, path, "string")
 
 
 def _out_of_range(path: str) -> Any:
@@ -271,7 +271,7 @@ def _decode_integer(value: Any, path: str) -> int:
                 f"cannot parse '{path}' as int: strconv.ParseInt: parsing \"{value}\": invalid syntax"
             ) from None
     if not isinstance(value, int | float):
-        raise _unconvertible(value, path, "int")
+        raise _unconvertible_error(value, path, "int")
     if abs(value) > INTEGER_MAX:
         _out_of_range(path)
     return int(value)
@@ -286,7 +286,7 @@ def _decode_float(value: Any, path: str) -> float:
                 f"cannot parse '{path}' as float: strconv.ParseFloat: parsing \"{value}\": invalid syntax"
             ) from None
     if not isinstance(value, int | float):
-        raise _unconvertible(value, path, "float64")
+        raise _unconvertible_error(value, path, "float64")
     try:
         return float(value)
     except OverflowError:
@@ -301,7 +301,7 @@ def _decode_bool(value: Any, path: str) -> bool:
             return value != "" and parse_bool(value)
         except ValueError as error:
             raise _Problems(f"cannot parse '{path}' as bool: {error}") from None
-    raise _unconvertible(value, path, "bool")
+    raise _unconvertible_error(value, path, "bool")
 
 
 def _decode_duration(value: Any, path: str) -> Duration:
@@ -315,7 +315,7 @@ def _decode_duration(value: Any, path: str) -> Duration:
 
 def _decode_time(value: Any, path: str) -> GoTime:
     if not isinstance(value, str):
-        raise _unconvertible(value, path, "time.Time")
+        raise _unconvertible_error(value, path, "time.Time")
     try:
         return parse_time(value)
     except ValueError as error:
@@ -337,9 +337,9 @@ ZEROS: Mapping[Any, Any] = {
     bytes: b"",
 }
 
-_WEAK = _Rules(
+_WEAK_RULES = _DecodeRules(
     fields=_go_fields,
-    fold=_folded,
+    fold=_fold_name,
     scalars={
         str: _decode_text,
         int: _decode_integer,
@@ -351,11 +351,11 @@ _WEAK = _Rules(
         bytes: _decode_bytes,
     },
     listed=_weak_list,
-    mapped=_merged,
+    mapped=_merge_blocks,
     opaque=convert_untyped,
     unset=lambda form: {},
 )
-_WEAK_REFERENCE = _WEAK._replace(fields=lambda form: _go_fields(form, newer_fields=False))
+_WEAK_REFERENCE_RULES = _WEAK_RULES._replace(fields=lambda form: _go_fields(form, newer_fields=False))
 
 
 # --- the types of files -------------------------------------------------------------------------------------------
@@ -371,13 +371,13 @@ def unconvertible_message(path: str, value: Any, wanted: str) -> str:
     return f"{text}, value: '{str(value).lower() if isinstance(value, bool) else value}'"
 
 
-def _file_text(value: Any, path: str) -> str:
+def _decode_file_text(value: Any, path: str) -> str:
     if isinstance(value := unwrap_single(value), str):
         return value
     raise _Problems(unconvertible_message(path, value, "string"))
 
 
-def _file_integer(value: Any, path: str) -> int:
+def _decode_file_integer(value: Any, path: str) -> int:
     value = unwrap_single(value)
     whole = isinstance(value, int) or (isinstance(value, float) and value.is_integer())
     if isinstance(value, bool) or not whole:
@@ -385,21 +385,21 @@ def _file_integer(value: Any, path: str) -> int:
     return int(value) if abs(value) <= INTEGER_MAX else cast(int, _out_of_range(path))
 
 
-def _file_bool(value: Any, path: str) -> bool:
+def _decode_file_bool(value: Any, path: str) -> bool:
     if isinstance(value := unwrap_single(value), bool):
         return value
     raise _Problems(unconvertible_message(path, value, "bool"))
 
 
-def _file_duration(value: Any, path: str) -> Duration:
-    text = _file_text(value, path)
+def _decode_file_duration(value: Any, path: str) -> Duration:
+    text = _decode_file_text(value, path)
     try:
         return parse_duration(text)
     except ValueError as error:
         raise _Problems(f'{path}: invalid duration: "{text}": {error}') from None
 
 
-def _file_list(value: Any, path: str) -> list[Any]:
+def _decode_file_list(value: Any, path: str) -> list[Any]:
     if isinstance(value, list):
         return value
     raise _Problems(f"'{path}': source data must be an array or slice, got {go_kind(value)}")
@@ -418,13 +418,18 @@ def _blocks_as_objects(value: Any, depth: int) -> Any:
     return {key: _blocks_as_objects(item, depth + 1) for key, item in inner.items()}
 
 
-_STRICT = _Rules(
+_STRICT_RULES = _DecodeRules(
     fields=_file_fields,
     fold=str.lower,
-    scalars={str: _file_text, int: _file_integer, bool: _file_bool, Duration: _file_duration},
-    listed=_file_list,
+    scalars={
+        str: _decode_file_text,
+        int: _decode_file_integer,
+        bool: _decode_file_bool,
+        Duration: _decode_file_duration,
+    },
+    listed=_decode_file_list,
     mapped=unwrap_single,
     opaque=_blocks_as_objects,
-    unset=_unset,
+    unset=_unset_values,
     passed_over={(CheckType, name) for name in WITHOUT_MEANING_IN_FILES},
 )

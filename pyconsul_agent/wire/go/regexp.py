@@ -65,13 +65,13 @@ class Regexp(Record):
 
     def matches(self, text: str, budget: Budget | None = None) -> bool:
         """Return whether the text contains a match."""
-        data = _utf8(text)
+        data = _encode_utf8(text)
         (budget or Budget()).spend(STEPS_PER_SEARCH + self.width * len(data))
         return self.program.search(data) is not None
 
     def groups(self, text: str) -> tuple[str, ...]:
         """Return the first match and its groups, or an empty tuple. Groups that did not participate are empty."""
-        data, count = _utf8(text), self.program.groups + 1
+        data, count = _encode_utf8(text), self.program.groups + 1
         Budget().spend(self.width * len(data) * (1 + count // 8))  # each step copies the groups' positions
         found = self.program.search(data)
         if found is None:
@@ -84,7 +84,7 @@ def compile_regexp(text: str, *, groups: bool = False) -> Regexp:
     """Compile an expression. With `groups`, `Regexp.groups` also returns capture groups. Raises BadRegexp."""
     if len(text) > CHARACTERS_MAX:
         raise BadRegexp(f"longer than {CHARACTERS_MAX} characters")
-    size, width = _measure(text)
+    size, width = _size_and_width(text)
     return (_compile_small if size <= SMALL_SIZE_MAX else _compile_large)(text, size, width, groups)
 
 
@@ -102,7 +102,7 @@ def re2_syntax_error(text: str) -> str | None:
     options.log_errors = False
     options.max_mem = MEMORY_BYTES  # RE2 parses first, and then gives up early on a large expression
     try:
-        re2.compile(_utf8(text), options)
+        re2.compile(_encode_utf8(text), options)
     except re2.error as error:
         message: str = error.args[0].decode(errors="replace")
         return None if message.startswith("pattern too large") else message
@@ -114,7 +114,7 @@ def re2_syntax_error(text: str) -> str | None:
 _SURROGATE = patterns.pattern("[\ud800-\udfff]")
 
 
-def _utf8(text: str) -> bytes:
+def _encode_utf8(text: str) -> bytes:
     """Encode text for searching. As in Go, each invalid UTF-8 byte (a surrogate here) becomes U+FFFD."""
     try:
         return text.encode()
@@ -128,7 +128,7 @@ def _compile(text: str, size: int, width: int, groups: bool) -> Regexp:
     if invalid := _SURROGATE.search(text):
         raise BadRegexp(f"error parsing regexp: invalid UTF-8: `{text[invalid.start() :]}`")
     if size > SIZE_MAX:
-        raise BadRegexp(_too_large(text))
+        raise BadRegexp(_too_large_message(text))
     options = re2.Options()
     options.log_errors = False
     options.never_capture = not groups
@@ -158,16 +158,16 @@ _GO_MESSAGES = {
 
 def _go_error_message(message: str, text: str) -> str:
     if message.startswith("pattern too large"):
-        return _too_large(text)
+        return _too_large_message(text)
     problem, _, where = message.partition(": ")
     return f"error parsing regexp: {_GO_MESSAGES.get(problem, problem)}: `{where}`"
 
 
-def _too_large(text: str) -> str:
+def _too_large_message(text: str) -> str:
     return f"error parsing regexp: expression too large: `{text}`"
 
 
-_PIECE = patterns.pattern(
+_SYNTAX_TOKEN = patterns.pattern(
     r"(?P<quoted>\\Q.*?(?:\\E|\Z))"
     r"|(?P<flags>\(\?[-imsU]*\))"
     r"|(?P<open>\((?:\?[-imsU]*:|\?P?<\w+>)?)"
@@ -183,7 +183,7 @@ REPEAT_MAX = 1000
 
 
 @lru_cache(SMALL_KEPT_MAX)
-def _measure(text: str) -> tuple[int, int]:
+def _size_and_width(text: str) -> tuple[int, int]:
     """Return the size and width of an expression before RE2 compiles it. Syntax errors are left for RE2 to report.
 
     In a run of literals, the active positions cannot outnumber the occurrences of the run's first character.
@@ -191,7 +191,7 @@ def _measure(text: str) -> tuple[int, int]:
     size, width, first = 0, 1, ""
     opened: list[tuple[int, int]] = []
     before = size, width  # the totals before the element that a repeat operator would apply to
-    for piece in _PIECE.finditer(text):
+    for piece in _SYNTAX_TOKEN.finditer(text):
         kind, word = piece.lastgroup, piece[0]
         if word == r"\C":  # matches a single byte, which RE2 supports but Go does not
             raise BadRegexp(r"error parsing regexp: invalid escape sequence: `\C`")
