@@ -34,17 +34,17 @@ DEFAULT_FORMAT = {
 
 def traffic_logs(config: AccessLogsConfig) -> list[Document]:
     """Return the access logs for a filter or the admin interface. Raises ValueError."""
-    return [_logger("Consul Listener Filter Log", config)] if config.enabled else []
+    return [_access_logger("Consul Listener Filter Log", config)] if config.enabled else []
 
 
 def listener_logs(config: AccessLogsConfig) -> list[Document]:
     """Return the access logs for connections that match no filter chain. Raises ValueError."""
     if not config.enabled or config.disable_listener_logs:
         return []
-    return [{**_logger("Consul Listener Log", config), "filter": {"response_flag_filter": {"flags": ["NR"]}}}]
+    return [{**_access_logger("Consul Listener Log", config), "filter": {"response_flag_filter": {"flags": ["NR"]}}}]
 
 
-def _logger(name: str, config: AccessLogsConfig) -> Document:
+def _access_logger(name: str, config: AccessLogsConfig) -> Document:
     sink = config.type or "stdout"
     if sink not in SINKS:
         raise ValueError(f'unknown type of access log "{sink}"')

@@ -107,14 +107,16 @@ def rule_problems(rule: HTTPRouteRule, chains: Chains) -> list[str]:
 
 def _routes_for_match(rule: HTTPRouteRule, match: HTTPMatch, chains: Chains, report: Report) -> list[Document]:
     """Build the routes for one match. Every request that matches is handled by them, even if only with a 503."""
-    condition = _match(match)
+    condition = _route_match(match)
     services = [service for service in rule.services or () if service.weight > 0] or rule.services or ()
     shares = []
     for service in services:
         rows = [{"match": condition, **UNAVAILABLE}]
         if service.name in chains:
             try:
-                rows = build_chained_routes(condition, _filters(rule, service), _http_rows(chains[service.name]))
+                rows = build_chained_routes(
+                    condition, _merge_filters(rule, service), _http_routes(chains[service.name])
+                )
             except ValueError as error:
                 report(f"service {service.name}: {error}")
         shares.append((max(service.weight, 1), rows))
@@ -122,29 +124,33 @@ def _routes_for_match(rule: HTTPRouteRule, match: HTTPMatch, chains: Chains, rep
         return [{"match": condition, **UNAVAILABLE}]
     if len(shares) == 1:
         return shares[0][1]
-    return _as_weighted_clusters(shares) or _as_fractions(shares)
+    return _as_weighted_clusters(shares) or _fractional_routes(shares)
 
 
-def _http_rows(chain: CompiledDiscoveryChain) -> list[Document]:
+def _http_routes(chain: CompiledDiscoveryChain) -> list[Document]:
     if chain.protocol != HTTPRouteConfigEntry.PROTOCOL:
         raise ValueError(f"its protocol is {chain.protocol}, but the route needs {HTTPRouteConfigEntry.PROTOCOL}")
     return outbound.route_rows(chain)
 
 
-def _match(match: HTTPMatch) -> Document:
+def _route_match(match: HTTPMatch) -> Document:
     path = match.path
     found: Document = {"prefix": path.value or "/"}
     if path.match == "exact":
         found = {"path": path.value}
     elif path.match == "regex":
         found = {"safe_regex": {"regex": path.value}}
-    headers = [_condition(header) for header in match.headers or ()]
+    headers = [_condition_matcher(header) for header in match.headers or ()]
     if match.method:
         headers.append({"name": ":method", "string_match": elements.string_matcher(regex=match.method)})
-    return {**found, "headers": headers, "query_parameters": [_condition(condition) for condition in match.query or ()]}
+    return {
+        **found,
+        "headers": headers,
+        "query_parameters": [_condition_matcher(condition) for condition in match.query or ()],
+    }
 
 
-def _condition(given: HTTPHeaderMatch | HTTPQueryMatch) -> Document:
+def _condition_matcher(given: HTTPHeaderMatch | HTTPQueryMatch) -> Document:
     """Return a header or query matcher. An empty prefix or suffix matches any value.
 
     compat: Consul drops a condition whose value is empty.
@@ -156,7 +162,7 @@ def _condition(given: HTTPHeaderMatch | HTTPQueryMatch) -> Document:
     return {"name": given.name, "present_match": True}
 
 
-def _filters(rule: HTTPRouteRule, service: HTTPService) -> ServiceRouteDestination:
+def _merge_filters(rule: HTTPRouteRule, service: HTTPService) -> ServiceRouteDestination:
     """Merge a rule's filters with those of one of its services. The service's filters take precedence."""
     rewrite = service.filters.url_rewrite or rule.filters.url_rewrite
     retry = service.filters.retry_filter or rule.filters.retry_filter or RetryFilter()
@@ -169,12 +175,12 @@ def _filters(rule: HTTPRouteRule, service: HTTPService) -> ServiceRouteDestinati
         retry_on=retry.retry_on,
         retry_on_status_codes=retry.retry_on_status_codes,
         retry_on_connect_failure=retry.retry_on_connect_failure,
-        request_headers=_modifiers(rule.filters.headers, service.filters.headers),
-        response_headers=_modifiers(rule.response_filters.headers, service.response_filters.headers),
+        request_headers=_merge_header_modifiers(rule.filters.headers, service.filters.headers),
+        response_headers=_merge_header_modifiers(rule.response_filters.headers, service.response_filters.headers),
     )
 
 
-def _modifiers(*lists: Iterable[HTTPHeaderFilter] | None) -> HTTPHeaderModifiers:
+def _merge_header_modifiers(*lists: Iterable[HTTPHeaderFilter] | None) -> HTTPHeaderModifiers:
     filters = [modifier for given in lists for modifier in given or ()]
     return HTTPHeaderModifiers(
         add={name.lower(): value for modifier in filters for name, value in (modifier.add or {}).items()},
@@ -206,7 +212,7 @@ def _as_weighted_clusters(shares: Sequence[tuple[int, list[Document]]]) -> list[
     return [{**rests[0], "route": {**rests[0]["route"], "weighted_clusters": {"clusters": clusters}}}]
 
 
-def _as_fractions(shares: Sequence[tuple[int, list[Document]]]) -> list[Document]:
+def _fractional_routes(shares: Sequence[tuple[int, list[Document]]]) -> list[Document]:
     """Give each service its own routes, which match only a fraction of the requests.
 
     Envoy draws one random number for a request and compares it with the fraction of every route. So the fractions are

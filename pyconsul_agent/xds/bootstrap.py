@@ -66,12 +66,12 @@ def parse_address(text: str) -> Document:
 def build_bootstrap(given: Bootstrap, settings: Settings, environ: Mapping[str, str]) -> Document:
     """Build the bootstrap document. `settings` is the proxy's `config`. Raises ValueError."""
     settings.refuse(BOOTSTRAP_TEMPLATE)
-    clusters, listeners = _admin_paths(given, settings)
-    extra = _objects(settings, "envoy_extra_static_clusters_json")
+    clusters, listeners = _expose_admin_paths(given, settings)
+    extra = _parse_json_objects(settings, "envoy_extra_static_clusters_json")
     taken = [cluster.get("name") for cluster in extra if isinstance(cluster, dict)]
     static = {
         "clusters": [_agent_cluster(given), *(cluster for cluster in clusters if cluster["name"] not in taken), *extra],
-        "listeners": [*listeners, *_objects(settings, "envoy_extra_static_listeners_json")],
+        "listeners": [*listeners, *_parse_json_objects(settings, "envoy_extra_static_listeners_json")],
     }
     tags = {
         "stats_tags": [
@@ -89,7 +89,9 @@ def build_bootstrap(given: Bootstrap, settings: Settings, environ: Mapping[str, 
     patient = {**elements.BY_ADS, "initial_fetch_timeout": "0s"}
     limits = {"name": "base", "static_layer": {"re2.max_program_size.error_level": REGEX_SIZE_MAX}}
     return _without_empty(
-        admin=_without_empty(access_log=list(given.admin_logs) or _file_log(given.admin_log), address=given.admin),
+        admin=_without_empty(
+            access_log=list(given.admin_logs) or _file_access_log(given.admin_log), address=given.admin
+        ),
         node={
             "cluster": given.service,
             "id": given.proxy_id,
@@ -97,10 +99,10 @@ def build_bootstrap(given: Bootstrap, settings: Settings, environ: Mapping[str, 
         },
         layered_runtime={"layers": [limits]},
         static_resources=_without_empty(**static),
-        stats_sinks=[*_sinks(settings, environ), *_objects(settings, "envoy_extra_stats_sinks_json")],
-        stats_config=next(iter(_objects(settings, "envoy_stats_config_json")), tags),
+        stats_sinks=[*_stats_sinks(settings, environ), *_parse_json_objects(settings, "envoy_extra_stats_sinks_json")],
+        stats_config=next(iter(_parse_json_objects(settings, "envoy_stats_config_json")), tags),
         stats_flush_interval=flush_ns and f"{flush_ns / 1e9:.3f}s",
-        tracing=next(iter(_objects(settings, "envoy_tracing_json")), None),
+        tracing=next(iter(_parse_json_objects(settings, "envoy_tracing_json")), None),
         dynamic_resources={
             "lds_config": patient,
             "cds_config": patient,
@@ -113,12 +115,12 @@ def _without_empty(**fields: Any) -> Document:
     return {name: value for name, value in fields.items() if value}
 
 
-def _file_log(path: str) -> list[Document]:
+def _file_access_log(path: str) -> list[Document]:
     message = "envoy.extensions.access_loggers.file.v3.FileAccessLog"
     return [] if path in ("", NO_LOG) else [elements.extension("envoy.access_loggers.file", message, {"path": path})]
 
 
-def _objects(settings: Settings, key: str) -> list[Any]:
+def _parse_json_objects(settings: Settings, key: str) -> list[Any]:
     """Parse a setting that holds comma-separated JSON objects."""
     try:
         return list(json.loads(f"[{settings.text(key)}]"))
@@ -126,7 +128,7 @@ def _objects(settings: Settings, key: str) -> list[Any]:
         raise ValueError(f"{key} is not JSON: {error}") from None
 
 
-def _address_of(key: str, text: str) -> Document:
+def _parse_address_setting(key: str, text: str) -> Document:
     try:
         return parse_address(text)
     except ValueError as error:
@@ -150,7 +152,7 @@ def _agent_cluster(given: Bootstrap) -> Document:
     return cluster
 
 
-def _admin_paths(given: Bootstrap, settings: Settings) -> tuple[list[Document], list[Document]]:
+def _expose_admin_paths(given: Bootstrap, settings: Settings) -> tuple[list[Document], list[Document]]:
     """Return the clusters and listeners that expose individual paths of the admin interface."""
     metrics = BACKEND if given.backend_port else ADMIN
     clusters, listeners = {}, []
@@ -170,22 +172,26 @@ def _admin_paths(given: Bootstrap, settings: Settings) -> tuple[list[Document], 
         at = (
             given.admin
             if cluster == ADMIN
-            else _address_of("-prometheus-backend-port", f"{LOOPBACK}:{given.backend_port}")
+            else _parse_address_setting("-prometheus-backend-port", f"{LOOPBACK}:{given.backend_port}")
         )
         clusters[cluster] = _cluster(cluster, at)
         routes = elements.route_table(name, [{"match": match, "route": {"cluster": cluster, "prefix_rewrite": path}}])
         chain: Document = {"filters": [elements.http_proxy(name, {"route_config": routes, "normalize_path": True})]}
         if given.metrics_tls is not None and name == "envoy_prometheus_metrics":
             chain["transport_socket"] = elements.server_tls(given.metrics_tls, is_mutual=False)
-        listeners.append({"name": f"{name}_listener", "address": _address_of(key, bind), "filter_chains": [chain]})
+        listeners.append(
+            {"name": f"{name}_listener", "address": _parse_address_setting(key, bind), "filter_chains": [chain]}
+        )
     return list(clusters.values()), listeners
 
 
-def _sinks(settings: Settings, environ: Mapping[str, str]) -> Iterator[Document]:
+def _stats_sinks(settings: Settings, environ: Mapping[str, str]) -> Iterator[Document]:
     for key, name, message in SINKS:
         if url := settings.text(key):
             url = environ.get(url[1:], url) if url[0] == "$" else url.replace("${HOST_IP}", environ.get("HOST_IP", ""))
-            yield elements.extension(name, message, {"address": _address_of(key, url.removeprefix("udp://"))})
+            yield elements.extension(
+                name, message, {"address": _parse_address_setting(key, url.removeprefix("udp://"))}
+            )
 
 
 def _fixed_tags(given: Bootstrap, settings: Settings) -> list[Document]:

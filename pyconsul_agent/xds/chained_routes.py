@@ -24,7 +24,7 @@ UNAVAILABLE: Document = {"direct_response": {"status": 503}}
 PATH_FIELDS = ("prefix", "path", "safe_regex", "case_sensitive")
 
 
-class _Path(Record):
+class _JoinedPath(Record):
     """The path fields of a joined route's match, and the fields of its action that rewrite the path."""
 
     match: Document
@@ -46,7 +46,7 @@ def build_chained_routes(
         headers = _header_conditions(inner["match"].get("headers", ()), filters.request_headers)
         if headers is None:
             continue
-        path = _path(match, filters.prefix_rewrite, inner["match"], inner["route"].get("prefix_rewrite") or "")
+        path = _join_paths(match, filters.prefix_rewrite, inner["match"], inner["route"].get("prefix_rewrite") or "")
         if path is None:
             continue
         joined = {
@@ -110,10 +110,10 @@ def _header_matches(condition: Document, value: str | None) -> bool:
     is_inverted = bool(condition.get("invert_match"))
     if not condition.get("string_match"):
         return (value is not None) != is_inverted
-    return value is not None and _matches(condition["string_match"], value) != is_inverted
+    return value is not None and _string_matches(condition["string_match"], value) != is_inverted
 
 
-def _matches(matcher: Document, text: str) -> bool:
+def _string_matches(matcher: Document, text: str) -> bool:
     if "safe_regex" in matcher:
         return compile_regexp(f"^(?:{matcher['safe_regex']['regex']})$").matches(text)
     if "prefix" in matcher:
@@ -126,89 +126,93 @@ def _matches(matcher: Document, text: str) -> bool:
 # --- paths ------------------------------------------------------------------------------------------------------
 
 
-def _path(outer: Document, outer_rewrite: str, inner: Document, inner_rewrite: str) -> _Path | None:
+def _join_paths(outer: Document, outer_rewrite: str, inner: Document, inner_rewrite: str) -> _JoinedPath | None:
     """Combine the gateway's path match with the router's. Return None if no request can match both."""
     own = {name: outer[name] for name in PATH_FIELDS if name in outer}
     if "prefix" in outer:
-        return _below_prefix(outer["prefix"], outer_rewrite, inner, inner_rewrite)
+        return _join_below_prefix(outer["prefix"], outer_rewrite, inner, inner_rewrite)
     if "path" in outer or outer_rewrite:
         # The router always sees the same path, because a rewrite replaces all that the gateway has matched.
         seen = outer_rewrite or outer["path"]
-        if not _accepts(inner, seen):
+        if not _matches_path(inner, seen):
             return None
-        return _Path(own, _rewrite(_rewritten(inner, inner_rewrite, seen) or outer_rewrite))
-    return _within_regex(own, inner, inner_rewrite)
+        return _JoinedPath(own, _rewrite_fields(_apply_rewrite(inner, inner_rewrite, seen) or outer_rewrite))
+    return _join_within_regex(own, inner, inner_rewrite)
 
 
-def _below_prefix(prefix: str, rewrite: str, inner: Document, inner_rewrite: str) -> _Path | None:
+def _join_below_prefix(prefix: str, rewrite: str, inner: Document, inner_rewrite: str) -> _JoinedPath | None:
     seen = rewrite or prefix
     if "safe_regex" in inner:
         return _regex_below_prefix(prefix, seen, inner["safe_regex"]["regex"])
-    if "prefix" in inner and _accepts(inner, seen):
-        return _Path({"prefix": prefix}, _rewrite(_rewritten(inner, inner_rewrite, seen) or rewrite))
+    if "prefix" in inner and _matches_path(inner, seen):
+        return _JoinedPath({"prefix": prefix}, _rewrite_fields(_apply_rewrite(inner, inner_rewrite, seen) or rewrite))
     field = "prefix" if "prefix" in inner else "path"
-    if not _folded(inner, inner[field]).startswith(_folded(inner, seen)):
+    if not _fold_case(inner, inner[field]).startswith(_fold_case(inner, seen)):
         return None
     rest = inner[field][len(seen) :]
-    action = _rewrite(inner_rewrite or (rewrite and rewrite + rest))
+    action = _rewrite_fields(inner_rewrite or (rewrite and rewrite + rest))
     if inner.get("case_sensitive") is False:
         if rewrite and not inner_rewrite:  # the rest must keep the client's letter case
             action = _prefix_replacement(re.escape(prefix), rewrite)
-        return _Path({field: prefix + rest, "case_sensitive": False}, action, [_path_header({"prefix": prefix})])
-    return _Path({field: prefix + rest}, action)
+        return _JoinedPath(
+            {field: prefix + rest, "case_sensitive": False}, action, [_path_header_matcher({"prefix": prefix})]
+        )
+    return _JoinedPath({field: prefix + rest}, action)
 
 
-def _regex_below_prefix(prefix: str, seen: str, regex: str) -> _Path | None:
+def _regex_below_prefix(prefix: str, seen: str, regex: str) -> _JoinedPath | None:
     if seen == prefix:
-        return _Path({"safe_regex": {"regex": regex}}, {}, [_path_header({"prefix": prefix})])
+        return _JoinedPath({"safe_regex": {"regex": regex}}, {}, [_path_header_matcher({"prefix": prefix})])
     literal, rest = elements.split_literal_prefix(regex)
     if literal.startswith(seen):
         translated = re.escape(prefix + literal[len(seen) :]) + rest
-        return _Path({"safe_regex": {"regex": translated}}, _prefix_replacement(re.escape(prefix), seen))
+        return _JoinedPath({"safe_regex": {"regex": translated}}, _prefix_replacement(re.escape(prefix), seen))
     if not seen.startswith(literal):
         return None
     raise ValueError(f"the service router's PathRegex {regex} cannot follow a URLRewrite, unless it starts with {seen}")
 
 
-def _within_regex(own: Document, inner: Document, inner_rewrite: str) -> _Path | None:
+def _join_within_regex(own: Document, inner: Document, inner_rewrite: str) -> _JoinedPath | None:
     ignores_case = inner.get("case_sensitive") is False
     if "safe_regex" in inner:
         # `:path` includes the query, which a path expression must not see.
         regex = inner["safe_regex"]["regex"].removesuffix("$")
-        return _Path(own, {}, [_path_header({"safe_regex": {"regex": rf"(?:{regex})(?:\?.*)?"}})])
+        return _JoinedPath(own, {}, [_path_header_matcher({"safe_regex": {"regex": rf"(?:{regex})(?:\?.*)?"}})])
     if "path" in inner:
-        exact = _path_header({"safe_regex": {"regex": rf"{_literal(inner['path'], ignores_case)}(?:\?.*)?"}})
-        return _Path(own, _rewrite(inner_rewrite), [exact])
-    action = _prefix_replacement(_literal(inner["prefix"], ignores_case), inner_rewrite) if inner_rewrite else {}
+        exact = _path_header_matcher(
+            {"safe_regex": {"regex": rf"{_literal_regex(inner['path'], ignores_case)}(?:\?.*)?"}}
+        )
+        return _JoinedPath(own, _rewrite_fields(inner_rewrite), [exact])
+    action = _prefix_replacement(_literal_regex(inner["prefix"], ignores_case), inner_rewrite) if inner_rewrite else {}
     if inner["prefix"] == "/":
-        return _Path(own, action)
-    return _Path(own, action, [_path_header({"prefix": inner["prefix"], "ignore_case": ignores_case})])
+        return _JoinedPath(own, action)
+    return _JoinedPath(own, action, [_path_header_matcher({"prefix": inner["prefix"], "ignore_case": ignores_case})])
 
 
-def _literal(text: str, ignores_case: bool) -> str:
+def _literal_regex(text: str, ignores_case: bool) -> str:
     return f"(?i:{re.escape(text)})" if ignores_case else re.escape(text)
 
 
-def _accepts(match: Document, path: str) -> bool:
+def _matches_path(match: Document, path: str) -> bool:
     if "safe_regex" in match:
-        return _matches(match, path)
+        return _string_matches(match, path)
     if "prefix" in match:
-        return _folded(match, path).startswith(_folded(match, match["prefix"]))
-    return _folded(match, path) == _folded(match, match["path"])
+        return _fold_case(match, path).startswith(_fold_case(match, match["prefix"]))
+    return _fold_case(match, path) == _fold_case(match, match["path"])
 
 
-def _rewritten(match: Document, rewrite: str, path: str) -> str:
+def _apply_rewrite(match: Document, rewrite: str, path: str) -> str:
     """Apply a route's rewrite to a path that it matches. The result is empty if the route has no rewrite."""
     if rewrite and "prefix" in match:
         return rewrite + path[len(match["prefix"]) :]
     return rewrite
 
 
-def _folded(match: Document, text: str) -> str:
+def _fold_case(match: Document, text: str) -> str:
     return text.lower() if match.get("case_sensitive") is False else text
 
 
-def _rewrite(path: str) -> Document:
+def _rewrite_fields(path: str) -> Document:
     return {"prefix_rewrite": path} if path else {}
 
 
@@ -217,5 +221,5 @@ def _prefix_replacement(pattern: str, path: str) -> Document:
     return {"regex_rewrite": {"pattern": {"regex": f"^{pattern}"}, "substitution": path.replace("\\", "\\\\")}}
 
 
-def _path_header(matcher: Document) -> Document:
+def _path_header_matcher(matcher: Document) -> Document:
     return {"name": ":path", "string_match": matcher}

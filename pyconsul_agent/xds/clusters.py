@@ -31,7 +31,7 @@ Report = Callable[[str], None]
 
 def cluster_name(chain: CompiledDiscoveryChain, node: DiscoveryGraphNode) -> str:
     """Return the name of a resolver's cluster."""
-    target = _targets(chain, node)[0]
+    target = _resolver_targets(chain, node)[0]
     name = target.name or target.id  # a target at an unknown peer has no name
     return f"{chain.customization_hash}~{name}" if chain.customization_hash else name
 
@@ -56,7 +56,7 @@ def eds_fields(settings: Settings) -> Document:
     return {"type": "EDS", "eds_cluster_config": {"eds_config": elements.ads_config_source(settings)}}
 
 
-def _targets(chain: CompiledDiscoveryChain, node: DiscoveryGraphNode) -> list[DiscoveryTarget]:
+def _resolver_targets(chain: CompiledDiscoveryChain, node: DiscoveryGraphNode) -> list[DiscoveryTarget]:
     """Return the resolver's own target, followed by its failover targets."""
     assert node.resolver is not None
     failover = node.resolver.failover.targets if node.resolver.failover else None
@@ -88,7 +88,11 @@ def resolver_resources(
     roots, while gateways route by server name and each peer has its own roots. In those cases, each target gets its own
     cluster, and an aggregate cluster orders them. Consul 1.16 always does so, which shows in the names of metrics.
     """
-    name, targets, here = cluster_name(resolved.chain, node), _targets(resolved.chain, node), snapshot.datacenter
+    name, targets, here = (
+        cluster_name(resolved.chain, node),
+        _resolver_targets(resolved.chain, node),
+        snapshot.datacenter,
+    )
     groups = {name: targets}
     is_separate = snapshot.metrics_of_1_16 or any(_is_behind_gateways(target, here) for target in targets)
     if len(targets) > 1 and is_separate:
@@ -98,7 +102,7 @@ def resolver_resources(
     for member, group in groups.items():
         built = {
             "name": member,
-            **_cluster(snapshot, resolved, node),
+            **_shared_cluster_fields(snapshot, resolved, node),
             "outlier_detection": _outlier_detection(resolved, group[0], endpoints, here),
             "transport_socket": _transport_socket(snapshot, resolved, group) if has_tls else None,
         }
@@ -156,7 +160,7 @@ def _is_behind_gateways(target: DiscoveryTarget, here: str) -> bool:
     return bool(target.peer or gateway_datacenter(target, here))
 
 
-def _cluster(snapshot: ProxySnapshot, resolved: ResolvedUpstream, node: DiscoveryGraphNode) -> Document:
+def _shared_cluster_fields(snapshot: ProxySnapshot, resolved: ResolvedUpstream, node: DiscoveryGraphNode) -> Document:
     """Return the fields that all clusters of a resolver share."""
     assert node.resolver is not None
     limits = Settings(resolved.upstream.config).block("limits")
@@ -200,7 +204,9 @@ def is_ready(resolved: ResolvedUpstream, here: str) -> bool:
         return _is_any_healthy(rows) or all(map(is_known, (own, *others)))
 
     chain = resolved.chain
-    return all(is_served(*_targets(chain, node)) for node in (chain.nodes or {}).values() if node.resolver is not None)
+    return all(
+        is_served(*_resolver_targets(chain, node)) for node in (chain.nodes or {}).values() if node.resolver is not None
+    )
 
 
 def _is_any_healthy(rows: Iterable[Document]) -> bool:

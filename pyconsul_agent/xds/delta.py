@@ -59,13 +59,13 @@ class Delta:
 
     def __init__(self) -> None:
         self._subscriptions: dict[str, _Subscription] = {}
-        self._wanted: Resources | None = None
+        self._wanted_resources: Resources | None = None
         self._is_complete = False
         self._nonce = 0
 
     def set_resources(self, resources: Resources, *, is_complete: bool) -> None:
         """Set the resources that Envoy should have. Nothing is removed while some are still being looked up."""
-        self._wanted, self._is_complete = resources, is_complete
+        self._wanted_resources, self._is_complete = resources, is_complete
         for kind, subscription in self._subscriptions.items():
             if subscription.errors:
                 offered = {resource.version for resource in resources.get(kind, {}).values()}
@@ -76,8 +76,8 @@ class Delta:
         return {
             name: subscription.errors[offered.version]
             for kind, subscription in self._subscriptions.items()
-            if self._wanted is not None and subscription.errors
-            for name, offered in self._wanted.get(kind, {}).items()
+            if self._wanted_resources is not None and subscription.errors
+            for name, offered in self._wanted_resources.get(kind, {}).items()
             if offered.version in subscription.errors and (subscription.names is None or name in subscription.names)
         }
 
@@ -145,14 +145,14 @@ class Delta:
 
     def _respond(self, kind: str, *, removing: bool = False) -> list[DeltaResponse]:
         subscription = self._subscriptions.get(kind)
-        if self._wanted is None or subscription is None or subscription.unacknowledged is not None:
+        if self._wanted_resources is None or subscription is None or subscription.unacknowledged is not None:
             return []
-        wanted = self._wanted.get(kind, {})
+        wanted = self._wanted_resources.get(kind, {})
         subscription.suspects &= wanted.keys()
-        changed = _changed(subscription, wanted)
+        changed = _resources_to_send(subscription, wanted)
         removed = sorted(subscription.versions.keys() - wanted.keys()) if removing and self._is_complete else []
         if not changed:  # send the removal alone, so that no other resource can get it rejected
-            removed += _outdated(subscription, wanted)
+            removed += _with_outdated_intentions(subscription, wanted)
         if not changed and not removed and (subscription.is_answered or subscription.names is not None):
             return []
         for name in removed:
@@ -176,7 +176,7 @@ class Delta:
             self._subscriptions[ROUTES].versions.clear()
 
 
-def _changed(subscription: _Subscription, wanted: Mapping[str, Resource]) -> dict[str, Resource]:
+def _resources_to_send(subscription: _Subscription, wanted: Mapping[str, Resource]) -> dict[str, Resource]:
     """Return the resources to send next: one that was in a rejected response or is sent alone, or else all changes."""
     changed = {}
     for name, offered in wanted.items():
@@ -190,7 +190,7 @@ def _changed(subscription: _Subscription, wanted: Mapping[str, Resource]) -> dic
     return changed
 
 
-def _outdated(subscription: _Subscription, wanted: Mapping[str, Resource]) -> list[str]:
+def _with_outdated_intentions(subscription: _Subscription, wanted: Mapping[str, Resource]) -> list[str]:
     """Return the resources whose latest intentions Envoy rejected, so that it may still enforce outdated ones."""
     return [
         name

@@ -17,7 +17,7 @@ BY_ADS: Document = {"ads": {}, "resource_api_version": "V3"}
 CONNECT_TIMEOUT_NS = 5_000_000_000
 PORT_MAX = 65535
 HTTP_PROXY = "envoy.extensions.filters.network.http_connection_manager.v3.HttpConnectionManager"
-_PERCENT = patterns.pattern(r"%(?:%|[A-Z][A-Z0-9_]{2,}(?:\([^)]*\))?(?::\d+)?%)?")
+_PERCENT_PATTERN = patterns.pattern(r"%(?:%|[A-Z][A-Z0-9_]{2,}(?:\([^)]*\))?(?::\d+)?%)?")
 """Matches a `%` in a header value: doubled, starting a variable such as `%REQ(x-id):8%`, or on its own."""
 
 
@@ -95,12 +95,12 @@ def header_matchers(match: ServiceRouteHTTPMatch | IntentionHTTPPermission) -> l
     return found
 
 
-def _header_value(value: str) -> str:
+def _escape_header_value(value: str) -> str:
     """Escape each `%` that does not start a variable, because Envoy would reject it.
 
     compat: Consul sends it unescaped.
     """
-    return _PERCENT.sub(lambda found: "%%" if found[0] == "%" else found[0], value)
+    return _PERCENT_PATTERN.sub(lambda found: "%%" if found[0] == "%" else found[0], value)
 
 
 def header_changes(rule: IngressService | ServiceRouteDestination | ServiceSplit) -> Document:
@@ -110,7 +110,7 @@ def header_changes(rule: IngressService | ServiceRouteDestination | ServiceSplit
         if changes is not None:
             found[f"{side}_headers_to_remove"] = list(changes.remove or ())
             found[f"{side}_headers_to_add"] = [
-                {"header": {"key": name, "value": _header_value(value)}, "append_action": action}
+                {"header": {"key": name, "value": _escape_header_value(value)}, "append_action": action}
                 for given, action in (
                     (changes.add, "APPEND_IF_EXISTS_OR_ADD"),
                     (changes.set, "OVERWRITE_IF_EXISTS_OR_ADD"),

@@ -86,7 +86,7 @@ def _http(
 ) -> tuple[list[Document], list[Document]]:
     """Build the HTTP filter chains and routes. Services share them, except those with their own certificate."""
     chains, tables, shared = [], [], []
-    domains = _domains(upstreams)
+    domains = _service_domains(upstreams)
     server_names: set[str] = set()
     for resolved in upstreams:
         name = resolved.upstream.destination_name
@@ -122,7 +122,7 @@ def _http_chain(snapshot: ProxySnapshot, given: IngressListener, routes: str, so
     return {"filters": [forward], "transport_socket": socket}
 
 
-def _domains(upstreams: Sequence[ResolvedUpstream]) -> dict[str, list[str]]:
+def _service_domains(upstreams: Sequence[ResolvedUpstream]) -> dict[str, list[str]]:
     """Return the domains of each service.
 
     Envoy rejects a table with a duplicate domain, so an explicit host takes precedence over a derived one. Clients

@@ -22,7 +22,7 @@ def sanitize_permissions(permissions: Iterable[IntentionPermission]) -> Iterator
     An invalid permission allows nothing. If it restricts access, it denies every request that it might have matched.
     """
     for permission in permissions:
-        if permission.http is None or _problem(permission.http) is None:
+        if permission.http is None or _match_problem(permission.http) is None:
             yield permission
         elif permission.action != "allow" or needs_jwt(permission):
             yield IntentionPermission(action="deny", http=_drop_invalid_conditions(permission.http))
@@ -32,14 +32,14 @@ def intention_problems(intentions: Iterable[Intention]) -> Iterator[str]:
     """Yield a message for each permission that `sanitize_permissions` changes."""
     for intention in intentions:
         for position, permission in enumerate(intention.permissions or ()):
-            if permission.http is not None and (problem := _problem(permission.http)):
+            if permission.http is not None and (problem := _match_problem(permission.http)):
                 yield f"Permissions[{position}] of the source {intention.source_name} allows no requests: {problem}"
 
 
 def route_problem(route: DiscoveryRoute) -> str | None:
     """Return the reason why Envoy would reject a route of a service router, or None."""
     match = route.definition.match if route.definition else None
-    return _problem(match.http) if match is not None and match.http is not None else None
+    return _match_problem(match.http) if match is not None and match.http is not None else None
 
 
 def router_problems(chain: CompiledDiscoveryChain) -> Iterator[str]:
@@ -49,7 +49,7 @@ def router_problems(chain: CompiledDiscoveryChain) -> Iterator[str]:
             yield f"service-router {chain.service_name}: Routes[{position}] is skipped: {problem}"
 
 
-def _problem(match: IntentionHTTPPermission | ServiceRouteHTTPMatch) -> str | None:
+def _match_problem(match: IntentionHTTPPermission | ServiceRouteHTTPMatch) -> str | None:
     expressions = [match.path_regex, *(header.regex for header in match.header or ())]
     if isinstance(match, ServiceRouteHTTPMatch):
         expressions += [parameter.regex for parameter in match.query_param or ()]

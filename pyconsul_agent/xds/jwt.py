@@ -59,7 +59,7 @@ def verifiers(
         try:
             if name not in entries:
                 raise ValueError("the provider does not exist, or the proxy's token cannot read it")
-            usable[name] = _verifier(name, entries[name])
+            usable[name] = _build_verifier(name, entries[name])
         except ValueError as error:
             problems.append(f"jwt-provider {name} rejects all tokens: {error}")
             continue
@@ -105,7 +105,7 @@ def http_filter(name: str, usable: Verifiers) -> Document:
 def has_token_permission(required: IntentionJWTRequirement, usable: Verifiers) -> Document | None:
     """Return the RBAC permission that matches a token of any required provider. None if no token can match."""
     options = [
-        _token(provider, usable, in_lists=False)
+        _token_matcher(provider, usable, in_lists=False)
         for provider in required.providers or ()
         if _can_check(provider, usable)
     ]
@@ -119,7 +119,9 @@ def lacks_token_permission(required: IntentionJWTRequirement, usable: Verifiers)
     providers = required.providers or ()
     if required.unknown or not all(_can_check(provider, usable) for provider in providers):
         return None
-    return {"not_rule": {"or_rules": {"rules": [_token(provider, usable, in_lists=True) for provider in providers]}}}
+    return {
+        "not_rule": {"or_rules": {"rules": [_token_matcher(provider, usable, in_lists=True) for provider in providers]}}
+    }
 
 
 def _can_check(provider: IntentionJWTProvider, usable: Verifiers) -> bool:
@@ -128,20 +130,20 @@ def _can_check(provider: IntentionJWTProvider, usable: Verifiers) -> bool:
     return provider.name in usable and not provider.unknown and are_claims_valid
 
 
-def _token(provider: IntentionJWTProvider, usable: Verifiers, *, in_lists: bool) -> Document:
+def _token_matcher(provider: IntentionJWTProvider, usable: Verifiers, *, in_lists: bool) -> Document:
     """Match a verified token with all of the claims. With `in_lists`, a list that contains the value matches too."""
-    rules = [_claim(provider.name, ("iss",), {"string_match": {"exact": usable[provider.name].issuer}})]
+    rules = [_claim_matcher(provider.name, ("iss",), {"string_match": {"exact": usable[provider.name].issuer}})]
     for claim in provider.verify_claims or ():
         value = {"string_match": {"exact": claim.value}}
-        rule = _claim(provider.name, claim.path or (), value)
+        rule = _claim_matcher(provider.name, claim.path or (), value)
         if in_lists:
-            in_list = _claim(provider.name, claim.path or (), {"list_match": {"one_of": value}})
+            in_list = _claim_matcher(provider.name, claim.path or (), {"list_match": {"one_of": value}})
             rule = {"or_rules": {"rules": [rule, in_list]}}
         rules.append(rule)
     return {"and_rules": {"rules": rules}}
 
 
-def _claim(provider: str, path: Sequence[str], value: Document) -> Document:
+def _claim_matcher(provider: str, path: Sequence[str], value: Document) -> Document:
     keys = [{"key": key} for key in (_payload_key(provider), *path)]
     return {"metadata": {"filter": FILTER, "path": keys, "value": value}}
 
@@ -153,7 +155,7 @@ def _payload_key(provider: str) -> str:
 # --- providers ------------------------------------------------------------------------------------------------
 
 
-def _verifier(name: str, entry: JWTProviderConfigEntry) -> Verifier:
+def _build_verifier(name: str, entry: JWTProviderConfigEntry) -> Verifier:
     """Convert a `jwt-provider` entry to a `Verifier`.
 
     Raises ValueError if Envoy would reject the provider or enforce it only in part.
@@ -166,24 +168,24 @@ def _verifier(name: str, entry: JWTProviderConfigEntry) -> Verifier:
         "issuer": entry.issuer,
         "audiences": list(entry.audiences or ()),
         "payload_in_metadata": _payload_key(name),
-        "clock_skew_seconds": _unsigned("ClockSkewSeconds", entry.clock_skew_seconds) or None,
-        **_locations(entry),
+        "clock_skew_seconds": _require_unsigned("ClockSkewSeconds", entry.clock_skew_seconds) or None,
+        **_token_locations(entry),
     }
     if entry.forwarding is not None:
         config["forward_payload_header"] = entry.forwarding.header_name
         config["pad_forward_payload_header"] = entry.forwarding.pad_forward_payload_header
     if entry.cache_config is not None and entry.cache_config.size:
-        config["jwt_cache_config"] = {"jwt_cache_size": _unsigned("CacheConfig.Size", entry.cache_config.size)}
+        config["jwt_cache_config"] = {"jwt_cache_size": _require_unsigned("CacheConfig.Size", entry.cache_config.size)}
     keys = entry.json_web_key_set
     if keys is not None and keys.local is not None:
-        return Verifier(entry.issuer, {**config, "local_jwks": _local_keys(keys.local)})
+        return Verifier(entry.issuer, {**config, "local_jwks": _local_jwks(keys.local)})
     if keys is not None and keys.remote is not None:
-        cluster = _key_server(f"jwks_cluster_{name}", keys.remote)
-        return Verifier(entry.issuer, {**config, "remote_jwks": _remote_keys(keys.remote, cluster["name"])}, cluster)
+        cluster = _jwks_cluster(f"jwks_cluster_{name}", keys.remote)
+        return Verifier(entry.issuer, {**config, "remote_jwks": _remote_jwks(keys.remote, cluster["name"])}, cluster)
     raise ValueError("the provider has no JSONWebKeySet")
 
 
-def _unsigned(field: str, value: int, most: int = UINT32_MAX) -> int:
+def _require_unsigned(field: str, value: int, most: int = UINT32_MAX) -> int:
     if value < 0:
         raise ValueError(f"{field} is negative")
     if value > most:
@@ -192,10 +194,10 @@ def _unsigned(field: str, value: int, most: int = UINT32_MAX) -> int:
 
 
 def _duration_ns(field: str, value: int) -> int:
-    return _unsigned(field, value, most=2**63 - 1)
+    return _require_unsigned(field, value, most=2**63 - 1)
 
 
-def _locations(entry: JWTProviderConfigEntry) -> Document:
+def _token_locations(entry: JWTProviderConfigEntry) -> Document:
     """Return the provider fields that specify where to look for tokens.
 
     Envoy has a single `forward` setting for all headers. As in Consul, the last header's value is used.
@@ -210,7 +212,7 @@ def _locations(entry: JWTProviderConfigEntry) -> Document:
     }
 
 
-def _local_keys(local: LocalJWKS) -> Document:
+def _local_jwks(local: LocalJWKS) -> Document:
     """Return the source of a local key set.
 
     Inline keys are validated here, because Envoy would otherwise reject the whole filter, including the other
@@ -228,7 +230,7 @@ def _local_keys(local: LocalJWKS) -> Document:
     return {"inline_string": text}
 
 
-def _remote_keys(remote: RemoteJWKS, cluster: str) -> Document:
+def _remote_jwks(remote: RemoteJWKS, cluster: str) -> Document:
     """Return the settings for fetching a remote key set.
 
     Keys are fetched by the first request that needs them, because a dynamically updated filter has no startup phase in
@@ -236,13 +238,13 @@ def _remote_keys(remote: RemoteJWKS, cluster: str) -> Document:
 
     compat: Consul 1.16 rounds the timeout down to seconds, and misreads the cache duration's nanoseconds as seconds.
     """
-    timeout_ns = _unsigned("RequestTimeoutMs", remote.request_timeout_ms) * 1_000_000
+    timeout_ns = _require_unsigned("RequestTimeoutMs", remote.request_timeout_ms) * 1_000_000
     config: Document = {
         "http_uri": {"uri": remote.uri, "cluster": cluster, "timeout": timeout_ns or FETCH_TIMEOUT_NS},
         "cache_duration": _duration_ns("CacheDuration", remote.cache_duration) or None,
     }
     if (retry := remote.retry_policy) is not None:
-        config["retry_policy"] = {"num_retries": _unsigned("NumRetries", retry.num_retries)}
+        config["retry_policy"] = {"num_retries": _require_unsigned("NumRetries", retry.num_retries)}
         if (pause := retry.retry_policy_back_off) is not None:
             longest_ns = _duration_ns("MaxInterval", pause.max_interval)
             default_ns = min(RETRY_INTERVAL_NS, longest_ns or RETRY_INTERVAL_NS)
@@ -253,7 +255,7 @@ def _remote_keys(remote: RemoteJWKS, cluster: str) -> Document:
     return config
 
 
-def _key_server(name: str, remote: RemoteJWKS) -> Document:
+def _jwks_cluster(name: str, remote: RemoteJWKS) -> Document:
     """Return the cluster for the key server in the JWKS URI."""
     url, options = urlsplit(remote.uri), remote.jwks_cluster or JWKSCluster()
     if url.scheme not in DEFAULT_PORTS or not url.hostname:

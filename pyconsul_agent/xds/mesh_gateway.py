@@ -50,7 +50,7 @@ def exported_chain(chain: CompiledDiscoveryChain) -> CompiledDiscoveryChain:
     return replace(chain, nodes=nodes, targets=targets)
 
 
-class _Forward(Record):
+class _Passthrough(Record):
     """A filter chain that passes connections to a cluster or, without one, to the cluster that their SNI names.
 
     The prefix of its metrics is `stat_prefix` by default. Under Consul 1.16 it is `kind`, the listener and `suffix`.
@@ -73,13 +73,13 @@ class MeshGateway:
         self._snapshot = snapshot
         self._routes = snapshot.mesh_routes
         self._settings = Settings(snapshot.service.proxy.config)
-        self._report = report
-        self._chains: dict[str, Document] = {}
+        self._report_problem = report
+        self._exported_chains: dict[str, Document] = {}
         """The filter chains of exported services, by server name.
 
         Each name has its own, because Envoy drains a changed chain's connections.
         """
-        self._forwards: dict[str, _Forward] = {}
+        self._passthroughs: dict[str, _Passthrough] = {}
         """The server names whose connections are passed through. Their chains differ between listeners."""
 
     def parts(self) -> Iterator[Part]:
@@ -87,15 +87,21 @@ class MeshGateway:
         yield from self._local_services()
         for datacenter, gateways in self._routes.datacenters.items():
             name = f"{datacenter}.internal.{self._snapshot.roots.trust_domain}".lower()
-            rows = clusters.lb_endpoints(gateways, self._report, only_passing=False, is_remote=True, by_name=True)
+            rows = clusters.lb_endpoints(
+                gateways, self._report_problem, only_passing=False, is_remote=True, by_name=True
+            )
             yield from self._cluster(name, list(rows), is_remote=True)
             kind = "mesh_gateway_remote"
-            self._forwards[f"*.{name}"] = _Forward(name, f"{kind}.{datacenter}", kind, f".{datacenter}")
+            self._passthroughs[f"*.{name}"] = _Passthrough(name, f"{kind}.{datacenter}", kind, f".{datacenter}")
         for name, gateways in self._routes.imports.items():
-            rows = clusters.lb_endpoints(gateways, self._report, only_passing=False, is_remote=True, by_name=True)
+            rows = clusters.lb_endpoints(
+                gateways, self._report_problem, only_passing=False, is_remote=True, by_name=True
+            )
             yield from self._cluster(name, list(rows), is_remote=True)
         for domain in self._routes.peer_domains:
-            self._forwards[f"*.external.{domain}"] = _Forward(None, "mesh_gateway_remote_peered", "mesh_gateway_local")
+            self._passthroughs[f"*.external.{domain}"] = _Passthrough(
+                None, "mesh_gateway_remote_peered", "mesh_gateway_local"
+            )
         for name, servers in self._routes.peering_servers.items():
             rows = (
                 {"endpoint": {"address": elements.address(*address, by_name=True)}} for address in servers.addresses
@@ -104,11 +110,11 @@ class MeshGateway:
             kind, suffix = "mesh_gateway_local_peering_server", f".{self._snapshot.datacenter}"
             if servers.is_remote:
                 kind, suffix = "mesh_gateway_remote_peering_servers", ""
-            self._forwards[name] = _Forward(name, f"{kind}.{name}", kind, suffix)
+            self._passthroughs[name] = _Passthrough(name, f"{kind}.{name}", kind, suffix)
 
     def _local_services(self) -> Iterator[Part]:
         suffix = f"{self._snapshot.datacenter}.internal.{self._snapshot.roots.trust_domain}".lower()
-        self._forwards[f"*.{suffix}"] = _Forward(None, "mesh_gateway_local", "mesh_gateway_local")
+        self._passthroughs[f"*.{suffix}"] = _Passthrough(None, "mesh_gateway_local", "mesh_gateway_local")
         for service in self._routes.services:
             resolver = service.resolver
             for subset in service.instances:
@@ -116,7 +122,7 @@ class MeshGateway:
                 chosen = subset or (resolver.default_subset if resolver.default_subset in service.instances else "")
                 rule = (resolver.subsets or {}).get(chosen)
                 only_passing = rule is not None and rule.only_passing
-                rows = clusters.lb_endpoints(service.instances[chosen], self._report, only_passing=only_passing)
+                rows = clusters.lb_endpoints(service.instances[chosen], self._report_problem, only_passing=only_passing)
                 more: Document = {"connect_timeout": resolver.connect_timeout} if resolver.connect_timeout else {}
                 more |= clusters.load_balancing_fields(_tcp_policy(resolver.load_balancer))
                 yield from self._cluster(name, list(rows), is_remote=False, more=more)
@@ -133,7 +139,7 @@ class MeshGateway:
         }
         return clusters.with_endpoints(cluster, {"cluster_name": name, "endpoints": [{"lb_endpoints": rows}]})
 
-    def _passthrough_chain(self, server_name: str, forward: _Forward, listener: str) -> Document:
+    def _passthrough_chain(self, server_name: str, forward: _Passthrough, listener: str) -> Document:
         """Build the filter chain that passes one server name through.
 
         compat: Consul selects a cluster by any SNI, which also exposes those in Envoy's bootstrap, such as the agent's.
@@ -150,7 +156,9 @@ class MeshGateway:
         is_http, parts = chain.protocol in HTTP, []
         for node in (chain.nodes or {}).values():
             if node.resolver is not None:
-                parts += clusters.resolver_resources(snapshot, exported.resolved, node, self._report, has_tls=is_http)
+                parts += clusters.resolver_resources(
+                    snapshot, exported.resolved, node, self._report_problem, has_tls=is_http
+                )
         stat_prefix = stat_names.service_prefix(
             snapshot, chain.service_name, chain.datacenter, "mesh_gateway_local_peered"
         )
@@ -159,22 +167,24 @@ class MeshGateway:
             config = {**listeners.routes_by_ads(snapshot.service, parts[-1][1]["name"]), **CALLER_ONLY}
             forward = listeners.http_filter(snapshot.service, stat_prefix, chain.protocol, config)
             # These clusters present the gateway's certificate, so no client may reach one by requesting its name.
-            self._chains |= {document["name"].lower(): {} for kind, document in parts if kind == CLUSTERS}
+            self._exported_chains |= {document["name"].lower(): {} for kind, document in parts if kind == CLUSTERS}
         else:
             cluster = clusters.cluster_name(chain, (chain.nodes or {})[chain.start_node])
             forward = listeners.tcp_filter(snapshot.service, stat_prefix, cluster)
         for peer, trust in exported.peers.items():
             name = exported_server_name(chain.service_name, peer, snapshot.roots.trust_domain).lower()
             socket = tls.from_peer(snapshot, trust, chain.protocol) if is_http else None
-            self._chains[name] = {"filters": [forward], "transport_socket": socket}
+            self._exported_chains[name] = {"filters": [forward], "transport_socket": socket}
         return parts
 
     def listener(self, place: tuple[str, str, int]) -> Document:
         """Return the listener at one address. It closes a connection that asks for an unknown name."""
-        passed = {name: self._passthrough_chain(name, forward, place[0]) for name, forward in self._forwards.items()}
+        passed = {
+            name: self._passthrough_chain(name, forward, place[0]) for name, forward in self._passthroughs.items()
+        }
         chains = [
             {**chain, "filter_chain_match": {"server_names": [name]}}
-            for name, chain in sorted((passed | self._chains).items())
+            for name, chain in sorted((passed | self._exported_chains).items())
             if "*" not in name.removeprefix("*.")  # Envoy would reject the whole listener
         ]
         return {**terminating.listener(self._snapshot, place, chains), "traffic_direction": None}

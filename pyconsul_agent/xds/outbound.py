@@ -109,12 +109,12 @@ def route_rows(chain: CompiledDiscoveryChain) -> list[Document]:
         to = rule.destination or ServiceRouteDestination()
         if node.resolver is not None and not to.request_timeout:
             to = replace(to, request_timeout=node.resolver.request_timeout)
-        action = _forwarding(chain, node) | route_action_fields(to)
-        rows.append({"match": _match(match), "route": action, **elements.header_changes(to)})
+        action = _forwarding_action(chain, node) | route_action_fields(to)
+        rows.append({"match": _route_match(match), "route": action, **elements.header_changes(to)})
     return rows
 
 
-def _match(match: ServiceRouteHTTPMatch) -> Document:
+def _route_match(match: ServiceRouteHTTPMatch) -> Document:
     path: Document = {"prefix": match.path_prefix or "/"}
     if match.path_exact:
         path = {"path": match.path_exact}
@@ -135,7 +135,7 @@ def hash_policies(balancer: LoadBalancer | None) -> list[Document]:
     return [{**source, "terminal": policy.terminal} for policy in policies or () if (source := _hash_source(policy))]
 
 
-def _forwarding(chain: CompiledDiscoveryChain, node: DiscoveryGraphNode) -> Document:
+def _forwarding_action(chain: CompiledDiscoveryChain, node: DiscoveryGraphNode) -> Document:
     hashed = hash_policies(node.load_balancer)
     if not node.splits:
         return {"cluster": cluster_name(chain, node), "hash_policy": hashed}

@@ -21,10 +21,10 @@ from pyconsul_agent.xds import jwt, rbac
 from pyconsul_agent.xds.snapshot import Destination, PeerCallers, PeerTrust
 
 CLIENT_HEADER = "x-forwarded-client-cert"
-_URI = r"[ -+\--:<-~]*"
+_URI_PATTERN = r"[ -+\--:<-~]*"
 _OTHER_FIELDS = r"[ -.0-~]*"
-_ENTRY = f"By={_URI};{_OTHER_FIELDS};URI={_URI}"
-TWO_ENTRIES = f"{_ENTRY},{_ENTRY}(?:;{_OTHER_FIELDS})?"
+_XFCC_ENTRY = f"By={_URI_PATTERN};{_OTHER_FIELDS};URI={_URI_PATTERN}"
+TWO_ENTRIES = f"{_XFCC_ENTRY},{_XFCC_ENTRY}(?:;{_OTHER_FIELDS})?"
 """Matches a header where only the two `By` and two `URI` values contain a slash, and none has a comma or semicolon.
 
 A caller can choose the subject and the alternative names of its certificate. In a header of this form, it cannot have

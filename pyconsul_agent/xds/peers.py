@@ -18,7 +18,7 @@ from pyconsul_agent.structs.peering import TrustBundle
 from pyconsul_agent.xds.settings import Settings
 from pyconsul_agent.xds.snapshot import PeerTrust
 
-_LABELS = patterns.pattern(r"[A-Za-z0-9_-]+(\.[A-Za-z0-9_-]+)*")
+_DNS_NAME_PATTERN = patterns.pattern(r"[A-Za-z0-9_-]+(\.[A-Za-z0-9_-]+)*")
 NO_BUNDLE = (
     "this cluster has no trust bundle for the peer, so mesh traffic is denied. Either the peering does not exist or "
     "has never connected, or both clusters have the same trust domain"
@@ -42,7 +42,7 @@ def trusts(bundles: Iterable[TrustBundle], own_domain: str) -> tuple[dict[str, P
         partition = group[0].exported_partition or "default"
         if domain == own_domain.lower():
             cause = "the peer has the same trust domain as this cluster"
-        elif not (_LABELS.fullmatch(domain) and _LABELS.fullmatch(partition)):
+        elif not (_DNS_NAME_PATTERN.fullmatch(domain) and _DNS_NAME_PATTERN.fullmatch(partition)):
             cause = "the peer's trust domain or partition is not a valid name"
         elif not roots:
             cause = f"the peers {', '.join(names)} share a trust domain but have no root certificate in common"
@@ -64,7 +64,7 @@ def imported_meta(instances: Sequence[CheckServiceNode], trust: PeerTrust | None
         return None
     name = meta.sni[0].lower()
     identities = tuple(uri for uri in meta.spiffe_id or () if uri.startswith(trust.prefix))
-    if not (identities and _LABELS.fullmatch(name) and name.endswith(f".external.{trust.trust_domain}")):
+    if not (identities and _DNS_NAME_PATTERN.fullmatch(name) and name.endswith(f".external.{trust.trust_domain}")):
         return None
     return PeeringServiceMeta(sni=(name,), spiffe_id=identities, protocol=meta.protocol)
 

@@ -116,17 +116,19 @@ def _permission_rules(
     permitted: list[Document] = []
     not_decided: list[Document] = []
     for permission in (*permissions, IntentionPermission(action="allow" if default_allow else "deny")):
-        conditions = _conditions(permission, is_exact=True)
+        conditions = _http_conditions(permission, is_exact=True)
         if permission.action == "allow" and not needs_jwt(permission):
             permitted.append({"and_rules": {"rules": conditions + not_decided}})
             continue
-        if (token := _allowing_token(permission, default_allow, verifiers)) is not None:
+        if (token := _allowing_jwt_condition(permission, default_allow, verifiers)) is not None:
             permitted.append({"and_rules": {"rules": [*conditions, token, *not_decided]}})
-        not_decided.append({"not_rule": {"and_rules": {"rules": _conditions(permission, is_exact=False)}}})
+        not_decided.append({"not_rule": {"and_rules": {"rules": _http_conditions(permission, is_exact=False)}}})
     return permitted
 
 
-def _allowing_token(permission: IntentionPermission, default_allow: bool, verifiers: jwt.Verifiers) -> Document | None:
+def _allowing_jwt_condition(
+    permission: IntentionPermission, default_allow: bool, verifiers: jwt.Verifiers
+) -> Document | None:
     """Return the JWT condition that allows a request matching the permission, or None if it is never allowed."""
     if permission.jwt is None or not needs_jwt(permission):
         return None
@@ -135,7 +137,7 @@ def _allowing_token(permission: IntentionPermission, default_allow: bool, verifi
     return jwt.lacks_token_permission(permission.jwt, verifiers) if default_allow else None
 
 
-def _conditions(permission: IntentionPermission, *, is_exact: bool) -> list[Document]:
+def _http_conditions(permission: IntentionPermission, *, is_exact: bool) -> list[Document]:
     """Return the HTTP conditions. Unless `is_exact`, they also match paths that may be equivalent to the given path."""
     http = permission.http or IntentionHTTPPermission()
     found: list[Document] = [{"header": matcher} for matcher in header_matchers(http)]

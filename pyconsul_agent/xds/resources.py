@@ -51,7 +51,7 @@ class ProxyResources:
     """
 
     def __init__(self, snapshot: ProxySnapshot, review: int = 0) -> None:
-        self._review = review
+        self._file_reload_count = review
         self.resources: dict[str, dict[str, Resource]] = {
             kind: {} for kind in (CLUSTERS, ENDPOINTS, LISTENERS, FILTERS, ROUTES, SECRETS)
         }
@@ -75,7 +75,7 @@ class ProxyResources:
         }
         for secret in tls.secrets(self._snapshot):
             self._add(SECRETS, secret)
-        with self._part(snapshot.service.kind):
+        with self._collect_problems(snapshot.service.kind):
             kinds.get(snapshot.service.kind, self._add_sidecar)()
         for destination in self._snapshot.destinations:
             self._add_jwt_filter(destination)
@@ -91,12 +91,12 @@ class ProxyResources:
                 self._add(CLUSTERS, verifier.cluster)
         # If Envoy rejects the new keys, it must not keep the old ones.
         name = jwt.resource_name(destination.name)
-        self._add(FILTERS, jwt.http_filter(name, verifiers), _resource(FILTERS, jwt.http_filter(name, {})))
+        self._add(FILTERS, jwt.http_filter(name, verifiers), _build_resource(FILTERS, jwt.http_filter(name, {})))
 
     def _add_sidecar(self) -> None:
         snapshot, proxy = self._snapshot, self._snapshot.service.proxy
         (destination,) = snapshot.destinations
-        with self._part("public listener"):
+        with self._collect_problems("public listener"):
             local = inbound.local_cluster(proxy)
             self._add(CLUSTERS, local)
             if destination.protocol in HTTP:
@@ -109,21 +109,21 @@ class ProxyResources:
             if transparent.is_permissive(snapshot.service):
                 self._make_permissive(destination, local["name"])
         for path in (*(proxy.expose.paths or ()), *snapshot.exposed_checks):
-            with self._part(f"exposed path {path.path}"):
+            with self._collect_problems(f"exposed path {path.path}"):
                 cluster, listener = inbound.exposed_path_resources(snapshot, path)
                 self._add(CLUSTERS, cluster)
                 self._add(LISTENERS, listener)
         # Do this first, so that an explicit upstream's settings win for a shared cluster.
         if snapshot.transparent is not None:
-            with self._part("outbound listener"):
+            with self._collect_problems("outbound listener"):
                 self._add_transparent(snapshot.transparent)
         for resolved in snapshot.upstreams:
-            with self._part(f"upstream {outbound.upstream_id(resolved.upstream)}"):
+            with self._collect_problems(f"upstream {outbound.upstream_id(resolved.upstream)}"):
                 self._add_upstream(resolved)
 
     def _make_permissive(self, destination: Destination, cluster: str) -> None:
         """Replace the public listener with its permissive form. Its fallback still denies all traffic."""
-        with self._part("permissive mutual TLS"):
+        with self._collect_problems("permissive mutual TLS"):
             strict = inbound.public_listener(self._snapshot, destination, cluster)
             permissive = transparent.with_plain_chain(self._snapshot.service, strict, cluster)
             self._add(LISTENERS, permissive, self.resources[LISTENERS][strict["name"]].fallback)
@@ -131,14 +131,14 @@ class ProxyResources:
     def _add_transparent(self, found: Transparent) -> None:
         snapshot, forwarded = self._snapshot, []
         for inferred in found.upstreams:
-            with self._part(f"upstream {outbound.upstream_id(inferred.resolved.upstream)}"):
+            with self._collect_problems(f"upstream {outbound.upstream_id(inferred.resolved.upstream)}"):
                 if (forward := self._add_upstream(inferred.resolved)) is not None:
                     forwarded.append((inferred, forward))
         builder = transparent.OutboundListener(snapshot, self._add, self.problems.append)
         builder.add_upstreams(forwarded)
         builder.add_direct()
         for egress in found.egresses:
-            with self._part(f"destination {egress.name}"):
+            with self._collect_problems(f"destination {egress.name}"):
                 builder.add_egress(egress)
         listener = builder.finish(passes_through=found.passes_through)
         # All upstreams share this listener. While some are being looked up, Envoy keeps the one that it has.
@@ -193,12 +193,12 @@ class ProxyResources:
         for kind, document in gateway.parts():
             self._add(kind, document)
         for exported in snapshot.mesh_routes.exports:
-            with self._part(f"exported service {exported.resolved.chain.service_name}"):
+            with self._collect_problems(f"exported service {exported.resolved.chain.service_name}"):
                 self.problems += invalid_rules.router_problems(exported.resolved.chain)
                 for kind, document in gateway.export(exported):
                     self._add(kind, document)
         for place in listeners.gateway_addresses(snapshot.service):
-            with self._part(f"listener {place[0]}"):
+            with self._collect_problems(f"listener {place[0]}"):
                 self._add(LISTENERS, gateway.listener(place))
 
     def _add_ingress(self) -> None:
@@ -207,7 +207,7 @@ class ProxyResources:
             upstreams = [resolved for resolved in snapshot.upstreams if resolved.upstream.local_bind_port == given.port]
             if not upstreams:
                 continue
-            with self._part(f"listener on port {given.port}"):
+            with self._collect_problems(f"listener on port {given.port}"):
                 opened, tables = ingress.listener_and_routes(snapshot, given, upstreams)
                 for resolved in upstreams:
                     self._add_clusters(resolved)
@@ -221,15 +221,15 @@ class ProxyResources:
         snapshot = self._snapshot
         assert snapshot.api_gateway is not None
         for resolved in snapshot.upstreams:
-            with self._part(f"service {resolved.upstream.destination_name}"):
+            with self._collect_problems(f"service {resolved.upstream.destination_name}"):
                 self._add_clusters(resolved)
             if not any(resolved.instances.values()):
                 self.absent.add(resolved.upstream.destination_name)
         for port in api_gateway.group_by_port(snapshot.api_gateway):
-            with self._part(f"listener on port {port.number}"):
+            with self._collect_problems(f"listener on port {port.number}"):
                 if port.protocol in HTTP:
                     self._add(ROUTES, api_gateway.route_table(snapshot, port, self.problems.append))
-                opened, secrets = api_gateway.listeners_and_secrets(snapshot, port, self._review)
+                opened, secrets = api_gateway.listeners_and_secrets(snapshot, port, self._file_reload_count)
                 for secret in secrets:
                     self._add(SECRETS, secret)
                 for listener in opened:
@@ -242,16 +242,16 @@ class ProxyResources:
             if not destination.external.instances[""] and not destination.external.configured.addresses:
                 self.absent.add(destination.name)
             for way in terminating.gateway_targets(snapshot, destination, self.problems.append):
-                with self._part(f"service {destination.name}"):
-                    self._add_external(destination, way)
+                with self._collect_problems(f"service {destination.name}"):
+                    self._add_external_service(destination, way)
                     chains.append(terminating.filter_chain(snapshot, destination, way))
                     closed.append(terminating.filter_chain(snapshot, _deny_all(destination), way))
         for place in listeners.gateway_addresses(snapshot.service):
-            with self._part(f"listener {place[0]}"):
-                fallback = _resource(LISTENERS, terminating.listener(snapshot, place, closed))
+            with self._collect_problems(f"listener {place[0]}"):
+                fallback = _build_resource(LISTENERS, terminating.listener(snapshot, place, closed))
                 self._add(LISTENERS, terminating.listener(snapshot, place, chains), fallback)
 
-    def _add_external(self, destination: Destination, way: terminating.GatewayTarget) -> None:
+    def _add_external_service(self, destination: Destination, way: terminating.GatewayTarget) -> None:
         cluster, endpoints = terminating.cluster_and_endpoints(self._snapshot, destination, way, self.problems.append)
         self._add(CLUSTERS, cluster)
         if endpoints is not None:
@@ -264,17 +264,17 @@ class ProxyResources:
 
         If Envoy rejects an update, it would otherwise keep the old intentions.
         """
-        self._add(kind, build(destination), _resource(kind, build(_deny_all(destination))))
+        self._add(kind, build(destination), _build_resource(kind, build(_deny_all(destination))))
 
     def _add(self, kind: str, document: Document, fallback: Resource | None = None) -> None:
         if kind == ROUTES and self._snapshot.mesh.validate_clusters:
             # Not in the fallback: if Envoy rejected that too, the old routes would stay, with the old intentions.
             document = {**document, "validate_clusters": True}
         name = document["cluster_name" if kind == ENDPOINTS else "name"]
-        self.resources[kind][name] = _resource(kind, document, fallback)
+        self.resources[kind][name] = _build_resource(kind, document, fallback)
 
     @contextmanager
-    def _part(self, name: str) -> Iterator[None]:
+    def _collect_problems(self, name: str) -> Iterator[None]:
         try:
             yield
         except ValueError as error:
@@ -285,7 +285,7 @@ def _deny_all(destination: Destination) -> Destination:
     return replace(destination, intentions=(), default_allow=False, peers=None)
 
 
-def _resource(kind: str, document: Document, fallback: Resource | None = None) -> Resource:
+def _build_resource(kind: str, document: Document, fallback: Resource | None = None) -> Resource:
     body = encode_any(kind, document)
     guards = inbound.intention_filters(document) + transparent.plain_chains(document) if kind == LISTENERS else []
     rules = hashlib.sha256(repr(guards).encode()).hexdigest() if guards else ""

@@ -20,23 +20,23 @@ class Settings:
 
     def __init__(self, config: Mapping[str, Any] | None) -> None:
         # Sorted, so that a registration's `max_connections` wins over the central `MaxConnections`.
-        self._values = {_folded(key): item for key, item in sorted((config or {}).items())}
+        self._values = {_fold_key(key): item for key, item in sorted((config or {}).items())}
 
     def text(self, key: str) -> str:
         """Return a string, or "" if it is not set."""
-        found = self._values.get(_folded(key)) or ""
+        found = self._values.get(_fold_key(key)) or ""
         if not isinstance(found, str):
             raise ValueError(f"{key} must be a string")
         return found
 
     def texts(self, key: str) -> list[str]:
         """Return a list of strings. A single string counts as a list of one."""
-        found = self._values.get(_folded(key))
+        found = self._values.get(_fold_key(key))
         return [str(item) for item in found] if isinstance(found, list | tuple) else [self.text(key)] if found else []
 
     def number(self, key: str, most: int = NUMBER_MAX) -> int | None:
         """Return an integer, which may be given as a string, or None if it is not set."""
-        found = self._values.get(_folded(key))
+        found = self._values.get(_fold_key(key))
         if isinstance(found, str) and found.isdecimal():
             found = int(found)
         if found is not None and not (isinstance(found, int | float) and 0 <= found <= most):
@@ -50,7 +50,7 @@ class Settings:
 
     def duration_ns(self, key: str) -> int | None:
         """Return a duration in nanoseconds, given as a number of nanoseconds or a string such as `10s`."""
-        found = self._values.get(_folded(key))
+        found = self._values.get(_fold_key(key))
         if not isinstance(found, str):
             return self.number(key, 2**63 - 1)
         try:
@@ -60,19 +60,19 @@ class Settings:
 
     def flag(self, key: str) -> bool:
         """Return a boolean, which may be given as a number or a string."""
-        found = str(self._values.get(_folded(key)) or False).lower()
+        found = str(self._values.get(_fold_key(key)) or False).lower()
         if found not in ("true", "t", "1", "1.0", "false", "f", "0"):
             raise ValueError(f"{key} must be true or false")
         return found[0] in "t1"
 
     def block(self, key: str) -> Settings:
         """Return a nested map."""
-        return Settings(_mapping(key, self._values.get(_folded(key))))
+        return Settings(_as_merged_map(key, self._values.get(_fold_key(key))))
 
     def blocks(self, key: str) -> dict[str, Settings]:
         """Return nested maps by name."""
-        named = _mapping(key, self._values.get(_folded(key)))
-        return {name: Settings(_mapping(key, block)) for name, block in named.items()}
+        named = _as_merged_map(key, self._values.get(_fold_key(key)))
+        return {name: Settings(_as_merged_map(key, block)) for name, block in named.items()}
 
     def message(self, key: str, message: str) -> Document | None:
         """Parse a setting's JSON as an Envoy message."""
@@ -95,11 +95,11 @@ class Settings:
     def refuse(self, *keys: str) -> None:
         """Raise ValueError if any of these unsupported keys is set."""
         for key in keys:
-            if self._values.get(_folded(key)):
+            if self._values.get(_fold_key(key)):
                 raise ValueError(Unsupported.PROXY_KEY.refusal(key))
 
 
-def _mapping(key: str, found: Any) -> Mapping[str, Any]:
+def _as_merged_map(key: str, found: Any) -> Mapping[str, Any]:
     """Return a setting as one map. HCL represents blocks as a list of maps, which are merged."""
     parts = found if isinstance(found, list | tuple) else [found or {}]
     if not all(isinstance(part, Mapping) for part in parts):
@@ -107,5 +107,5 @@ def _mapping(key: str, found: Any) -> Mapping[str, Any]:
     return {name: item for part in parts for name, item in part.items()}
 
 
-def _folded(key: str) -> str:
+def _fold_key(key: str) -> str:
     return key.lower().replace("_", "")

@@ -30,7 +30,7 @@ def name_tags(*, deprecated: bool, of_1_16: bool) -> Iterator[Document]:
 
 def _upstream_patterns() -> dict[str, str]:
     return {
-        part: r"upstream\.({}(?:\.{})?\.{}\.)".format(*_labels(part, "service", "namespace", "datacenter"))
+        part: r"upstream\.({}(?:\.{})?\.{}\.)".format(*_label_patterns(part, "service", "namespace", "datacenter"))
         for part in ("service", "datacenter", "namespace")
     }
 
@@ -40,13 +40,13 @@ def _upstream_patterns_of_1_16() -> dict[str, str]:
     patterns = {}
     for part in parts:
         kind = "upstream(?:_peered)?" if part in ("service", "namespace") else "upstream"
-        patterns[part] = r"{}\.({}(?:\.{})?(?:\.{})?\.{}\.)".format(kind, *_labels(part, *parts))
+        patterns[part] = r"{}\.({}(?:\.{})?(?:\.{})?\.{}\.)".format(kind, *_label_patterns(part, *parts))
     return {**patterns, "peer": rf"upstream_peered\.({LABEL}(?:\.{LABEL})?\.({LABEL})\.)"}
 
 
 def _cluster_pattern(part: str, *, of_1_16: bool) -> str:
-    custom_hash, subset, service, namespace, datacenter, routing, domain = _labels(part, *CLUSTER_PARTS)
-    partition = r"(?:{}\.)?".format(*_labels(part, "partition")) if of_1_16 else ""
+    custom_hash, subset, service, namespace, datacenter, routing, domain = _label_patterns(part, *CLUSTER_PARTS)
+    partition = r"(?:{}\.)?".format(*_label_patterns(part, "partition")) if of_1_16 else ""
     if of_1_16 and part in ("partition", "datacenter"):
         routing = "internal[^.]*"  # in the name of a peer's service, this label is the peer
     target = rf"(?:{custom_hash}~)?(?:{subset}\.)?{service}\.{namespace}\.{partition}{datacenter}"
@@ -54,5 +54,5 @@ def _cluster_pattern(part: str, *, of_1_16: bool) -> str:
     return r"({}\.consul\.)".format(f"({full})" if part == "full_target" else full)
 
 
-def _labels(captured: str, *parts: str) -> list[str]:
+def _label_patterns(captured: str, *parts: str) -> list[str]:
     return [f"({LABEL})" if part == captured else LABEL for part in parts]

@@ -49,17 +49,17 @@ def application_protocols(protocol: str) -> list[str]:
 def secrets(snapshot: ProxySnapshot) -> Iterator[Document]:
     """Yield every secret that the proxy's transport sockets may refer to. Envoy receives only those that it uses."""
     own = _local_trust(snapshot)
-    yield {"name": OWN_ROOTS, "validation_context": {"trusted_ca": _pem(*own.roots)}}
+    yield {"name": OWN_ROOTS, "validation_context": {"trusted_ca": _inline_pem(*own.roots)}}
     if snapshot.leaf is not None:
         yield _leaf_secret(OWN_LEAF, snapshot.leaf)
     for destination in snapshot.destinations:
         if destination.external is not None:
-            yield _leaf_secret(_leaf_name(destination), destination.leaf)
+            yield _leaf_secret(_leaf_secret_name(destination), destination.leaf)
         if destination.peers is not None:
             yield _trust_domains_secret([own, *destination.peers.trusts])
     inferred = [upstream.resolved for upstream in snapshot.transparent.upstreams] if snapshot.transparent else []
     for trust in {trust for resolved in (*snapshot.upstreams, *inferred) for trust in resolved.trusts.values()}:
-        yield {"name": _peer_roots_name(trust), "validation_context": {"trusted_ca": _pem(*trust.roots)}}
+        yield {"name": _peer_roots_name(trust), "validation_context": {"trusted_ca": _inline_pem(*trust.roots)}}
     exports = snapshot.mesh_routes.exports if snapshot.mesh_routes else ()
     for trust in {trust for exported in exports for trust in exported.peers.values()}:
         yield _trust_domains_secret([trust])
@@ -79,12 +79,12 @@ def inbound_socket(snapshot: ProxySnapshot, destination: Destination) -> Documen
     own, callers = _local_trust(snapshot), destination.peers
     services = [{"prefix": own.service_prefix}]
     if callers is None:
-        validation = _validation(snapshot, OWN_ROOTS, services)
+        validation = _validation_context(snapshot, OWN_ROOTS, services)
     elif destination.protocol in HTTP:
-        validation = _validation(snapshot, OWN_ROOTS, [*services, {"exact": callers.gateway}])
+        validation = _validation_context(snapshot, OWN_ROOTS, [*services, {"exact": callers.gateway}])
     else:
         validation = _by_trust_domain(snapshot, [own, *callers.trusts])
-    return _server_socket(snapshot, _leaf_name(destination), validation, destination.protocol)
+    return _server_socket(snapshot, _leaf_secret_name(destination), validation, destination.protocol)
 
 
 def from_peer(snapshot: ProxySnapshot, trust: PeerTrust, protocol: str) -> Document:
@@ -95,7 +95,7 @@ def from_peer(snapshot: ProxySnapshot, trust: PeerTrust, protocol: str) -> Docum
 def outbound_socket(snapshot: ProxySnapshot, uris: Sequence[str], sni: str, trust: PeerTrust | None = None) -> Document:
     """Return a transport socket that connects only to the given identities, which are local or belong to `trust`."""
     roots = OWN_ROOTS if trust is None else _peer_roots_name(trust)
-    validation = _validation(snapshot, roots, [{"exact": uri} for uri in uris])
+    validation = _validation_context(snapshot, roots, [{"exact": uri} for uri in uris])
     config = snapshot.mesh.tls.outgoing if snapshot.mesh.tls else None
     return elements.client_tls(_mutual_context(snapshot, OWN_LEAF, validation, config), sni)
 
@@ -120,7 +120,7 @@ def _mutual_context(
     }
 
 
-def _validation(snapshot: ProxySnapshot, roots: str, matchers: Sequence[Document]) -> Document:
+def _validation_context(snapshot: ProxySnapshot, roots: str, matchers: Sequence[Document]) -> Document:
     """Accept a certificate that the secret `roots` verifies, and whose URI matches one of the string matchers."""
     assert matchers, "without a matcher Envoy would accept any name"
     names = [{"san_type": "URI", "matcher": matcher} for matcher in matchers]
@@ -132,7 +132,9 @@ def _validation(snapshot: ProxySnapshot, roots: str, matchers: Sequence[Document
 
 def _by_trust_domain(snapshot: ProxySnapshot, trusts: Sequence[PeerTrust]) -> Document:
     """Accept a service from these trust domains, if the roots of its own domain have signed its certificate."""
-    return _validation(snapshot, _trust_domains_name(trusts), [{"prefix": trust.service_prefix} for trust in trusts])
+    return _validation_context(
+        snapshot, _trust_domains_name(trusts), [{"prefix": trust.service_prefix} for trust in trusts]
+    )
 
 
 # --- secrets --------------------------------------------------------------------------------------------------
@@ -142,34 +144,34 @@ def _secret_reference(snapshot: ProxySnapshot, name: str) -> Document:
     return {"name": name, "sds_config": elements.ads_config_source(Settings(snapshot.service.proxy.config))}
 
 
-def _leaf_name(destination: Destination) -> str:
+def _leaf_secret_name(destination: Destination) -> str:
     return OWN_LEAF if destination.external is None else f"{OWN_LEAF}/{destination.name}"
 
 
 def _peer_roots_name(trust: PeerTrust) -> str:
-    return f"peer-roots/{_digest([trust])}"
+    return f"peer-roots/{_trust_domains_digest([trust])}"
 
 
 def _trust_domains_name(trusts: Sequence[PeerTrust]) -> str:
-    return f"trust-domains/{_digest(trusts)}"
+    return f"trust-domains/{_trust_domains_digest(trusts)}"
 
 
-def _digest(trusts: Sequence[PeerTrust]) -> str:
+def _trust_domains_digest(trusts: Sequence[PeerTrust]) -> str:
     """Identify trust domains without dots, at which Envoy would split the names of the secret's metrics."""
     return hashlib.sha256(" ".join(trust.trust_domain for trust in trusts).encode()).hexdigest()[:32]
 
 
 def _leaf_secret(name: str, leaf: IssuedCert) -> Document:
-    pair = {"certificate_chain": _pem(leaf.cert_pem), "private_key": _pem(leaf.private_key_pem)}
+    pair = {"certificate_chain": _inline_pem(leaf.cert_pem), "private_key": _inline_pem(leaf.private_key_pem)}
     return {"name": name, "tls_certificate": pair}
 
 
 def _trust_domains_secret(trusts: Sequence[PeerTrust]) -> Document:
-    domains = [{"name": trust.trust_domain, "trust_bundle": _pem(*trust.roots)} for trust in trusts]
+    domains = [{"name": trust.trust_domain, "trust_bundle": _inline_pem(*trust.roots)} for trust in trusts]
     message = "envoy.extensions.transport_sockets.tls.v3.SPIFFECertValidatorConfig"
     validator = elements.extension("envoy.tls.cert_validator.spiffe", message, {"trust_domains": domains})
     return {"name": _trust_domains_name(trusts), "validation_context": {"custom_validator_config": validator}}
 
 
-def _pem(*blocks: str) -> Document:
+def _inline_pem(*blocks: str) -> Document:
     return {"inline_string": "".join(f"{block.strip()}\n" for block in blocks)}

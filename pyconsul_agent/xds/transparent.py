@@ -47,11 +47,11 @@ class OutboundListener:
         self._snapshot = snapshot
         self._service = snapshot.service
         self._add = add
-        self._report = report
-        self._owners: dict[tuple[str, int], str] = {}
+        self._report_problem = report
+        self._address_owners: dict[tuple[str, int], str] = {}
         """The upstream that has claimed each address and port. Port 0 means all ports."""
-        self._by_address: list[Document] = []
-        self._by_port: list[Document] = []
+        self._address_chains: list[Document] = []
+        self._port_chains: list[Document] = []
         self._http_hosts: dict[int, list[tuple[str, str]]] = {}
         self._http_protocols: dict[int, str] = {}
 
@@ -67,9 +67,9 @@ class OutboundListener:
         for name, own, (inferred, forward) in zip(names, assigned, upstreams, strict=True):
             tagged = _tagged_ips(inferred)
             if addresses := own | self._claim_ips(name, tagged):
-                self._by_address.append(_chain_for(addresses, [forward]))
+                self._address_chains.append(_chain_for_addresses(addresses, [forward]))
             elif not tagged and _needs_virtual_ip(inferred):
-                self._report(
+                self._report_problem(
                     f"upstream {name} has no virtual IP: all servers must support them, "
                     "and present_version must not be 1.10.11"
                 )
@@ -92,23 +92,27 @@ class OutboundListener:
                 self._add(CLUSTERS, cluster)
                 prefix = stat_names.service_prefix(self._snapshot, service, self._snapshot.datacenter)
                 forward = listeners.tcp_filter(self._service, prefix, cluster["name"])
-                self._by_address.append(_chain_for(addresses, [forward]))
+                self._address_chains.append(_chain_for_addresses(addresses, [forward]))
 
     def add_egress(self, given: Egress) -> None:
         """Match a destination: for TCP by IP address or TLS server name, and for HTTP by the `Host` header."""
         port = given.destination.port
-        for name, address in egress.addresses(self._snapshot, given.name, given.destination, self._report).items():
+        for name, address in egress.addresses(
+            self._snapshot, given.name, given.destination, self._report_problem
+        ).items():
             if not self._is_claimed_by(f"{given.name} (destination)", _normalize_ip(address) or address, port):
                 continue
             self._add(CLUSTERS, egress.cluster(self._snapshot, given, name))
-            self._add(ENDPOINTS, egress.endpoints(given, name, self._report))
+            self._add(ENDPOINTS, egress.endpoints(given, name, self._report_problem))
             if given.protocol in HTTP:
                 self._http_hosts.setdefault(port, []).append((address, name))
                 self._http_protocols.setdefault(port, given.protocol)
                 continue
-            match = {"prefix_ranges": _ranges([address])} if elements.is_ip(address) else {"server_names": [address]}
+            match = (
+                {"prefix_ranges": _prefix_ranges([address])} if elements.is_ip(address) else {"server_names": [address]}
+            )
             forward = listeners.tcp_filter(self._service, f"upstream.{name}", name)
-            self._by_port.append({"filter_chain_match": {**match, "destination_port": port}, "filters": [forward]})
+            self._port_chains.append({"filter_chain_match": {**match, "destination_port": port}, "filters": [forward]})
 
     def finish(self, *, passes_through: bool) -> Document | None:
         """Return the listener, or None if it would refuse every connection.
@@ -116,13 +120,13 @@ class OutboundListener:
         compat: Envoy selects chains by port first and never backtracks. So the chains of services are repeated for each
         port of a destination. In Consul, a destination makes its port unusable for calls to virtual IPs.
         """
-        by_port = [*self._by_port, *map(self._http_chain, sorted(self._http_hosts))]
-        by_address = list(self._by_address)
-        if passes_through and (LOOPBACK, 0) not in self._owners:
+        by_port = [*self._port_chains, *map(self._http_chain, sorted(self._http_hosts))]
+        by_address = list(self._address_chains)
+        if passes_through and (LOOPBACK, 0) not in self._address_owners:
             # compat: a connection to the listener's own address would loop back to the listener forever.
-            by_address.append(_chain_for([LOOPBACK], []))
+            by_address.append(_chain_for_addresses([LOOPBACK], []))
         ports = sorted({chain["filter_chain_match"]["destination_port"] for chain in by_port})
-        chains = [*by_address, *by_port, *(_on_port(chain, port) for port in ports for chain in by_address)]
+        chains = [*by_address, *by_port, *(_restrict_to_port(chain, port) for port in ports for chain in by_address)]
         if not chains:
             return None
         port = self._service.proxy.transparent_proxy.outbound_listener_port or OUTBOUND_PORT
@@ -140,9 +144,9 @@ class OutboundListener:
         return {address for address in valid if self._is_claimed_by(name, address, 0)}
 
     def _is_claimed_by(self, name: str, address: str, port: int) -> bool:
-        owner = self._owners.get((address, 0)) or self._owners.setdefault((address, port), name)
+        owner = self._address_owners.get((address, 0)) or self._address_owners.setdefault((address, port), name)
         if owner != name:
-            self._report(f"upstream {name}: calls to {address} go to {owner}, which has the same address")
+            self._report_problem(f"upstream {name}: calls to {address} go to {owner}, which has the same address")
         return owner == name
 
     def _direct_cluster(self, target: DiscoveryTarget) -> Document:
@@ -167,15 +171,15 @@ def _normalize_ip(address: str) -> str:
     return str(ipaddress.ip_address(address))
 
 
-def _ranges(addresses: Iterable[str]) -> list[Document]:
+def _prefix_ranges(addresses: Iterable[str]) -> list[Document]:
     return [{"address_prefix": address, "prefix_len": 128 if ":" in address else 32} for address in sorted(addresses)]
 
 
-def _chain_for(addresses: Iterable[str], filters: list[Document]) -> Document:
-    return {"filter_chain_match": {"prefix_ranges": _ranges(addresses)}, "filters": filters}
+def _chain_for_addresses(addresses: Iterable[str], filters: list[Document]) -> Document:
+    return {"filter_chain_match": {"prefix_ranges": _prefix_ranges(addresses)}, "filters": filters}
 
 
-def _on_port(chain: Document, port: int) -> Document:
+def _restrict_to_port(chain: Document, port: int) -> Document:
     return {**chain, "filter_chain_match": {**chain["filter_chain_match"], "destination_port": port}}
 
 

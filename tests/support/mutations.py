@@ -352,7 +352,7 @@ MUTANTS = (
     Mutant("claims_are_not_verified", "xds/jwt.py", "        rules.append(rule)\n", "", "jwt"),
     Mutant("denial_with_a_missing_provider_allows", "xds/jwt.py", "if required.unknown or not all(_can_check(provider, usable) for provider in providers):\n        return None", 'if required.unknown or not all(_can_check(provider, usable) for provider in providers):\n        return {"any": True}', "jwt"),
     Mutant("key_server_may_have_any_name", "xds/jwt.py", '"match_typed_subject_alt_names": [name]', '"match_typed_subject_alt_names": []', "jwt"),
-    Mutant("rejected_keys_leave_the_old_ones", "xds/resources.py", ", _resource(FILTERS, jwt.http_filter(name, {})))", ")", "jwt"),
+    Mutant("rejected_keys_leave_the_old_ones", "xds/resources.py", ", _build_resource(FILTERS, jwt.http_filter(name, {})))", ")", "jwt"),
     Mutant("earlier_agent_gets_contains", "server/endpoints/intention.py", "if not entry.knows_header_fields and", "if False and", "jwt"),
     Mutant("older_server_does_not_block_mesh_fields", "capabilities.py", "if server.is_ours and row in ROWS_WITH_MESH_FIELDS and", "if False and", "jwt"),
     Mutant("accepted_resource_stays_a_finding", "xds/delta.py", "subscription.errors.pop(resource.version, None)", "pass", "jwt"),
