@@ -190,7 +190,7 @@ __all__ = [  # noqa: RUF022
     "Peerings",
 ]
 
-_NAMES = {
+_NAMES_BY_MODULE = {
     "api.acl": "ACL Grants",
     "api.acl_rows": "AuthMethod BindingRule Link Policy Role Token",
     "api.agent": "LocalAgent LocalHealth Member",
@@ -236,12 +236,12 @@ _NAMES = {
     "errors": "ConfigError ConsulError",
     "wire.spiffe": "Identity",
 }
-_HOMES = {name: module for module, names in _NAMES.items() for name in names.split()}
+_MODULE_BY_NAME = {name: module for module, names in _NAMES_BY_MODULE.items() for name in names.split()}
 """The module that defines each public name. Names are imported on first use, so that the CLI starts quickly."""
 
 
 def _import_name(name: str) -> Any:
-    if name not in _HOMES:
+    if name not in _MODULE_BY_NAME:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     from importlib import import_module
 
@@ -249,7 +249,7 @@ def _import_name(name: str) -> Any:
     from pyconsul_agent.env.gc_pause import pause_gc
 
     with pause_gc(), require_dependencies(f"{__name__}.{name}"):
-        found = getattr(import_module(f"{__name__}.{_HOMES[name]}"), name)
+        found = getattr(import_module(f"{__name__}.{_MODULE_BY_NAME[name]}"), name)
     globals()[name] = found
     return found
 

@@ -143,11 +143,11 @@ def supports(agent: Agent, capability: Capability) -> bool:
 def capabilities_of(tags: Mapping[str, str]) -> frozenset[Capability]:
     """Return the capabilities that an agent's gossip tags show."""
     release = tags.get(RELEASE_TAG, "") if is_pyconsul(tags) else None
-    return _capabilities(release, tags.get(CAPABILITIES_TAG, ""), tags.get("build", ""), PROOF_TAG in tags)
+    return _derive_capabilities(release, tags.get(CAPABILITIES_TAG, ""), tags.get("build", ""), PROOF_TAG in tags)
 
 
 @lru_cache(maxsize=64)
-def _capabilities(release: str | None, announced: str, build: str, has_proof: bool) -> frozenset[Capability]:
+def _derive_capabilities(release: str | None, announced: str, build: str, has_proof: bool) -> frozenset[Capability]:
     own_release = None if release is None else parse_version(release) or OLDEST_RELEASE
     presented = parse_version(build) or (0, 0, 0)
 

@@ -85,7 +85,7 @@ class ErrorCode(enum.StrEnum):
     INVALID_HEADER_NAME = enum.auto()
 
 
-_MESSAGES = {
+_PATTERN_SOURCES = {
     ErrorCode.UNSUPPORTED: "keys cannot expire in this cluster|a server runs an older release",
     ErrorCode.UNKNOWN_TO_0_3_0: 'unknown field "RetireAfter"|only gossip and ca',
     ErrorCode.QUOTA_EXCEEDED: "storage quota exceeded: ",
@@ -153,7 +153,7 @@ _MESSAGES = {
     ErrorCode.TLS_UNVERIFIED: "tls: failed to verify certificate: ",
     ErrorCode.INVALID_HEADER_NAME: "header token",
 }
-_PATTERNS = {code: pattern(source) for code, source in _MESSAGES.items()}
+_PATTERNS = {code: pattern(source) for code, source in _PATTERN_SOURCES.items()}
 
 
 def find_code(message: str, code: ErrorCode) -> re.Match[str] | None:

@@ -99,7 +99,7 @@ class RPCError(ConsulError):
     error_code = ""
 
     def __new__(cls, *arguments: object, **named: object) -> Self:
-        kind: Any = _class_of(str(arguments[0])) if cls is RPCError and arguments else cls
+        kind: Any = _class_for_message(str(arguments[0])) if cls is RPCError and arguments else cls
         made: Self = ConsulError.__new__(kind, *arguments)
         return made
 
@@ -266,7 +266,7 @@ UNSENT_PREFIX = "rpc error getting client: "
 If it appears later in a message, the failure happened on a later hop, after the call had left this agent.
 """
 
-_CLASSES: dict[ErrorCode, type[RPCError]] = {
+_CLASS_BY_CODE: dict[ErrorCode, type[RPCError]] = {
     ErrorCode.UNKNOWN_TOKEN: UnknownToken,
     ErrorCode.PERMISSION_DENIED: Forbidden,
     ErrorCode.ACLS_DISABLED: ACLsDisabled,
@@ -289,14 +289,14 @@ _CLASSES: dict[ErrorCode, type[RPCError]] = {
     ErrorCode.STREAM_CLOSED: Disconnected,
 }
 """The class for each cause. If a message indicates several causes, the first one here decides."""
-_BY_SENT_CODE = {kind.error_code: kind for kind in _CLASSES.values() if kind.error_code}
+_BY_SENT_CODE = {kind.error_code: kind for kind in _CLASS_BY_CODE.values() if kind.error_code}
 
 
-def _class_of(text: str) -> type[RPCError]:
+def _class_for_message(text: str) -> type[RPCError]:
     """Return the exception class for an RPC error message."""
     if find_code(text, ErrorCode.CALL_NOT_SENT):
         return _DisconnectedAtOnce if find_code(text, ErrorCode.STREAM_CLOSED) else Unsent
-    return next((kind for code, kind in _CLASSES.items() if find_code(text, code)), RPCError)
+    return next((kind for code, kind in _CLASS_BY_CODE.items() if find_code(text, code)), RPCError)
 
 
 def received_error(text: str, code: str) -> RPCError:

@@ -11,10 +11,10 @@ def pattern(source: AnyStr, flags: int = 0) -> re.Pattern[AnyStr]:
 
     Call its methods directly, because the functions in `re` do not accept it.
     """
-    return cast("re.Pattern[AnyStr]", _Pattern(source, flags))
+    return cast("re.Pattern[AnyStr]", _LazyPattern(source, flags))
 
 
-class _Pattern:
+class _LazyPattern:
     def __init__(self, source: str | bytes, flags: int) -> None:
         self.pattern, self._flags = source, flags
 

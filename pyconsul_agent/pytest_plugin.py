@@ -60,10 +60,10 @@ def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginMa
     if any(name.endswith("conftest.py") for name, _ in pluginmanager.list_name_plugin()):  # by `pytest_plugins`
         _add_aliases(parser)
     parser.addini(VERSION, OPTIONS["version"]["help"])
-    _keep_assertions(pluginmanager)
+    _skip_assertion_rewriting(pluginmanager)
 
 
-def _keep_assertions(pluginmanager: pytest.PytestPluginManager) -> None:
+def _skip_assertion_rewriting(pluginmanager: pytest.PytestPluginManager) -> None:
     """Stop pytest from rewriting assertions in every module of this package, which takes seconds.
 
     The only public opt-out is a marker in each module's docstring, so this uses a private attribute. If pytest removes
@@ -94,7 +94,7 @@ def _add_aliases(parser: pytest.Parser) -> None:
             parser.getgroup("pyconsul").addoption(f"--consul-{name}", dest=f"pyconsul_{name}", default=None, **details)
 
 
-def _aliases(config: pytest.Config) -> set[str]:
+def _option_aliases(config: pytest.Config) -> set[str]:
     """Return the `--consul-*` aliases that this plugin has registered."""
     names = {name for option in config._parser.getgroup("pyconsul").options for name in option.names()}
     return {name for name in names if name.startswith("--consul-")}
@@ -102,13 +102,13 @@ def _aliases(config: pytest.Config) -> set[str]:
 
 def _option_flag(config: pytest.Config, name: str) -> str:
     """Return an option's flag in this project: `--consul-NAME` if available, or else `--pyconsul-NAME`."""
-    return f"--consul-{name}" if f"--consul-{name}" in _aliases(config) else f"--pyconsul-{name}"
+    return f"--consul-{name}" if f"--consul-{name}" in _option_aliases(config) else f"--pyconsul-{name}"
 
 
 def pytest_sessionstart(session: pytest.Session) -> None:
     """Release the aliases, so that pytest 9 lets a conftest.py found during collection define the same options."""
     known = getattr(getattr(session.config._parser, "optparser", None), "_option_string_actions", {})
-    for name in _aliases(session.config):
+    for name in _option_aliases(session.config):
         known.pop(name, None)
 
 
@@ -128,7 +128,7 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line(
         "markers", "consul_cluster(servers=3, clients=0, **config): arguments of `Cluster` for `consul_cluster`"
     )
-    version = _version(config)
+    version = _consul_version(config)
     if version and version not in PRESENTABLE_VERSIONS:
         raise pytest.UsageError(f"{VERSION} cannot be {version!r}. Must be one of {', '.join(PRESENTABLE_VERSIONS)}")
     if config.getoption(VERSION) and config.getoption(URL):
@@ -149,20 +149,20 @@ def pytest_report_header(config: pytest.Config) -> str:
     """Report which Consul version the tests run against, since results can differ between versions."""
     if config.getoption(URL):
         return f"pyconsul: the fixtures use the running Consul at {_option_flag(config, 'url')}"
-    if version := _version(config):
+    if version := _consul_version(config):
         return f"pyconsul: the fixtures present Consul {version}"
     option = _option_flag(config, "version")
     return f"pyconsul: the fixtures present Consul {CONSUL_VERSION} with later additions (see {option})"
 
 
-def _version(config: pytest.Config) -> str:
+def _consul_version(config: pytest.Config) -> str:
     """Return the Consul version that the agents should emulate, or "" for the default."""
     return str(config.getoption(VERSION) or config.getini(VERSION))
 
 
-def _defaults(config: pytest.Config) -> dict[str, Any]:
+def _default_arguments(config: pytest.Config) -> dict[str, Any]:
     """Return the default arguments for all agents and clusters in this test run. Markers override them."""
-    version = _version(config)
+    version = _consul_version(config)
     return {"seed": config.getoption(SEED), **({"present_version": version} if version else {})}
 
 
@@ -189,7 +189,7 @@ def consul_cluster(request: pytest.FixtureRequest) -> Iterator[sync.Cluster]:
     if request.config.getoption(URL):
         pytest.skip(f"{_option_flag(request.config, 'url')}: this test needs its own cluster")
     yield from _run_for_fixture(
-        Cluster(**{**_defaults(request.config), **_marker_arguments(request, "consul_cluster")})
+        Cluster(**{**_default_arguments(request.config), **_marker_arguments(request, "consul_cluster")})
     )
 
 
@@ -243,7 +243,7 @@ def _agent(config: pytest.Config, keys: dict[str, Any]) -> Iterator[sync.Agent]:
 
         agent = Agent.of(RunningAgent(url, os.environ))
     else:
-        agent = Agent(**{**_defaults(config), **keys})
+        agent = Agent(**{**_default_arguments(config), **keys})
     yield from _run_for_fixture(agent)
 
 

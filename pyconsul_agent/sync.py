@@ -39,7 +39,7 @@ __all__ = [
     "tls",
 ]
 
-_HOMES = {
+_EXPORT_SOURCES = {
     **{name: ("api.blocking", name) for name in ("Consul", "ServiceTLS", "tls")},
     **{name: ("embed.blocking", name) for name in ("Agent", "Cluster", "Service")},
     "Election": ("api.elections", "BlockingElection"),
@@ -55,9 +55,9 @@ They are imported on first use, so that the client does not load the agent, whic
 
 
 def _import_name(name: str) -> Any:
-    if name not in _HOMES:
+    if name not in _EXPORT_SOURCES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    module, own_name = _HOMES[name]
+    module, own_name = _EXPORT_SOURCES[name]
     with pause_gc(), require_dependencies(f"{__name__}.{name}"):
         globals()[name] = getattr(import_module(f"pyconsul_agent.{module}"), own_name)
     return globals()[name]

@@ -31,25 +31,25 @@ Older versions would reject or ignore parts of the configuration, including peer
 PRESENT_VERSION_VARIABLE = "PYCONSUL_PRESENT_VERSION"
 
 
-def _since(*release: int) -> bool:
+def _changed_in(*release: int) -> bool:
     """Declare a behavior change: a different response to a request that the reference version already serves."""
     return field(default=False, metadata={"since": release})
 
 
 def _except_in_1_22(*release: int) -> bool:
-    """Declare a behavior change like `_since`, but disable it under `present_version` 1.22.
+    """Declare a behavior change like `_changed_in`, but disable it under `present_version` 1.22.
 
     Responses for that version must remain the same as in earlier pyconsul releases.
     """
     return field(default=False, metadata={"since": release, "except_in_1_22": True})
 
 
-def _added(*release: int) -> bool:
+def _added_in(*release: int) -> bool:
     """Declare an added feature, which the reference version rejects or ignores. It is enabled by default."""
     return field(default=False, metadata={"since": release, "added": True})
 
 
-def _stored(*release: int, is_mesh_field: bool = False) -> bool:
+def _stored_since(*release: int, is_mesh_field: bool = False) -> bool:
     """Declare an added feature that earlier servers would apply differently.
 
     Check `VersionGate.refusal` before writing data that uses it.
@@ -71,195 +71,195 @@ class Presented:
     is_default: bool = False
     """Whether `present_version` is unset, which selects the reference version with all added features."""
 
-    unknown_id_is_404: bool = _since(1, 11)
+    unknown_id_is_404: bool = _changed_in(1, 11)
     """Whether a request for a check or service that the agent does not have returns 404."""
-    dns_answers_in_asked_domain: bool = _since(1, 11)
+    dns_answers_in_asked_domain: bool = _changed_in(1, 11)
     """Whether DNS answers use names under `alt_domain` when the question does."""
-    dns_typed_addresses: bool = _since(1, 11)
+    dns_typed_addresses: bool = _changed_in(1, 11)
     """Whether an `addr` lookup for a different record type returns the address in the additional section."""
-    config_delete_cas: bool = _stored(1, 11)
+    config_delete_cas: bool = _stored_since(1, 11)
     """Whether deleting a config entry accepts `?cas=`."""
-    later_commands: bool = _since(1, 11)
+    later_commands: bool = _changed_in(1, 11)
     """Whether Consul servers of this version write kinds and fields that pyconsul servers do not know."""
-    failover_targets: bool = _stored(1, 13)
+    failover_targets: bool = _stored_since(1, 13)
     """Whether prepared queries have `Failover.Targets`."""
-    virtual_ips: bool = _since(1, 11, 2)
+    virtual_ips: bool = _changed_in(1, 11, 2)
     """Whether a leader with Connect enabled turns on virtual IPs once every server supports them."""
-    node_indexes: bool = _since(1, 13)
+    node_indexes: bool = _changed_in(1, 13)
     """Whether each node's services have their own query index.
 
     The leader enables this once every server supports it.
     """
-    peer_parameter: bool = _added(1, 13)
+    peer_parameter: bool = _added_in(1, 13)
     """Whether `?peer=` selects a cluster peer's rows, and servers can apply peering commands."""
-    dns_later_names: bool = _added(1, 15)
+    dns_later_names: bool = _added_in(1, 15)
     """Whether `_<query>._tcp.query`, `<service>.virtual` and `<datacenter>.dc` are understood."""
-    filters_service_names: bool = _added(1, 14)
+    filters_service_names: bool = _added_in(1, 14)
     """Whether servers apply `filter` to `/v1/catalog/services`."""
-    separate_grpc_tls: bool = _since(1, 14)
+    separate_grpc_tls: bool = _changed_in(1, 14)
     """Whether `ports.grpc` stays unencrypted when HTTPS is on, and `xDS` in `/v1/agent/self` lists the ports."""
-    get_or_empty: bool = _stored(1, 14)
+    get_or_empty: bool = _stored_since(1, 14)
     """Whether servers accept the `get-or-empty` verb in transactions."""
-    filtered_header: bool = _since(1, 11)
+    filtered_header: bool = _changed_in(1, 11)
     """Whether `X-Consul-Results-Filtered-By-ACLs` is sent to authenticated callers when results were filtered."""
-    initial_management_name: bool = _since(1, 11)
+    initial_management_name: bool = _changed_in(1, 11)
     """Whether the `acl.tokens.initial_management` token's description uses that name instead of `Master Token`."""
-    missing_policy_404: bool = _since(1, 15)
+    missing_policy_404: bool = _changed_in(1, 15)
     """Whether reading or deleting a missing policy, role, binding rule or auth method returns 404 with a message."""
-    names_permissions: bool = _since(1, 12)
+    names_permissions: bool = _changed_in(1, 12)
     """Whether a permission error names the token and the permission that it lacks."""
-    long_token_lifetime: bool = _added(1, 11)
+    long_token_lifetime: bool = _added_in(1, 11)
     """Whether a token may live longer than 24 hours."""
-    policy_name_slash: bool = _added(1, 16, 1)
+    policy_name_slash: bool = _added_in(1, 16, 1)
     """Whether a policy name may contain one slash."""
-    connect_by_default: bool = _since(1, 14)
+    connect_by_default: bool = _changed_in(1, 14)
     """Whether `connect.enabled` defaults to true."""
-    keyring_at_clients: bool = _added(1, 11)
+    keyring_at_clients: bool = _added_in(1, 11)
     """Whether a client agent forwards keyring operations."""
-    force_leave_wan: bool = _added(1, 11)
+    force_leave_wan: bool = _added_in(1, 11)
     """Whether `force-leave` accepts `?wan`."""
-    partition_parameter: bool = _added(1, 11)
+    partition_parameter: bool = _added_in(1, 11)
     """Whether `?partition=` and `?sameness-group=` are recognized and rejected."""
-    upstreams_inherit_gateway: bool = _since(1, 15)
+    upstreams_inherit_gateway: bool = _changed_in(1, 15)
     """Whether an upstream without a mesh gateway mode inherits its proxy's mode."""
-    defaults_without_id: bool = _since(1, 16, 4)
+    defaults_without_id: bool = _changed_in(1, 16, 4)
     """Whether a proxy without `DestinationServiceID` gets central configuration. This may predate 1.16.4."""
-    service_check_timing: bool = _since(1, 16, 4)
+    service_check_timing: bool = _changed_in(1, 16, 4)
     """Whether the checks in a service's definition show `Interval` and `Timeout`. This may predate 1.16.4."""
-    narrowed_identities: bool = _since(1, 16, 4)
+    narrowed_identities: bool = _changed_in(1, 16, 4)
     """Whether a service identity listed both with and without datacenters is limited to those datacenters.
 
     This may predate 1.16.4.
     """
-    strict_txn_size: bool = _since(1, 16, 4)
+    strict_txn_size: bool = _changed_in(1, 16, 4)
     """Whether the transaction body size limit makes no allowance for base64 overhead.
 
     Consul 1.10.11 is equally strict, but pyconsul is more lenient when presenting that version.
     """
-    undated_ui: bool = _since(1, 16, 4)
+    undated_ui: bool = _changed_in(1, 16, 4)
     """Whether the built-in web UI is served without `Last-Modified`. This may predate 1.16.4."""
-    servers_cache_roots: bool = _since(1, 14)
+    servers_cache_roots: bool = _changed_in(1, 14)
     """Whether a server with Connect enabled caches the CA roots in its agent from startup."""
-    read_only_policy: bool = _since(1, 16, 1)
+    read_only_policy: bool = _changed_in(1, 16, 1)
     """Whether leaders create the `builtin/global-read-only` policy, and built-in rules cover `mesh` and `peering`."""
 
-    later_entries: bool = _stored(1, 16)
+    later_entries: bool = _stored_since(1, 16)
     """Whether config entries have the 1.16 kinds and fields, and proxies support `AccessLogs` and peer upstreams."""
-    manual_ips: bool = _stored(1, 16)
+    manual_ips: bool = _stored_since(1, 16)
     """Whether a service with a virtual IP can be assigned additional addresses manually."""
-    case_insensitive_routes: bool = _stored(1, 18)
+    case_insensitive_routes: bool = _stored_since(1, 18)
     """Whether the HTTP match of a service router has `CaseInsensitive`."""
-    later_mesh_fields: bool = _stored(1, 20, 1, is_mesh_field=True)
+    later_mesh_fields: bool = _stored_since(1, 20, 1, is_mesh_field=True)
     """Whether the newer mesh fields exist.
 
     These are `Contains`, `IgnoreCase`, `RequestNormalization`, `ValidateClusters` and `DisableAutoHostRewrite`.
     """
-    gateway_filters: bool = _stored(1, 17, is_mesh_field=True)
+    gateway_filters: bool = _stored_since(1, 17, is_mesh_field=True)
     """Whether HTTP routes have `RetryFilter`, `TimeoutFilter` and `ResponseFilters`."""
-    file_system_certificates: bool = _stored(1, 19, is_mesh_field=True)
+    file_system_certificates: bool = _stored_since(1, 19, is_mesh_field=True)
     """Whether the `file-system-certificate` kind exists, and API gateway listeners may refer to it."""
-    gateway_limits: bool = _stored(1, 22)
+    gateway_limits: bool = _stored_since(1, 22)
     """Whether API gateways and HTTP routes have limits, as in the current Go client.
 
     Consul may have added them in a later release.
     """
-    unset_gateway_keys: bool = _added(1, 17)
+    unset_gateway_keys: bool = _added_in(1, 17)
     """Whether API gateways and their routes accept keys added after 1.16, as long as those keys are unset."""
-    server_token: bool = _since(1, 14)
+    server_token: bool = _changed_in(1, 14)
     """Whether servers of this version wait for the leader to store a management token for them."""
-    entry_filter: bool = _added(1, 15)
+    entry_filter: bool = _added_in(1, 15)
     """Whether `filter` applies to the list of `service-defaults`, and is refused for other kinds."""
 
-    long_transactions: bool = _added(1, 14)
+    long_transactions: bool = _added_in(1, 14)
     """Whether a transaction may have 128 operations instead of 64."""
-    raft_last_index: bool = _since(1, 16)
+    raft_last_index: bool = _changed_in(1, 16)
     """Whether each server in the raft configuration has its `LastIndex`."""
-    operator_usage: bool = _added(1, 15)
+    operator_usage: bool = _added_in(1, 15)
     """Whether `/v1/operator/usage` exists."""
-    long_parameter_names: bool = _added(1, 16)
+    long_parameter_names: bool = _added_in(1, 16)
     """Whether `?datacenter=` is an alias for `?dc=`."""
-    watch_filter: bool = _added(1, 16, 1)
+    watch_filter: bool = _added_in(1, 16, 1)
     """Whether the `watch` command accepts `-filter` when it queries this agent."""
-    locality: bool = _stored(1, 16)
+    locality: bool = _stored_since(1, 16)
     """Whether nodes and services have a `Locality`."""
-    check_definitions: bool = _stored(1, 16, 4)
+    check_definitions: bool = _stored_since(1, 16, 4)
     """Whether checks in the catalog have `UDP`, `OSService`, `TCPUseTLS` and `H2PingUseTLS`.
 
     Some were added in earlier releases.
     """
-    complete_empty_answers: bool = _since(1, 16, 4)
+    complete_empty_answers: bool = _changed_in(1, 16, 4)
     """Whether a gateway without services returns `[]`, and disabled Prometheus metrics return 200.
 
     This may predate 1.16.4.
     """
-    coordinate_404_index: bool = _since(1, 20)
+    coordinate_404_index: bool = _changed_in(1, 20)
     """Whether the 404 response for a coordinate includes an index.
 
     Consul 1.20 is the earliest release known to do this.
     """
-    session_checks: bool = _stored(1, 21)
+    session_checks: bool = _stored_since(1, 21)
     """Whether a check of type `session` tracks the sessions named by its `Definition.SessionName`."""
-    named_ports: bool = _stored(1, 22)
+    named_ports: bool = _stored_since(1, 22)
     """Whether services have `Ports`, and DNS has `<port>.port`."""
-    envoy_metrics_of_1_16: bool = _since(1, 16)
+    envoy_metrics_of_1_16: bool = _changed_in(1, 16)
     """Whether the names and tags of Envoy's metrics include partitions, peers and failover targets."""
-    validates_keys: bool = _since(1, 22)
+    validates_keys: bool = _changed_in(1, 22)
     """Whether `disable_kv_key_validation` defaults to false."""
 
     # Errors and validation, as recorded from 1.16.4. Some of these came before 1.13.
-    no_bad_request_prefix: bool = _since(1, 13)
+    no_bad_request_prefix: bool = _changed_in(1, 13)
     """Whether the body of a 400 response omits the `Bad request: ` prefix."""
-    body_limit_links_config_files: bool = _since(1, 13)
+    body_limit_links_config_files: bool = _changed_in(1, 13)
     """Whether the 413 for a large body links to `config/config-files` instead of `options.html`."""
-    explains_unknown_paths: bool = _since(1, 13)
+    explains_unknown_paths: bool = _changed_in(1, 13)
     """Whether the 404 for an unknown path includes a message, and `/` has a different message if the UI is off."""
-    disabled_profiles_404: bool = _since(1, 13)
+    disabled_profiles_404: bool = _changed_in(1, 13)
     """Whether `/debug/pprof` responds with 404 instead of 401 while profiles are off."""
-    cli_shows_key_error_reason: bool = _since(1, 13)
+    cli_shows_key_error_reason: bool = _changed_in(1, 13)
     """Whether a command that fails to read keys prints the agent's reason, not only the status."""
-    reworded_acl_errors: bool = _since(1, 13)
+    reworded_acl_errors: bool = _changed_in(1, 13)
     """Whether errors about invalid tokens, policy names, identities and logouts are worded differently."""
-    unknown_token_is_error: bool = _since(1, 13)
+    unknown_token_is_error: bool = _changed_in(1, 13)
     """Whether reading or cloning a missing or expired token fails with an explicit error message."""
-    logout_without_token_401: bool = _since(1, 13)
+    logout_without_token_401: bool = _changed_in(1, 13)
     """Whether a logout without a token returns 401 instead of 403."""
-    token_list_takes_one_filter: bool = _since(1, 13)
+    token_list_takes_one_filter: bool = _changed_in(1, 13)
     """Whether listing tokens with more than one filter returns 500."""
-    names_missing_bootstrap: bool = _since(1, 13)
+    names_missing_bootstrap: bool = _changed_in(1, 13)
     """Whether the error for an unknown token mentions that ACLs have not been bootstrapped yet."""
-    reworded_registration_errors: bool = _since(1, 13)
+    reworded_registration_errors: bool = _changed_in(1, 13)
     """Whether errors about invalid or unknown services, proxies and checks are worded differently."""
-    plain_sidecar_port_error: bool = _since(1, 13)
+    plain_sidecar_port_error: bool = _changed_in(1, 13)
     """Whether the error for a sidecar without a free port has no `Invalid SidecarService` prefix."""
-    native_service_needs_port: bool = _since(1, 13)
+    native_service_needs_port: bool = _changed_in(1, 13)
     """Whether a new Connect-native service must have a port or a socket path."""
-    rejects_negative_failures: bool = _since(1, 13)
+    rejects_negative_failures: bool = _changed_in(1, 13)
     """Whether a check with a negative `FailuresBeforeCritical` is rejected."""
-    validates_checks_without_acls: bool = _since(1, 13)
+    validates_checks_without_acls: bool = _changed_in(1, 13)
     """Whether the node and service of a registration's checks are validated even if ACLs are off."""
-    check_service_id_is_case_sensitive: bool = _since(1, 13)
+    check_service_id_is_case_sensitive: bool = _changed_in(1, 13)
     """Whether a registration's check must spell `ServiceID` in the same case as the instance."""
-    plain_text_health_404: bool = _since(1, 13)
+    plain_text_health_404: bool = _changed_in(1, 13)
     """Whether the 404 for an unknown local service's health is plain text instead of JSON with `format=text`."""
-    authorize_reason_names_acls: bool = _since(1, 13)
+    authorize_reason_names_acls: bool = _changed_in(1, 13)
     """Whether `/v1/agent/connect/authorize` cites ACLs as the reason for a default decision, even if they are off."""
-    forwarded_unknown_intention_500: bool = _since(1, 13)
+    forwarded_unknown_intention_500: bool = _changed_in(1, 13)
     """Whether an unknown intention ID returns 500 instead of 404 on an agent that forwards the read."""
-    intention_needs_destination: bool = _since(1, 13)
+    intention_needs_destination: bool = _changed_in(1, 13)
     """Whether an agent denies the creation of an intention without a destination."""
-    three_part_intention_names: bool = _since(1, 13)
+    three_part_intention_names: bool = _changed_in(1, 13)
     """Whether a name in an intention query may have three parts, as in `default/default/web`."""
-    intention_errors_name_partition: bool = _since(1, 13)
+    intention_errors_name_partition: bool = _changed_in(1, 13)
     """Whether the error for changing an intention's destination mentions the partition."""
-    lock_needs_session_uuid: bool = _since(1, 13)
+    lock_needs_session_uuid: bool = _changed_in(1, 13)
     """Whether acquiring a lock with a session ID that is not a UUID fails with `invalid session`."""
-    malformed_session_id_is_unknown: bool = _since(1, 13)
+    malformed_session_id_is_unknown: bool = _changed_in(1, 13)
     """Whether a session ID that is not a UUID counts as an unknown session, not as an error."""
-    unknown_query_has_headers: bool = _since(1, 13)
+    unknown_query_has_headers: bool = _changed_in(1, 13)
     """Whether the 404 for an unknown prepared query includes the query metadata headers."""
-    rejected_txn_read_has_no_meta: bool = _since(1, 13)
+    rejected_txn_read_has_no_meta: bool = _changed_in(1, 13)
     """Whether a read-only transaction that is rejected before it runs reports no index and no leader."""
-    event_error_omits_segment: bool = _since(1, 13)
+    event_error_omits_segment: bool = _changed_in(1, 13)
     """Whether the error for an event that cannot be broadcast does not mention a segment."""
 
     # Responses as recorded from 1.16.4.
@@ -324,7 +324,7 @@ class Presented:
         return f"{self.version}:{CONSUL_REVISION}"
 
 
-def _presented(version: str) -> Presented:
+def _presented_for_version(version: str) -> Presented:
     return presented_for_release(tuple(int(part) for part in version.split(".")))
 
 
@@ -335,12 +335,12 @@ def presented_for_release(release: tuple[int, ...]) -> Presented:
     return Presented(".".join(map(str, release)), **rows)
 
 
-REFERENCE = _presented(CONSUL_VERSION)
+REFERENCE = _presented_for_version(CONSUL_VERSION)
 _OFF_IN_1_22: dict[str, Any] = {row.name: False for row in fields(Presented) if row.metadata.get("except_in_1_22")}
 PRESENTABLE_VERSIONS = {
     CONSUL_VERSION: REFERENCE,
-    "1.16.4": _presented("1.16.4"),
-    "1.22": replace(_presented("1.22.0"), **_OFF_IN_1_22),
+    "1.16.4": _presented_for_version("1.16.4"),
+    "1.22": replace(_presented_for_version("1.22.0"), **_OFF_IN_1_22),
 }
 """The versions that an agent can present, keyed by `present_version` value."""
 DEFAULT = Presented(CONSUL_VERSION, True, **{row.name: True for row in fields(Presented) if row.metadata.get("added")})

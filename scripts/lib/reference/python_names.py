@@ -120,7 +120,7 @@ class Source(str):
 
 def alias(name: str) -> tuple[str, str | None]:
     """Look up a type alias's value and the docstring that follows it."""
-    body = ast.parse(inspect.getsource(sys.modules[f"pyconsul_agent.{pyconsul_agent._HOMES[name]}"])).body
+    body = ast.parse(inspect.getsource(sys.modules[f"pyconsul_agent.{pyconsul_agent._MODULE_BY_NAME[name]}"])).body
     for statement, following in zip(body, [*body[1:], None], strict=True):
         if isinstance(statement, ast.Assign) and ast.unparse(statement.targets[0]) == name:
             return ast.unparse(statement.value), following.value.value if isinstance(following, ast.Expr) else None
