@@ -28,7 +28,7 @@ from pyconsul_agent.record import Record, replace
 Filter = Callable[[Any, Authorizer], tuple[Any, bool]]
 """A function that returns the visible part of a reply, and whether anything was removed."""
 
-DENIED = "Permission denied"
+DENIED_MESSAGE = "Permission denied"
 CALL_BYTES_FREE = 4 * 1024
 ALLOWED_RESOURCES = (
     "acl",
@@ -57,7 +57,7 @@ class Access(Record, eq=False):
     """Whether an unknown or expired token is refused."""
     allows: Callable[[Authorizer, Any], bool] | None = None
     """The predicate that authorizes a request. None means that any valid token is enough."""
-    refusal: str = DENIED
+    refusal: str = DENIED_MESSAGE
     """The error text for denied callers."""
     hides: bool = False
     """Whether denied callers get an empty reply instead of an error."""
@@ -106,7 +106,7 @@ class Access(Record, eq=False):
 
 
 ANYONE = Access("anyone", uses_token=False)
-VALID = Access("any valid token")
+ANY_VALID_TOKEN = Access("any valid token")
 
 
 def needs(permission: str, *, on: str = "") -> Access:
@@ -124,7 +124,7 @@ def needs(permission: str, *, on: str = "") -> Access:
     )
 
 
-def needs_what(says: str, allows: Callable[[Authorizer, Any], bool]) -> Access:
+def needs_predicate(says: str, allows: Callable[[Authorizer, Any], bool]) -> Access:
     """Require a permission that is checked by a predicate, because it depends on more than one name in the request."""
     return Access(says, allows=allows)
 
@@ -132,7 +132,7 @@ def needs_what(says: str, allows: Callable[[Authorizer, Any], bool]) -> Access:
 TXN_WRITES = ("key:write", "node:write", "service:write")
 TXN_READS = ("key:read", "node:read", "service:read")
 
-SNAPSHOT = needs("acl:write")
+SNAPSHOT_ACCESS = needs("acl:write")
 """The permission required to save or restore a snapshot, which contains every token."""
 
 
@@ -147,7 +147,7 @@ def enforce(access: Access, authorizer: Authorizer, request: Any) -> bool:
         return True
     if access.hides:
         return False
-    if not access.refusal.startswith(DENIED):  # compat: other denial messages do not result in a 403
+    if not access.refusal.startswith(DENIED_MESSAGE):  # compat: other denial messages do not result in a 403
         raise RPCError(access.refusal)
     permission, name = missing_permission(access.allows, authorizer, request)
     raise PermissionDenied(access.refusal, lacks=permission, on=name)

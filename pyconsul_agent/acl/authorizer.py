@@ -19,7 +19,7 @@ from pyconsul_agent.acl.rules import DENY, LEVELS, LIST, READ, WRITE, Rule, Rule
 
 NameT = TypeVar("NameT", str, bytes)
 
-ANY = "*"
+WILDCARD = "*"
 """The wildcard that matches all services in an intention."""
 
 _PRECEDENCE = {"deny": 4, "write": 3, "list": 2, "read": 1}
@@ -164,7 +164,7 @@ class Authorizer:
     def __init__(self, rules: Rules, *, default_allow: bool, acl_default: int = DENY) -> None:
         """Compile rules returned by `merge_policies`.
 
-        The default policy never grants `acl` access; only `MANAGE` overrides that, through `acl_default`.
+        The default policy never grants `acl` access; only `MANAGE_ALL` overrides that, through `acl_default`.
         """
         default = WRITE if default_allow else DENY
         self.default_allow = default_allow
@@ -219,11 +219,11 @@ class Authorizer:
 
     def intention_read(self, service: str) -> bool:
         """Return whether this service's intentions may be read. For `*`, access to any service is enough."""
-        return (self.intentions.highest if service == ANY else self.intentions.level(service)) >= READ
+        return (self.intentions.highest if service == WILDCARD else self.intentions.level(service)) >= READ
 
     def intention_write(self, service: str) -> bool:
         """Return whether intentions with this destination may be changed. `*` requires access to every service."""
-        return (self.intentions.lowest if service == ANY else self.intentions.level(service)) >= WRITE
+        return (self.intentions.lowest if service == WILDCARD else self.intentions.level(service)) >= WRITE
 
     def key_read(self, key: bytes) -> bool:
         return self.keys.level(key) >= READ
@@ -391,5 +391,5 @@ def _encode_name(name: str) -> bytes:
     return name.encode("utf-8", "surrogateescape")
 
 
-MANAGE = Authorizer(Rules({}, {}), default_allow=True, acl_default=WRITE)
+MANAGE_ALL = Authorizer(Rules({}, {}), default_allow=True, acl_default=WRITE)
 """The authorizer that allows everything. It applies while ACLs are disabled."""

@@ -13,12 +13,12 @@ from pyconsul_agent.wire.go.gotypes import quote
 NAME_PATTERN = patterns.pattern(r"[a-z0-9]([a-z0-9\-_]*[a-z0-9])?")
 NAME_CHARACTERS_MAX = 256
 ALLOWED_CHARACTERS_MESSAGE = "Only alphanumeric characters, '-' and '_' are allowed"
-ALLOWED_REWORDED = "Only lowercase alphanumeric characters, '-' and '_' are allowed"
+ALLOWED_CHARACTERS_REWORDED = "Only lowercase alphanumeric characters, '-' and '_' are allowed"
 
 
-POLICY_NAME = patterns.pattern(r"(?=.{1,128}$)[A-Za-z0-9\-_]+(/[A-Za-z0-9\-_]+)?")
+POLICY_NAME_PATTERN = patterns.pattern(r"(?=.{1,128}$)[A-Za-z0-9\-_]+(/[A-Za-z0-9\-_]+)?")
 """The pattern for valid policy names. Slashes were not allowed in Consul 1.10."""
-ROLE_NAME = patterns.pattern(r"[A-Za-z0-9\-_]{1,256}")
+ROLE_NAME_PATTERN = patterns.pattern(r"[A-Za-z0-9\-_]{1,256}")
 """The pattern for valid role names."""
 
 
@@ -51,7 +51,7 @@ def service_identities(
         if not is_identity_name(name):
             raise RPCError(
                 f"Service identity {quote(name)} has an invalid name. "
-                f"{ALLOWED_REWORDED if reworded else ALLOWED_CHARACTERS_MESSAGE}"
+                f"{ALLOWED_CHARACTERS_REWORDED if reworded else ALLOWED_CHARACTERS_MESSAGE}"
             )
         known = found.setdefault(name, set())
         if known is not None:
@@ -76,7 +76,8 @@ def node_identities(
             raise RPCError(f"Node identity is missing the datacenter field on this {owner}")
         if not is_identity_name(identity.node_name):
             raise RPCError(
-                f"Node identity has an invalid name. {ALLOWED_REWORDED if reworded else ALLOWED_CHARACTERS_MESSAGE}"
+                "Node identity has an invalid name. "
+                f"{ALLOWED_CHARACTERS_REWORDED if reworded else ALLOWED_CHARACTERS_MESSAGE}"
             )
     pairs = sorted({(identity.node_name, identity.datacenter) for identity in given or ()})
     return tuple(ACLNodeIdentity(node_name=name, datacenter=datacenter) for name, datacenter in pairs) or None

@@ -35,19 +35,21 @@ _RULES_BY_RESOURCE = {
 _READ_PERMISSIONS = tuple(f"{resource}:read" for resource in (*_RULES_BY_RESOURCE, "acl", "keyring", "operator"))
 
 
-def json_values(body: bytes) -> int:
+def estimate_json_values(body: bytes) -> int:
     """Return an upper bound on the number of values in a JSON text, without parsing it."""
     return 1 + body.count(b",") + body.count(b"[") + body.count(b"{")
 
 
 def is_large_json(body: bytes) -> bool:
     """Return whether the sender must be authorized before this body is decoded."""
-    return len(body) > JSON_VALUES_FREE and (len(body) > JSON_BYTES_FREE or json_values(body) > JSON_VALUES_FREE)
+    return len(body) > JSON_VALUES_FREE and (
+        len(body) > JSON_BYTES_FREE or estimate_json_values(body) > JSON_VALUES_FREE
+    )
 
 
 def may_send_json(access: Access, authorizer: Authorizer, body: bytes) -> bool:
     """Return whether this large body may be decoded for the caller."""
-    is_moderate = len(body) <= CALL_BYTES_READ and json_values(body) <= JSON_VALUES_READ
+    is_moderate = len(body) <= CALL_BYTES_READ and estimate_json_values(body) <= JSON_VALUES_READ
     return _has_any_permission(authorizer, _permissions(access), reads_count=is_moderate)
 
 

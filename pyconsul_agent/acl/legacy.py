@@ -17,7 +17,7 @@ from pyconsul_agent.structs.acl_rules import (
     SessionRule,
 )
 
-FORMS: dict[str, tuple[str, Callable[[Rule], Any]]] = {
+RULE_CONVERTERS: dict[str, tuple[str, Callable[[Rule], Any]]] = {
     "agent": ("agents", lambda rule: AgentRule(node=rule.name, policy=rule.policy)),
     "key": ("keys", lambda rule: KeyRule(prefix=rule.name, policy=rule.policy)),
     "node": ("nodes", lambda rule: NodeRule(name=rule.name, policy=rule.policy)),
@@ -35,6 +35,6 @@ def to_legacy_policy(rules: Rules) -> ParsedPolicy:
     compat: legacy agents support only prefix rules, so exact rules are also sent as prefix rules.
     """
     fields: dict[str, Any] = {kind: rules.unnamed.get(kind, "") for kind in ("acl", "keyring", "operator")}
-    for kind, (field, form) in FORMS.items():
+    for kind, (field, form) in RULE_CONVERTERS.items():
         fields[field] = tuple(map(form, (*rules.named.get(kind, ()), *rules.named.get(f"{kind}_prefix", ())))) or None
     return ParsedPolicy(**fields)

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from pyconsul_agent.acl.access import ANYONE, TXN_READS, TXN_WRITES, VALID, Access, needs, needs_what
+from pyconsul_agent.acl.access import ANY_VALID_TOKEN, ANYONE, TXN_READS, TXN_WRITES, Access, needs, needs_predicate
 from pyconsul_agent.acl.authorizer import Authorizer
 from pyconsul_agent.acl.denials import require_allowed
 from pyconsul_agent.acl.envoy_json import require_mesh_write_for_entry, require_mesh_write_for_extensions
@@ -93,26 +93,30 @@ def _reads_requested_gateway(authorizer: Authorizer, request: IntentionQueryRequ
     return not entries or authorizer.service_read(entries[0].name)
 
 
-_CONFIG_ENTRY_WRITE = needs_what(
+_CONFIG_ENTRY_WRITE = needs_predicate(
     "service:write, intention:write or mesh:write, depending on the kind", _writes_config_entry
 ).with_endpoint_check("the same permission on the stored entry's name")
-_READS_ANY_INTENTION = needs_what("intention:read on any service", lambda by, request: by.intentions.highest >= READ)
-_WRITES_ANY_INTENTION = needs_what("intention:write on any service", lambda by, request: by.intentions.highest >= WRITE)
-_WRITES_ANY_SERVICE = needs_what("service:write on any service", lambda by, request: by.services.highest >= WRITE)
+_READS_ANY_INTENTION = needs_predicate(
+    "intention:read on any service", lambda by, request: by.intentions.highest >= READ
+)
+_WRITES_ANY_INTENTION = needs_predicate(
+    "intention:write on any service", lambda by, request: by.intentions.highest >= WRITE
+)
+_WRITES_ANY_SERVICE = needs_predicate("service:write on any service", lambda by, request: by.services.highest >= WRITE)
 _SERVICE_READ = needs("service:read", on="service_name")
-_INSTANCES_READ = needs_what("service:read on service_name, for connect and ingress", _reads_requested_service)
+_INSTANCES_READ = needs_predicate("service:read on service_name, for connect and ingress", _reads_requested_service)
 _KEY_LIST_DESCRIPTION = "key:read on each key, before it is cut at the separator"
 _FLAT_BYTES, _NESTED_BYTES = 256 * 1024, 16 * 1024
 """Size limits for large calls that need no permission: one for flat strings and one for nested structs."""
-_READ_FILTERED = VALID.with_view(filter_reply)
+_READ_FILTERED = ANY_VALID_TOKEN.with_view(filter_reply)
 
-METHODS: Mapping[str, Access] = {
+ACCESS_BY_METHOD: Mapping[str, Access] = {
     "ACL.Apply": ACL_WRITE,
     "ACL.AuthMethodDelete": ACL_WRITE,
     "ACL.AuthMethodList": ACL_READ,
     "ACL.AuthMethodRead": ACL_READ,
     "ACL.AuthMethodSet": ACL_WRITE,
-    "ACL.Authorize": VALID.with_endpoint_check(
+    "ACL.Authorize": ANY_VALID_TOKEN.with_endpoint_check(
         "nothing: the response lists the caller's own permissions"
     ).with_large_access(free_bytes=_NESTED_BYTES),
     "ACL.BindingRuleDelete": ACL_WRITE,
@@ -125,12 +129,12 @@ METHODS: Mapping[str, Access] = {
     "ACL.GetPolicy": ANYONE,
     "ACL.List": ACL_WRITE,
     "ACL.Login": ANYONE.with_large_access(free_bytes=_FLAT_BYTES),
-    "ACL.Logout": VALID.with_endpoint_check("a token created by a login"),
+    "ACL.Logout": ANY_VALID_TOKEN.with_endpoint_check("a token created by a login"),
     "ACL.PolicyBatchRead": ACL_READ,
     "ACL.PolicyDelete": ACL_WRITE,
     "ACL.PolicyList": ACL_READ,
     "ACL.PolicyRead": ACL_READ,
-    "ACL.PolicyResolve": VALID.with_endpoint_check(
+    "ACL.PolicyResolve": ANY_VALID_TOKEN.with_endpoint_check(
         "none for the caller's own policies, otherwise acl:read"
     ).with_large_access(free_bytes=_FLAT_BYTES),
     "ACL.PolicySet": ACL_WRITE,
@@ -139,7 +143,7 @@ METHODS: Mapping[str, Access] = {
     "ACL.RoleDelete": ACL_WRITE,
     "ACL.RoleList": ACL_READ,
     "ACL.RoleRead": ACL_READ,
-    "ACL.RoleResolve": VALID.with_endpoint_check(
+    "ACL.RoleResolve": ANY_VALID_TOKEN.with_endpoint_check(
         "none for the caller's own roles, otherwise acl:read"
     ).with_large_access(free_bytes=_FLAT_BYTES),
     "ACL.RoleSet": ACL_WRITE,
@@ -151,7 +155,9 @@ METHODS: Mapping[str, Access] = {
         "none to read by secret ID; acl:read to read by accessor ID, plus acl:write to see the secret"
     ),
     "ACL.TokenSet": ACL_WRITE,
-    "Catalog.Deregister": VALID.with_endpoint_check("node:write, or service:write for a service and its checks"),
+    "Catalog.Deregister": ANY_VALID_TOKEN.with_endpoint_check(
+        "node:write, or service:write for a service and its checks"
+    ),
     "Catalog.GatewayServices": _SERVICE_READ.with_view(filter_reply),
     "Catalog.ListDatacenters": ANYONE,
     "Catalog.ListNodes": _READ_FILTERED,
@@ -160,7 +166,7 @@ METHODS: Mapping[str, Access] = {
     ),
     "Catalog.NodeServiceList": _READ_FILTERED,
     "Catalog.NodeServices": _READ_FILTERED,
-    "Catalog.Register": VALID.with_endpoint_check(
+    "Catalog.Register": ANY_VALID_TOKEN.with_endpoint_check(
         "node:write for the node, service:write on the service's new and old names"
     ),
     "Catalog.ServiceList": _READ_FILTERED,
@@ -168,7 +174,7 @@ METHODS: Mapping[str, Access] = {
     "Catalog.VirtualIPForService": _SERVICE_READ,
     "ConfigEntry.Apply": _CONFIG_ENTRY_WRITE,
     "ConfigEntry.Delete": _CONFIG_ENTRY_WRITE,
-    "ConfigEntry.Get": needs_what(
+    "ConfigEntry.Get": needs_predicate(
         "service:read or intention:read on name, depending on the kind", _reads_config_entry
     ).with_view(),
     "ConfigEntry.List": _READ_FILTERED,
@@ -177,7 +183,7 @@ METHODS: Mapping[str, Access] = {
     "ConnectCA.ConfigurationGet": OPERATOR_WRITE,
     "ConnectCA.ConfigurationSet": OPERATOR_WRITE,
     "ConnectCA.Roots": ANYONE,
-    "ConnectCA.Sign": VALID.with_endpoint_check("service:write or node:write on the certificate's subject"),
+    "ConnectCA.Sign": ANY_VALID_TOKEN.with_endpoint_check("service:write or node:write on the certificate's subject"),
     "ConnectCA.SignIntermediate": OPERATOR_WRITE,
     "Coordinate.ListDatacenters": ANYONE,
     "Coordinate.ListNodes": _READ_FILTERED,
@@ -207,32 +213,36 @@ METHODS: Mapping[str, Access] = {
     "Health.NodeChecks": _READ_FILTERED,
     "Health.ServiceChecks": _READ_FILTERED,
     "Health.ServiceNodes": _INSTANCES_READ.with_empty_reply().with_view(filter_reply),
-    "History.Changes": VALID.with_endpoint_check("read access to each changed object; acl:read to see who changed it"),
+    "History.Changes": ANY_VALID_TOKEN.with_endpoint_check(
+        "read access to each changed object; acl:read to see who changed it"
+    ),
     "History.Forget": needs("key:write", on="key"),
     "History.ForgetTree": needs("key:write-prefix", on="key"),
-    "History.Head": VALID,
+    "History.Head": ANY_VALID_TOKEN,
     "History.Keep": OPERATOR_WRITE,
     "History.Kept": OPERATOR_READ,
     "History.Rollback": needs("key:write-prefix", on="prefix"),
     "Intention.Apply": _WRITES_ANY_INTENTION.with_endpoint_check("intention:write on the new and old destinations"),
-    "Intention.Check": needs_what("service:read on the destination", _can_check_intention),
+    "Intention.Check": needs_predicate("service:read on the destination", _can_check_intention),
     "Intention.Get": _READS_ANY_INTENTION.with_endpoint_check("intention:read on source or destination"),
     "Intention.List": _READ_FILTERED,
-    "Intention.Match": needs_what("intention:read on every requested name", _can_match_intentions),
+    "Intention.Match": needs_predicate("intention:read on every requested name", _can_match_intentions),
     "Internal.AssignManualServiceVIPs": needs("mesh:write").with_endpoint_check(
         "service:read to see which service lost an address"
     ),
     "Internal.CatalogOverview": OPERATOR_READ,
     "Internal.EventFire": needs("event:write", on="name"),
-    "Internal.ExportedPeeredServices": VALID.with_endpoint_check("service:read on each service"),
-    "Internal.ExportedServicesForPeer": VALID.with_endpoint_check("mesh:write, or service:read on each service"),
-    "Internal.GatewayIntentions": needs_what("service:read on the gateway", _reads_requested_gateway).with_view(
+    "Internal.ExportedPeeredServices": ANY_VALID_TOKEN.with_endpoint_check("service:read on each service"),
+    "Internal.ExportedServicesForPeer": ANY_VALID_TOKEN.with_endpoint_check(
+        "mesh:write, or service:read on each service"
+    ),
+    "Internal.GatewayIntentions": needs_predicate("service:read on the gateway", _reads_requested_gateway).with_view(
         filter_reply
     ),
     "Internal.GatewayServiceDump": _SERVICE_READ.with_view(filter_reply),
     "Internal.IntentionUpstreams": _SERVICE_READ.with_view(filter_reply),
     "Internal.IntentionUpstreamsDestination": _SERVICE_READ.with_view(filter_reply),
-    "Internal.KeyringOperation": VALID.with_endpoint_check(
+    "Internal.KeyringOperation": ANY_VALID_TOKEN.with_endpoint_check(
         "keyring:read to list, otherwise keyring:write; denials use a different message"
     ),
     "Internal.MetricsHistory": OPERATOR_READ,
@@ -242,13 +252,13 @@ METHODS: Mapping[str, Access] = {
     "Internal.ServiceDump": _READ_FILTERED,
     "Internal.ServiceGateways": _SERVICE_READ.with_view(filter_reply),
     "Internal.ServiceTopology": _SERVICE_READ.with_view(filter_reply),
-    "KVS.Apply": needs_what("key:write on dir_ent.key, or key:write-prefix for a tree", _can_write_key),
-    "KVS.ApplyExpiring": needs_what("key:write on dir_ent.key", _can_write_key),
-    "KVS.Expiries": VALID.with_endpoint_check("key:read on each key"),
-    "KVS.Get": needs_what("key:read on key", lambda by, request: may_get_key(by, request.key)),
+    "KVS.Apply": needs_predicate("key:write on dir_ent.key, or key:write-prefix for a tree", _can_write_key),
+    "KVS.ApplyExpiring": needs_predicate("key:write on dir_ent.key", _can_write_key),
+    "KVS.Expiries": ANY_VALID_TOKEN.with_endpoint_check("key:read on each key"),
+    "KVS.Get": needs_predicate("key:read on key", lambda by, request: may_get_key(by, request.key)),
     "KVS.List": _READ_FILTERED,
-    "KVS.ListKeys": VALID.with_endpoint_check(_KEY_LIST_DESCRIPTION),
-    "KVS.Page": VALID.with_endpoint_check(_KEY_LIST_DESCRIPTION),
+    "KVS.ListKeys": ANY_VALID_TOKEN.with_endpoint_check(_KEY_LIST_DESCRIPTION),
+    "KVS.Page": ANY_VALID_TOKEN.with_endpoint_check(_KEY_LIST_DESCRIPTION),
     "Notification.Test": OPERATOR_WRITE,
     "Operator.AutopilotGetConfiguration": _AUTOPILOT_READ,
     "Operator.AutopilotSetConfiguration": _AUTOPILOT_WRITE,
@@ -268,38 +278,40 @@ METHODS: Mapping[str, Access] = {
     "Peering.States": needs("peering:read"),
     "Peering.TrustBundles": _WRITES_ANY_SERVICE,
     "Order.Finish": needs("node:write", on="node"),
-    "Order.Give": VALID.with_endpoint_check("service:write on the service, or node:write for the whole node"),
+    "Order.Give": ANY_VALID_TOKEN.with_endpoint_check("service:write on the service, or node:write for the whole node"),
     "Order.Take": needs("node:write", on="node"),
-    "Problem.Dismiss": needs_what(
+    "Problem.Dismiss": needs_predicate(
         "service:write on service, or operator:write without one",
         lambda by, request: by.service_write(request.service) if request.service else by.operator_write(),
     ),
-    "Problem.List": VALID.with_endpoint_check("read access to each problem's node, service or config entry"),
-    "PreparedQuery.Apply": VALID.with_endpoint_check("query:write on the new and old names; session:write if unnamed"),
+    "Problem.List": ANY_VALID_TOKEN.with_endpoint_check("read access to each problem's node, service or config entry"),
+    "PreparedQuery.Apply": ANY_VALID_TOKEN.with_endpoint_check(
+        "query:write on the new and old names; session:write if unnamed"
+    ),
     "PreparedQuery.Execute": ANYONE.with_endpoint_check(
         "node:read and service:read on results, by the query's token if it has one"
     ),
     "PreparedQuery.ExecuteRemote": ANYONE.with_endpoint_check("the same").with_large_access(free_bytes=_NESTED_BYTES),
-    "PreparedQuery.Explain": VALID.with_endpoint_check("query:read on the name of the matching query").with_filter(
-        filter_reply
-    ),
-    "PreparedQuery.Get": VALID.with_endpoint_check("query:read on the name, if it has one").with_filter(
+    "PreparedQuery.Explain": ANY_VALID_TOKEN.with_endpoint_check(
+        "query:read on the name of the matching query"
+    ).with_filter(filter_reply),
+    "PreparedQuery.Get": ANY_VALID_TOKEN.with_endpoint_check("query:read on the name, if it has one").with_filter(
         redacted_queries
     ),
     "PreparedQuery.List": _READ_FILTERED,
-    "Session.Apply": VALID.with_endpoint_check("session:write on the session's node"),
+    "Session.Apply": ANY_VALID_TOKEN.with_endpoint_check("session:write on the session's node"),
     "Session.Get": _READ_FILTERED,
     "Session.List": _READ_FILTERED,
     "Session.NodeSessions": _READ_FILTERED,
-    "Session.Renew": VALID.with_endpoint_check("session:write on the session's node"),
+    "Session.Renew": ANY_VALID_TOKEN.with_endpoint_check("session:write on the session's node"),
     "Status.Leader": ANYONE,
     "Status.Peers": ANYONE,
     "Status.Ping": ANYONE,
     "Status.RaftStats": ANYONE,
-    "Txn.Apply": VALID.with_endpoint_check("each operation's own permissions")
+    "Txn.Apply": ANY_VALID_TOKEN.with_endpoint_check("each operation's own permissions")
     .with_filter(filter_reply)
     .with_large_access(*TXN_WRITES),
-    "Txn.Read": VALID.with_endpoint_check("each operation's own permissions")
+    "Txn.Read": ANY_VALID_TOKEN.with_endpoint_check("each operation's own permissions")
     .with_filter(filter_reply)
     .with_large_access(*TXN_READS),
 }
@@ -309,4 +321,4 @@ KEY_LIST_POLICY: Mapping[str, Access] = {
     "KVS.ListKeys": needs("key:list", on="prefix").with_endpoint_check(_KEY_LIST_DESCRIPTION),
     "KVS.Page": needs("key:list", on="prefix").with_endpoint_check(_KEY_LIST_DESCRIPTION),
 }
-"""Overrides for `METHODS` that apply when `acl.enable_key_list_policy` is set."""
+"""Overrides for `ACCESS_BY_METHOD` that apply when `acl.enable_key_list_policy` is set."""

@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from hmac import compare_digest
 
-NAMES: Mapping[str, str] = {
+TOKEN_KIND_BY_NAME: Mapping[str, str] = {
     "default": "default",
     "acl_token": "default",
     "agent": "agent",
@@ -30,7 +30,7 @@ NAMES: Mapping[str, str] = {
 }
 """Maps each name accepted by `/v1/agent/token/`, including legacy names, to its token kind."""
 
-KINDS = tuple(dict.fromkeys(NAMES.values()))
+KINDS = tuple(dict.fromkeys(TOKEN_KIND_BY_NAME.values()))
 
 
 class OwnTokens:

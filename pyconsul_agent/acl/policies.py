@@ -8,17 +8,23 @@ from typing import NamedTuple
 
 from pyconsul_agent.acl.authorizer import Authorizer, authorizer
 from pyconsul_agent.acl.rules import parse_rules
-from pyconsul_agent.acl.templates import TEMPLATES, agent_recovery, node_identity, render, service_identity
+from pyconsul_agent.acl.templates import (
+    TEMPLATES,
+    agent_recovery_rules,
+    node_identity_rules,
+    render,
+    service_identity_rules,
+)
 from pyconsul_agent.bounded import BoundedCache
 from pyconsul_agent.structs.acl import ACLPolicy, ACLRole, ACLToken
 from pyconsul_agent.structs.acl_builtin import MANAGEMENT_POLICY
 from pyconsul_agent.structs.base import unix_ns
 from pyconsul_agent.structs.slices import SLICE_ROWS, Steps, run_steps
 
-POLICIES_MAX = 2048
+CACHED_POLICIES_MAX = 2048
 """The size of the LRU cache of parsed policies."""
 
-AUTHORIZERS_MAX = 2048
+CACHED_AUTHORIZERS_MAX = 2048
 """The size of the LRU cache of authorizers, which has one entry for each distinct set of policies."""
 
 MANAGEMENT = "management"
@@ -37,8 +43,8 @@ class AuthorizerCache:
 
     def __init__(self, *, default_allow: bool) -> None:
         self.default_allow = default_allow
-        self._parse = lru_cache(POLICIES_MAX)(parse_rules)
-        self._authorizers = BoundedCache[tuple[PolicyText, ...], Authorizer](AUTHORIZERS_MAX)
+        self._parse = lru_cache(CACHED_POLICIES_MAX)(parse_rules)
+        self._authorizers = BoundedCache[tuple[PolicyText, ...], Authorizer](CACHED_AUTHORIZERS_MAX)
 
     def authorizer_for(self, policies: Iterable[PolicyText]) -> Authorizer:
         """Return the authorizer for these policies. Raises RPCError if one cannot be parsed."""
@@ -86,12 +92,12 @@ def effective_policies(
             if row is not None and (not row.datacenters or datacenter in row.datacenters):
                 found.append(PolicyText(row.rules))
         found += [
-            PolicyText(service_identity(service.service_name))
+            PolicyText(service_identity_rules(service.service_name))
             for service in owner.service_identities or ()
             if not service.datacenters or datacenter in service.datacenters
         ]
         found += [
-            PolicyText(node_identity(node.node_name))
+            PolicyText(node_identity_rules(node.node_name))
             for node in owner.node_identities or ()
             if node.datacenter == datacenter
         ]
@@ -109,7 +115,7 @@ def recovery_authorizer(node: str) -> Authorizer:
 
     Anything that the token's rules do not grant is denied, regardless of the default policy.
     """
-    return authorizer([parse_rules(agent_recovery(node))], default_allow=False)
+    return authorizer([parse_rules(agent_recovery_rules(node))], default_allow=False)
 
 
 NEVER_NS = 2**63

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping
 from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeVar
 
-from pyconsul_agent.acl.authorizer import MANAGE, Authorizer
+from pyconsul_agent.acl.authorizer import MANAGE_ALL, Authorizer
 from pyconsul_agent.errors import Forbidden, RPCError
 from pyconsul_agent.record import Record
 
@@ -17,7 +17,7 @@ T = TypeVar("T")
 ANONYMOUS = "anonymous"
 """The secret used for requests that have no token."""
 
-ACLS_OFF = "ACL support disabled"
+ACLS_DISABLED_ERROR = "ACL support disabled"
 """The error that servers return for ACL requests while ACLs are disabled."""
 
 ROOT_SECRETS = frozenset({"allow", "deny", "manage"})
@@ -58,7 +58,7 @@ class ResolvedToken(Record, eq=False):
         return self.token is not None and self.token.secret_id == ANONYMOUS
 
 
-UNRESTRICTED = ResolvedToken(MANAGE)
+UNRESTRICTED = ResolvedToken(MANAGE_ALL)
 """The token of every caller while ACLs are disabled."""
 
 

@@ -111,16 +111,16 @@ def render(template: Template, name: str) -> str:
     return template.text.replace(_NAME_PLACEHOLDER, inside)
 
 
-def service_identity(name: str) -> str:
+def service_identity_rules(name: str) -> str:
     """Return the rules of a service identity, which cover the service and its sidecar."""
     return render(_SERVICE_TEMPLATE, name)
 
 
-def node_identity(name: str) -> str:
+def node_identity_rules(name: str) -> str:
     """Return the rules of a node identity."""
     return render(_NODE_TEMPLATE, name)
 
 
-def agent_recovery(node: str) -> str:
+def agent_recovery_rules(node: str) -> str:
     """Return the rules of the agent's recovery token (`acl.tokens.agent_recovery`, formerly `agent_master`)."""
     return f'agent {quote(node)} {{ policy = "write" }}' + _READ_ALL_RULES["node"]

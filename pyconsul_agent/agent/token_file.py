@@ -11,7 +11,7 @@ import json
 from collections.abc import Callable
 
 from pyconsul_agent import patterns
-from pyconsul_agent.acl.own_tokens import NAMES, OwnTokens
+from pyconsul_agent.acl.own_tokens import TOKEN_KIND_BY_NAME, OwnTokens
 from pyconsul_agent.env.base import Blocking, Files
 from pyconsul_agent.errors import ConfigError
 
@@ -44,7 +44,7 @@ def load_tokens(files: Files, data_dir: str) -> dict[str, str]:
         # secrets.
         reason = error.strerror if isinstance(error, OSError) else type(error).__name__
         raise ConfigError(f"{path} cannot be read: {reason}; remove it to use the configured tokens") from None
-    return {NAMES[name]: secret for name, secret in body.items() if name in NAMES and secret}
+    return {TOKEN_KIND_BY_NAME[name]: secret for name, secret in body.items() if name in TOKEN_KIND_BY_NAME and secret}
 
 
 def recovery_token(files: Files, data_dir: str, uuid: Callable[[], str]) -> str:

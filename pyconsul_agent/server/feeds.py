@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from itertools import chain
 
-from pyconsul_agent.acl.authorizer import MANAGE, Authorizer
+from pyconsul_agent.acl.authorizer import MANAGE_ALL, Authorizer
 from pyconsul_agent.acl.visible import can_see_instance
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.record import MutableRecord, Record
@@ -243,7 +243,7 @@ class Feed:
 
     def _replace(self, nodes: list[bytes], found: list[CheckServiceNode], index: int) -> Iterator[bytes]:
         """Replace the view's instances on `nodes` with `found`, and return the differences, encoded lazily."""
-        if self.rights is not MANAGE and not self._peer:
+        if self.rights is not MANAGE_ALL and not self._peer:
             found = [instance for instance in found if self._is_visible(instance)]
         old = {key: row for node in nodes for key, row in self._rows.pop(node, {}).items()}
         new, respelled = [], []
@@ -314,7 +314,7 @@ class Feeds:
     @contextmanager
     def read(self, topic: Topic, name: str, rights: Authorizer, peer: str = "") -> Iterator[tuple[Feed, Reader]]:
         """Provide an up-to-date feed and a reader positioned at its end. Raises TooManyFeeds."""
-        if self._acl_watcher is None and rights is not MANAGE:
+        if self._acl_watcher is None and rights is not MANAGE_ALL:
             watch = WatchSet()
             for table in acl.AUTHORIZATION_TABLES:
                 watch.table(table)

@@ -6,9 +6,9 @@ import asyncio
 from collections.abc import Callable, Coroutine, Mapping
 from typing import Any, TypeVar
 
-from pyconsul_agent.acl.access import SNAPSHOT
+from pyconsul_agent.acl.access import SNAPSHOT_ACCESS
 from pyconsul_agent.acl.own_tokens import OwnTokens
-from pyconsul_agent.acl.resolved import ACLS_OFF
+from pyconsul_agent.acl.resolved import ACLS_DISABLED_ERROR
 from pyconsul_agent.env.base import Address, Env
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.shortcuts import has_shortcuts
@@ -145,7 +145,7 @@ class ServerNode(ServerDelegate):
             guard=access.guard,
             strip_local_token=access.strip_local_token,
             admit_large=access.admit_large,
-            off={} if config.acl else {"ACL": ACLS_OFF},
+            off={} if config.acl else {"ACL": ACLS_DISABLED_ERROR},
             datacenter=config.datacenter,
             primary_datacenter=config.primary_datacenter,
             is_leaving=lambda: self._leaving or core.raft.is_stray or self._may_be_stray(),
@@ -242,7 +242,7 @@ class ServerNode(ServerDelegate):
             wall_ns=env.clock.wall_ns,
             consistent=consistency.prove,
             reassert=self._leader.reassert,
-            admit=lambda secret: admit("snapshot", SNAPSHOT, secret),
+            admit=lambda secret: admit("snapshot", SNAPSHOT_ACCESS, secret),
             log=log,
             restored_behind=core.history.restored_behind,
             around_restore=RestoreRecord(

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from pyconsul_agent import patterns
-from pyconsul_agent.acl.identities import POLICY_NAME, ROLE_NAME, is_identity_name, validate_template
+from pyconsul_agent.acl.identities import POLICY_NAME_PATTERN, ROLE_NAME_PATTERN, is_identity_name, validate_template
 from pyconsul_agent.acl.logins.selector import Subject, selector_matches
 from pyconsul_agent.acl.templates import TEMPLATES
 from pyconsul_agent.errors import RPCError
@@ -22,18 +22,18 @@ from pyconsul_agent.structs.acl import (
 )
 from pyconsul_agent.wire.go.gotypes import quote
 
-TEMPLATED = "templated-policy"
-KINDS = ("service", "node", "role", "policy", TEMPLATED)
+BIND_TEMPLATED_POLICY = "templated-policy"
+BIND_TYPES = ("service", "node", "role", "policy", BIND_TEMPLATED_POLICY)
 """The valid bind types for a binding rule."""
 
 
-def is_name(kind: str, name: str) -> bool:
+def is_valid_bind_name(kind: str, name: str) -> bool:
     """Return whether `name` is valid for the given bind type."""
-    if kind == TEMPLATED:
+    if kind == BIND_TEMPLATED_POLICY:
         return name in TEMPLATES
     if kind == "policy":
-        return POLICY_NAME.fullmatch(name) is not None
-    return ROLE_NAME.fullmatch(name) is not None if kind == "role" else is_identity_name(name)
+        return POLICY_NAME_PATTERN.fullmatch(name) is not None
+    return ROLE_NAME_PATTERN.fullmatch(name) is not None if kind == "role" else is_identity_name(name)
 
 
 class Identity(Record):
@@ -65,15 +65,15 @@ def check_rule(rule: ACLBindingRule, blank: Identity) -> None:
         raise RPCError("Invalid Binding Rule: no BindType is set")
     if not rule.bind_name:
         raise RPCError("Invalid Binding Rule: no BindName is set")
-    if rule.bind_type not in KINDS:
+    if rule.bind_type not in BIND_TYPES:
         raise RPCError(f"Invalid Binding Rule: unknown BindType {quote(rule.bind_type)}")
     try:
         name = expand_variables(rule.bind_name, dict.fromkeys(blank.variables, "fake"))
     except ValueError as error:
         raise RPCError(f"Invalid Binding Rule: invalid BindName: {error}") from None
-    if not is_name(rule.bind_type, name):
+    if not is_valid_bind_name(rule.bind_type, name):
         raise RPCError("Invalid Binding Rule: invalid BindName")
-    if rule.bind_type == TEMPLATED:
+    if rule.bind_type == BIND_TEMPLATED_POLICY:
         try:
             _templated_policy(rule, name, dict.fromkeys(blank.variables, "fake"))
         except (ValueError, RPCError) as error:
@@ -91,18 +91,18 @@ def _templated_policy(rule: ACLBindingRule, name: str, variables: Mapping[str, s
 
 def apply_binding_rules(rules: Iterable[ACLBindingRule], who: Identity, datacenter: str) -> Bindings:
     """Apply binding rules to an identity. Raises RPCError if interpolation produces an invalid name."""
-    found: dict[str, dict[str, None]] = {kind: {} for kind in KINDS}
+    found: dict[str, dict[str, None]] = {kind: {} for kind in BIND_TYPES}
     templated = []
     for rule in rules:
-        if rule.bind_type not in KINDS or not selector_matches(rule.selector, _selector_subject(rule, who)):
+        if rule.bind_type not in BIND_TYPES or not selector_matches(rule.selector, _selector_subject(rule, who)):
             continue
         try:
             name = expand_variables(rule.bind_name, who.variables)
-            if rule.bind_type == TEMPLATED:
+            if rule.bind_type == BIND_TEMPLATED_POLICY:
                 templated.append(_templated_policy(rule, name, who.variables))
         except ValueError as error:
             raise RPCError(f"cannot compute {quote(rule.bind_type)} bind name for bind target: {error}") from None
-        if not is_name(rule.bind_type, name):
+        if not is_valid_bind_name(rule.bind_type, name):
             kind = quote(rule.bind_type)
             raise RPCError(f"computed {kind} bind name for bind target is invalid: {quote(name)}")
         found[rule.bind_type][name] = None

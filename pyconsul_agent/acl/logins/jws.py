@@ -104,7 +104,7 @@ def parse(text: str) -> SignedToken:
     if len(parts) != 3:
         raise ValueError("square/go-jose: compact JWS format must have three parts")
     head, payload, signature = map(_decode_base64url, parts)
-    protected = json_object(head, unique=True) if head else {}
+    protected = parse_json_object(head, unique=True) if head else {}
     if protected is None:
         raise ValueError("square/go-jose: the header is not a JSON object")
     header = unprotected | {name: value for name, value in protected.items() if value is not None}
@@ -119,7 +119,7 @@ def parse(text: str) -> SignedToken:
 
 def _parts_of_json(text: str) -> tuple[list[str], dict[str, Any]]:
     """Return the three parts of a JSON-serialized token, and its unprotected header."""
-    whole = json_object(text.encode("utf-8", "replace"), unique=True) or {}
+    whole = parse_json_object(text.encode("utf-8", "replace"), unique=True) or {}
     match whole.get("signatures") or [whole]:
         case [dict(one)]:
             parts, header = [one.get("protected", ""), whole.get("payload"), one.get("signature")], one.get("header")
@@ -128,7 +128,7 @@ def _parts_of_json(text: str) -> tuple[list[str], dict[str, Any]]:
     raise ValueError("square/go-jose: a JWS in JSON format must have a payload and one signature")
 
 
-def json_object(data: bytes, *, unique: bool = False) -> dict[str, Any] | None:
+def parse_json_object(data: bytes, *, unique: bool = False) -> dict[str, Any] | None:
     """Parse a JSON object as Go does, or return None if it is invalid.
 
     The data is read as UTF-8, and numbers must be finite. With `unique`, duplicate keys are rejected.
@@ -197,7 +197,7 @@ def _is_usable_key(key: PublicKey) -> bool:
 
 def parse_key_set(body: bytes) -> list[Key]:
     """Return the usable keys in a JSON Web Key Set. Other keys are ignored, as RFC 7517 specifies."""
-    rows = (json_object(body) or {}).get("keys")
+    rows = (parse_json_object(body) or {}).get("keys")
     if not isinstance(rows, list):
         raise ValueError("the response is not a JSON Web Key Set")
     found = []

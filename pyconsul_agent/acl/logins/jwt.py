@@ -11,7 +11,7 @@ from typing import Any
 
 from pyconsul_agent import patterns
 from pyconsul_agent.acl.logins.identity import Identity
-from pyconsul_agent.acl.logins.jws import json_object
+from pyconsul_agent.acl.logins.jws import parse_json_object
 from pyconsul_agent.structs.acl_logins import JWTConfig, JWTFields
 from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND
 from pyconsul_agent.wire.go.gotypes import quote
@@ -22,11 +22,13 @@ CLAIM_LEEWAY_S = 150
 """The default leeway used to derive a missing `exp` or `nbf` claim."""
 CLOCK_LEEWAY_S = 60
 """The default allowance for clock skew."""
-GOOGLE = "https://accounts.google.com"
+GOOGLE_ISSUER = "https://accounts.google.com"
 """Google's issuer URL. It is the only provider whose tokens may omit the scheme from the issuer."""
 _NUMBER = patterns.pattern(r"-?(0|[1-9][0-9]{0,18})(\.[0-9]+)?")
-FAILED = "square/go-jose/jwt: validation failed"
-ONE_SOURCE = "exactly one of 'JWTValidationPubKeys', 'JWKSURL', or 'OIDCDiscoveryURL' must be set for type \"jwt\""
+VALIDATION_FAILED = "square/go-jose/jwt: validation failed"
+KEY_SOURCE_ERROR = (
+    "exactly one of 'JWTValidationPubKeys', 'JWKSURL', or 'OIDCDiscoveryURL' must be set for type \"jwt\""
+)
 
 
 def decode_config(form: type[Any], given: Mapping[str, Any] | None) -> Any:
@@ -40,11 +42,11 @@ def decode_config(form: type[Any], given: Mapping[str, Any] | None) -> Any:
     return config
 
 
-def check(config: JWTConfig) -> None:
+def check_config(config: JWTConfig) -> None:
     """Validate the parts of the configuration that can be checked without loading keys. Raises ValueError."""
     sources = (config.oidc_discovery_url, config.jwt_validation_pub_keys, config.jwks_url)
     if sum(1 for source in sources if source) != 1:
-        raise ValueError(ONE_SOURCE)
+        raise ValueError(KEY_SOURCE_ERROR)
     if config.jwks_ca_cert and not config.jwks_url:
         raise ValueError("'JWKSCACert' should not be set unless 'JWKSURL' is set")
     if config.oidc_discovery_ca_cert and not config.oidc_discovery_url:
@@ -63,7 +65,7 @@ def check(config: JWTConfig) -> None:
 
 def parse_claims(payload: bytes, *, unique: bool = False) -> dict[str, Any]:
     """Parse a token's claims, rejecting duplicates if `unique` is set. Raises ValueError."""
-    claims = json_object(payload, unique=unique)
+    claims = parse_json_object(payload, unique=unique)
     if claims is None:
         raise ValueError("failed to unmarshal claims: they are not a JSON object")
     return claims
@@ -78,7 +80,7 @@ def check_claims(config: JWTConfig, claims: Mapping[str, Any], now_s: float) -> 
     audiences = _audiences(claims, may_be_null=is_discovered)
     problem: str | None
     if not _is_of_issuer(config, claims.get("iss")):
-        problem = f"{FAILED}, invalid issuer claim (iss)"
+        problem = f"{VALIDATION_FAILED}, invalid issuer claim (iss)"
     else:
         problem = _id_token_time_problem(claims, now_s) if is_discovered else _time_problem(config, claims, now_s)
     problem = problem or _audience_problem(config, audiences)
@@ -87,8 +89,8 @@ def check_claims(config: JWTConfig, claims: Mapping[str, Any], now_s: float) -> 
 
 
 def _is_of_issuer(config: JWTConfig, given: str | None) -> bool:
-    if config.oidc_discovery_url == GOOGLE and given == GOOGLE.removeprefix("https://"):
-        return config.bound_issuer in ("", GOOGLE, given)
+    if config.oidc_discovery_url == GOOGLE_ISSUER and given == GOOGLE_ISSUER.removeprefix("https://"):
+        return config.bound_issuer in ("", GOOGLE_ISSUER, given)
     # compat: Consul ignores BoundIssuer when OIDC discovery is used.
     return all(issuer in ("", given) for issuer in (config.bound_issuer, config.oidc_discovery_url))
 
@@ -105,9 +107,9 @@ def _time_problem(config: JWTConfig, claims: Mapping[str, Any], now_s: float) ->
     begins = begins or issued or ends - _leeway(config.not_before_leeway, CLAIM_LEEWAY_S)
     skew = _leeway(config.clock_skew_leeway, CLOCK_LEEWAY_S)
     if now_s + skew < begins:
-        return f"{FAILED}, token not valid yet (nbf)"
+        return f"{VALIDATION_FAILED}, token not valid yet (nbf)"
     if now_s - skew > ends:
-        return f"{FAILED}, token is expired (exp)"
+        return f"{VALIDATION_FAILED}, token is expired (exp)"
     if now_s + skew < issued:
         return "square/go-jose/jwt: validation field, token issued in the future (iat)"
     return None

@@ -19,7 +19,7 @@ NAME_ANNOTATION = "consul.hashicorp.com/service-name"
 """The annotation that overrides a service account's name in Consul."""
 
 
-def check(config: KubernetesConfig) -> None:
+def check_config(config: KubernetesConfig) -> None:
     """Raise ValueError if a required setting is missing or cannot be parsed."""
     for value, name in (
         (config.host, "Host"),

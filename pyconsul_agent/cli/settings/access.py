@@ -83,7 +83,7 @@ def _read_each(files: list[File], parse: Callable[[File, str], Document], into: 
 
 
 def _parse_policy(file: File, name: str) -> Document:
-    if not identities.POLICY_NAME.fullmatch(name):
+    if not identities.POLICY_NAME_PATTERN.fullmatch(name):
         raise ValueError("a policy name may only contain letters, digits, -, _ and one slash")
     return {"Name": name, "Rules": file.text()}
 
@@ -113,7 +113,7 @@ def _parse_policy_meta(file: File) -> Document:
 
 
 def _parse_role(file: File, name: str) -> Document:
-    if not identities.ROLE_NAME.fullmatch(name):
+    if not identities.ROLE_NAME_PATTERN.fullmatch(name):
         raise ValueError("a role name may only contain letters, digits, - and _")
     role = canonical_role({"name": name, **_parse_document(file)})
     if role["Name"] != name:

@@ -14,7 +14,7 @@ from typing import cast
 
 from pyconsul_agent.acl.access import enforce
 from pyconsul_agent.acl.authorizer import Authorizer
-from pyconsul_agent.acl.methods import METHODS, authorize_replacement
+from pyconsul_agent.acl.methods import ACCESS_BY_METHOD, authorize_replacement
 from pyconsul_agent.acl.visible import can_read_config_entry
 from pyconsul_agent.api.mesh import ConfigEntries
 from pyconsul_agent.cli.commands import config_entries
@@ -208,7 +208,7 @@ def _check_permissions(api: API, writes: Sequence[_EntryWrite], stored: dict[Ide
         entry = write.entry or decode_entry({"Kind": kind, "Name": name})
         method = CONFIG_ENTRY_APPLY if write.entry else CONFIG_ENTRY_DELETE
         try:
-            enforce(METHODS[method.name], authorizer, ConfigEntryRequest(entry=entry))
+            enforce(ACCESS_BY_METHOD[method.name], authorizer, ConfigEntryRequest(entry=entry))
             authorize_replacement(authorizer, entry, _parse_entry(known) if known else None)
         except PermissionDenied as error:
             target = f' on "{error.on!s}"' if error.on else ""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pyconsul_agent.acl.access import ANYONE
-from pyconsul_agent.acl.resolved import ACLS_OFF
+from pyconsul_agent.acl.resolved import ACLS_DISABLED_ERROR
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response
 from pyconsul_agent.interfaces.http.server.routes import Route
 
@@ -57,4 +57,4 @@ class ACLsOff:
 
     async def disabled(self, request: Request) -> Response:
         """Report that ACLs are disabled."""
-        raise HTTPError(401, ACLS_OFF)
+        raise HTTPError(401, ACLS_DISABLED_ERROR)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from typing import Any, Protocol
 
-from pyconsul_agent.acl.access import ANYONE, VALID, needs
+from pyconsul_agent.acl.access import ANY_VALID_TOKEN, ANYONE, needs
 from pyconsul_agent.acl.rules import READ
 from pyconsul_agent.agent.delegate import Delegate
 from pyconsul_agent.interfaces.http.agent_rights import on_node
@@ -76,7 +76,7 @@ class AgentEndpoints(Handlers):
             Route("/v1/agent/self", (("GET", self.self_),), read),
             Route("/v1/agent/version", (("GET", self.version),), ANYONE),
             Route("/v1/agent/host", (("GET", self.host),), needs("operator:read")),
-            Route("/v1/agent/members", (("GET", self.members),), VALID.with_endpoint_check("node:read")),
+            Route("/v1/agent/members", (("GET", self.members),), ANY_VALID_TOKEN.with_endpoint_check("node:read")),
             Route("/v1/agent/join/", (("PUT", self.join),), write),
             Route("/v1/agent/reload", (("PUT", self.reload),), write),
             Route("/v1/agent/leave", (("PUT", self.leave),), write),

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Container, Iterable, Mapping
 from typing import TypeVar
 
-from pyconsul_agent.acl.access import Access, needs_what
+from pyconsul_agent.acl.access import Access, needs_predicate
 from pyconsul_agent.acl.authorizer import Authorizer
 from pyconsul_agent.acl.denials import require_allowed
 from pyconsul_agent.acl.envoy_json import require_mesh_write
@@ -33,7 +33,7 @@ SERF_HEALTH = "serfhealth"
 def on_node(permission: str, node: str) -> Access:
     """Return an access rule that requires a permission, such as `agent:read`, on this agent's node."""
     question = permission.replace(":", "_")
-    return needs_what(
+    return needs_predicate(
         f"{permission} on this node", lambda authorizer, request: bool(getattr(authorizer, question)(node))
     )
 

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
-from pyconsul_agent.acl.access import VALID
+from pyconsul_agent.acl.access import ANY_VALID_TOKEN
 from pyconsul_agent.acl.authorizer import Authorizer
 from pyconsul_agent.acl.denials import require_allowed
 from pyconsul_agent.acl.resolved import UNRESTRICTED, TokenResolver, UnrestrictedResolver
@@ -82,13 +82,13 @@ class AgentServices(Handlers):
 
     def routes(self) -> list[Route]:
         service, check = (
-            VALID.with_endpoint_check("service:write"),
-            VALID.with_endpoint_check("service:write on the check's service, or node:write"),
+            ANY_VALID_TOKEN.with_endpoint_check("service:write"),
+            ANY_VALID_TOKEN.with_endpoint_check("service:write on the check's service, or node:write"),
         )
         node = on_node("node:write", self._defaults.node_name)
         seen, checks_seen = (
-            VALID.with_endpoint_check("service:read"),
-            VALID.with_endpoint_check("service:read or node:read"),
+            ANY_VALID_TOKEN.with_endpoint_check("service:read"),
+            ANY_VALID_TOKEN.with_endpoint_check("service:read or node:read"),
         )
         return [
             Route(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from pyconsul_agent.acl.access import VALID
+from pyconsul_agent.acl.access import ANY_VALID_TOKEN
 from pyconsul_agent.acl.denials import require_allowed
 from pyconsul_agent.acl.resolved import UNRESTRICTED
 from pyconsul_agent.agent.cache import Cache, CacheType
@@ -38,7 +38,7 @@ class Authorization:
         self._cache = cache
 
     def routes(self) -> list[Route]:
-        access = VALID.with_endpoint_check("service:write on the target")
+        access = ANY_VALID_TOKEN.with_endpoint_check("service:write on the target")
         return [Route("/v1/agent/connect/authorize", (("POST", self.authorize),), access)]
 
     async def authorize(self, request: Request) -> Response:

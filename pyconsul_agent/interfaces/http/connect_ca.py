@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable
 from typing import Protocol
 
-from pyconsul_agent.acl.access import ANYONE, VALID
+from pyconsul_agent.acl.access import ANY_VALID_TOKEN, ANYONE
 from pyconsul_agent.acl.denials import require_allowed
 from pyconsul_agent.agent.cache import CA_ROOTS, Cache, CacheResult
 from pyconsul_agent.agent.delegate import Caller
@@ -51,7 +51,7 @@ class CAEndpoints(CachingHandlers):
             Route("/v1/connect/ca/roots", (("GET", self.roots),), ANYONE, blocking=True),
             Route("/v1/connect/ca/configuration", configuration, checked_by_servers("operator:write")),
             Route("/v1/agent/connect/ca/roots", (("GET", self.agent_roots),), ANYONE, blocking=True),
-            Route(LEAF, (("GET", self.leaf),), VALID.with_endpoint_check("service:write"), blocking=True),
+            Route(LEAF, (("GET", self.leaf),), ANY_VALID_TOKEN.with_endpoint_check("service:write"), blocking=True),
         ]
 
     async def roots(self, request: Request) -> Response:

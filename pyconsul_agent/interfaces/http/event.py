@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 
-from pyconsul_agent.acl.access import DENIED, VALID
+from pyconsul_agent.acl.access import ANY_VALID_TOKEN, DENIED_MESSAGE
 from pyconsul_agent.acl.authorizer import Authorizer
 from pyconsul_agent.acl.rules import READ
 from pyconsul_agent.agent.delegate import Caller
@@ -40,7 +40,12 @@ class EventEndpoints(ServerHandlers):
     def routes(self) -> list[Route]:
         return [
             Route(FIRE, (("PUT", self.fire),), checked_by_servers("event:write"), decodes_body=False),
-            Route("/v1/event/list", (("GET", self.list),), VALID.with_endpoint_check("event:read"), blocking=True),
+            Route(
+                "/v1/event/list",
+                (("GET", self.list),),
+                ANY_VALID_TOKEN.with_endpoint_check("event:read"),
+                blocking=True,
+            ),
         ]
 
     async def fire(self, request: Request) -> Response:
@@ -64,7 +69,7 @@ class EventEndpoints(ServerHandlers):
             # compat: a denial always has the bare error text, wherever it came from. An unknown token is not treated as
             # a denial here.
             denied = isinstance(error, Forbidden)
-            raise HTTPError(403 if denied else 500, DENIED if denied else str(error)) from None
+            raise HTTPError(403 if denied else 500, DENIED_MESSAGE if denied else str(error)) from None
         return self._json(event_json(event), request)
 
     async def list(self, request: Request) -> Response:

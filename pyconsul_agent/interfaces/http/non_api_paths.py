@@ -8,7 +8,7 @@ from __future__ import annotations
 from urllib.parse import quote
 
 from pyconsul_agent.acl.access import needs
-from pyconsul_agent.acl.resolved import ACLS_OFF
+from pyconsul_agent.acl.resolved import ACLS_DISABLED_ERROR
 from pyconsul_agent.interfaces.http.profiles import Profiles
 from pyconsul_agent.interfaces.http.server.gate import ACLGate
 from pyconsul_agent.interfaces.http.server.message import TEXT, Request, Response, text_response
@@ -78,7 +78,9 @@ class NonAPIPaths:
     async def _serve_debug(self, request: Request) -> Response:
         if self._profiles is None:
             response = (
-                Response(404) if self._presented_version.disabled_profiles_404 else text_response(ACLS_OFF, status=401)
+                Response(404)
+                if self._presented_version.disabled_profiles_404
+                else text_response(ACLS_DISABLED_ERROR, status=401)
             )
         elif self._acl_gate is not None and not await self._acl_gate.admits(PROFILES, request):
             response = Response(403)

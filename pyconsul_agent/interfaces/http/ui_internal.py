@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import TypeVar
 
-from pyconsul_agent.acl.access import ANYONE, VALID
+from pyconsul_agent.acl.access import ANY_VALID_TOKEN, ANYONE
 from pyconsul_agent.agent.delegate import Delegate
 from pyconsul_agent.env.pacing import run_paced
 from pyconsul_agent.env.timeouts import timeout
@@ -81,7 +81,7 @@ class InternalUI(ServerHandlers):
             get("gateway-intentions/", self.gateway_intentions, "intention:read"),
             get("service-topology/", self.service_topology, "service:read"),
             Route(PREFIX + "catalog-overview", (("GET", self.catalog_overview),), checked_by_servers("operator:read")),
-            Route(PREFIX + "health-summary", (("GET", self.health_summary),), VALID, blocking=True),
+            Route(PREFIX + "health-summary", (("GET", self.health_summary),), ANY_VALID_TOKEN, blocking=True),
             Route(PREFIX + "leader-history", (("GET", self.leader_history),), checked_by_servers("operator:read")),
             Route(PREFIX + "metrics-proxy/", (("GET", self.metrics_proxy),), ANYONE),
         ]

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Protocol
 
-from pyconsul_agent.acl.access import VALID, Access, needs
+from pyconsul_agent.acl.access import ANY_VALID_TOKEN, Access, needs
 from pyconsul_agent.agent.delegate import Delegate
 from pyconsul_agent.errors import RPCError, UnknownMember
 from pyconsul_agent.interfaces.ipc.gate import Peer
@@ -89,7 +89,7 @@ class Handlers:
         self._delegate = delegate
         self._actions = actions
         self._datacenter = datacenter
-        members = VALID.with_endpoint_check("node:read on each member")
+        members = ANY_VALID_TOKEN.with_endpoint_check("node:read on each member")
         self.table: dict[str, Command] = {
             "members-lan": Command(self._members_lan, members, empty=Members(members=())),
             "members-wan": Command(self._members_wan, members, empty=Members(members=())),

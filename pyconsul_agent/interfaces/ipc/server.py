@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from pyconsul_agent.acl.access import Access
-from pyconsul_agent.acl.authorizer import MANAGE
+from pyconsul_agent.acl.authorizer import MANAGE_ALL
 from pyconsul_agent.acl.resolved import PermissionRevoked
 from pyconsul_agent.env.base import Listener, Net, peer_address, stream_protocol
 from pyconsul_agent.env.log import Log
@@ -274,7 +274,9 @@ class Session:
     async def _authorize(self, access: Access) -> Peer:
         """Authorize the current request and return its sender. Raises RPCError if it is denied."""
         gate, header = self._server_state.gate, self._header
-        return Peer(header.token, MANAGE) if gate is None else await gate.admit(header.command, access, header.token)
+        return (
+            Peer(header.token, MANAGE_ALL) if gate is None else await gate.admit(header.command, access, header.token)
+        )
 
     def _handshake(self, body: Handshake) -> CommandResult:
         if body.version != VERSION:

@@ -13,10 +13,10 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from pyconsul_agent.acl.access import Access, Filter, enforce
-from pyconsul_agent.acl.authorizer import MANAGE, Authorizer
+from pyconsul_agent.acl.authorizer import MANAGE_ALL, Authorizer
 from pyconsul_agent.acl.denials import explain_denial
 from pyconsul_agent.acl.large_requests import may_send_call
-from pyconsul_agent.acl.methods import KEY_LIST_POLICY, METHODS
+from pyconsul_agent.acl.methods import ACCESS_BY_METHOD, KEY_LIST_POLICY
 from pyconsul_agent.acl.resolved import ResolvedToken, TokenResolver
 from pyconsul_agent.env.pacing import run_paced
 from pyconsul_agent.errors import PermissionDenied, RPCError, TokenNotFound
@@ -49,7 +49,7 @@ class Guard:
         key_list_policy: bool = False,
         tells_filtered: bool = False,
         names_permissions: bool = False,
-        methods: Mapping[str, Access] = METHODS,
+        methods: Mapping[str, Access] = ACCESS_BY_METHOD,
         is_local: Callable[[str], bool] = lambda secret: False,
         basis: Callable[[str], RightsBasis] = empty_basis,
     ) -> None:
@@ -114,7 +114,7 @@ class Guard:
             filtered = False
             is_of_peer = method.reads_peers and request.peer_name  # peer queries have already been filtered
             if hide is not None and not is_of_peer:
-                is_large = rights is not MANAGE and count_rows(reply) > LARGE_ROW_COUNT
+                is_large = rights is not MANAGE_ALL and count_rows(reply) > LARGE_ROW_COUNT
                 reply, filtered = (
                     await run_paced(_filter_in_slices(hide, reply, rights)) if is_large else hide(reply, rights)
                 )

@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable
 from hmac import compare_digest
 from typing import NamedTuple, TypeVar
 
-from pyconsul_agent.acl.authorizer import MANAGE
+from pyconsul_agent.acl.authorizer import MANAGE_ALL
 from pyconsul_agent.acl.own_tokens import OwnTokens
 from pyconsul_agent.acl.policies import (
     NEVER_NS,
@@ -205,7 +205,7 @@ class ServerTokens:
         if self._agent_tokens.is_recovery(secret):
             return self._recovery_token
         if self._is_server_token(secret):
-            return ResolvedToken(MANAGE, alias=SERVER_TOKEN.prefix)
+            return ResolvedToken(MANAGE_ALL, alias=SERVER_TOKEN.prefix)
         token = self._stored_token(secret)
         if token is None:
             if self._stores_tokens and self._store.tables.acl_tokens.get(exact_key(ANONYMOUS)) is not None:

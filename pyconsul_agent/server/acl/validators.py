@@ -75,7 +75,7 @@ class JWTValidator:
 
     def __init__(self, config: JWTConfig, web: HTTPClient, clock: Clock) -> None:
         """Check the configuration and parse its keys. Raises ValueError."""
-        jwt.check(config)
+        jwt.check_config(config)
         self._config = config
         self._clock = clock
         self._keys: list[jws.Key] = []
@@ -199,7 +199,7 @@ class KubernetesValidator:
 
     def __init__(self, config: KubernetesConfig, web: HTTPClient) -> None:
         """Check the configuration. Raises ValueError."""
-        kubernetes.check(config)
+        kubernetes.check_config(config)
         self._config = config
         self._web = web
         self.blank = kubernetes.identity(KubernetesFields().service_account)

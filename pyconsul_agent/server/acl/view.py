@@ -11,7 +11,7 @@ from functools import cached_property, lru_cache
 from typing import Any, Generic, TypeVar, cast
 
 from pyconsul_agent.acl import visible
-from pyconsul_agent.acl.authorizer import MANAGE, Authorizer
+from pyconsul_agent.acl.authorizer import MANAGE_ALL, Authorizer
 from pyconsul_agent.acl.rules import READ
 from pyconsul_agent.record import set_frozen_fields
 from pyconsul_agent.state.config_entry import entry_key
@@ -268,7 +268,7 @@ class _StoreView:
 
 def filtered_store(store: Store, rights: Authorizer, form: type[View] = View) -> Store:
     """Return the current store as seen with these permissions."""
-    return store if rights is MANAGE else cast(Store, _StoreView(store, form(store.tables, rights)))
+    return store if rights is MANAGE_ALL else cast(Store, _StoreView(store, form(store.tables, rights)))
 
 
 @lru_cache(maxsize=AUTHORIZERS_MAX)
@@ -340,7 +340,7 @@ def on_frozen_view(
     that were imported from that cluster peer.
     """
     if peer:
-        query, rights = _on_imported_rows(peer, rights, query), MANAGE
+        query, rights = _on_imported_rows(peer, rights, query), MANAGE_ALL
 
     def steps(source: Store, watch: WatchSet) -> Steps[ReplyT]:
         view = filtered_store(source, rights, form)

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from typing import TYPE_CHECKING
 
-from pyconsul_agent.acl.authorizer import MANAGE, Authorizer
+from pyconsul_agent.acl.authorizer import MANAGE_ALL, Authorizer
 from pyconsul_agent.acl.resolved import ResolvedToken
 from pyconsul_agent.capabilities import (
     Capability,
@@ -321,7 +321,7 @@ class History(RPCService):
         journal, reader = self._journal_and_reader
         if reason := self._not_of_this_log(journal, asked):
             return reason
-        selection, after, rest = self._selection(journal, asked, MANAGE), asked.after, b""
+        selection, after, rest = self._selection(journal, asked, MANAGE_ALL), asked.after, b""
         while (rest or after < through) and not plan.refusal:
             page = Page(replace(asked, rest=rest), selection)
             if not await reader.forward(page, after - bool(rest), after if rest else through):

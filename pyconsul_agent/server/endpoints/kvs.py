@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from pyconsul_agent.acl.authorizer import MANAGE
+from pyconsul_agent.acl.authorizer import MANAGE_ALL
 from pyconsul_agent.acl.resolved import ResolvedToken
 from pyconsul_agent.acl.rules import READ
 from pyconsul_agent.errors import RPCError
@@ -135,4 +135,4 @@ class KeyValues(StoreService):
                 return KeyPage(index=store.index(kv.KVS, kv.TOMBSTONES))
             return (yield from kv.page(store, watch, request, rights.key_read))
 
-        return self._blocking.run(request, on_frozen_view(self._store, MANAGE, query))
+        return self._blocking.run(request, on_frozen_view(self._store, MANAGE_ALL, query))

@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
 from types import SimpleNamespace
 
-from pyconsul_agent.acl.authorizer import MANAGE
+from pyconsul_agent.acl.authorizer import MANAGE_ALL
 from pyconsul_agent.server.blocking import BlockingQueries
 from pyconsul_agent.server.consistency import Consistency, LeaderWait
 from pyconsul_agent.server.feeds import Feeds
@@ -99,7 +99,7 @@ async def feeds(state: State, size: int) -> Costs:
     with contextlib.ExitStack() as stack:
         for number in range(size):
             topic = Topic.SERVICE_HEALTH_CONNECT if number % 2 else Topic.SERVICE_HEALTH
-            _, reader = stack.enter_context(state.feeds.read(topic, f"s{size - number}", MANAGE))
+            _, reader = stack.enter_context(state.feeds.read(topic, f"s{size - number}", MANAGE_ALL))
         lines = await state.lines(instance("n0", "s1", proxy=topic is Topic.SERVICE_HEALTH_CONNECT))
         assert reader.take()
     return {"lines to change one": lines}
@@ -108,7 +108,7 @@ async def feeds(state: State, size: int) -> Costs:
 async def instances(state: State, size: int) -> Costs:
     for number in range(size):
         state.register(instance(f"n{number}", "web"))
-    with state.feeds.read(Topic.SERVICE_HEALTH, "web", MANAGE) as (_, reader):
+    with state.feeds.read(Topic.SERVICE_HEALTH, "web", MANAGE_ALL) as (_, reader):
         return {
             "lines to fail a check": await state.lines(instance("n0", "web", status="critical")),
             "bytes of that event": len(b"".join(reader.take())),

@@ -16,7 +16,7 @@ from string import Template
 import pytest
 
 from conformance.acl.matrix import FOLDER, GOSSIP_KEY, NOBODY, Replay
-from pyconsul_agent.acl.methods import METHODS
+from pyconsul_agent.acl.methods import ACCESS_BY_METHOD
 from pyconsul_agent.errors import PermissionDenied, RPCError
 from pyconsul_agent.record import fields, is_record
 from pyconsul_agent.structs import methods
@@ -272,7 +272,7 @@ def test_large_anonymous_rpc_is_rejected_before_decoding(size):
     async def scenario(site):
         walk = await Walk.start(site)
         for method in walk.methods():
-            assert METHODS[method.name].free_bytes < len(body) <= size
+            assert ACCESS_BY_METHOD[method.name].free_bytes < len(body) <= size
             assert isinstance(await walk.call(method.name, body), PermissionDenied), method.name
             assert not await excess(partial(walk.call, method.name, body), LARGE_STEPS_MAX), method.name
         assert walk.wrote == set()

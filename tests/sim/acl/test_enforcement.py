@@ -7,7 +7,7 @@ import pytest
 
 from conformance.dns.replies import packet
 from pyconsul_agent.acl.access import Access
-from pyconsul_agent.acl.methods import METHODS
+from pyconsul_agent.acl.methods import ACCESS_BY_METHOD
 from pyconsul_agent.acl.resolved import UnrestrictedResolver
 from pyconsul_agent.agent.events import REMOTE_EXEC, Event
 from pyconsul_agent.env.base import open_stream
@@ -54,7 +54,7 @@ def test_endpoints_declare_access_and_only_listed_accept_unknown_token():
                     served.add(line)
         assert served == OPEN_ROUTES
         endpoints = api.node.server._dispatcher._endpoints
-        assert {name for name in endpoints if not METHODS[name].uses_token} == OPEN_METHODS
+        assert {name for name in endpoints if not ACCESS_BY_METHOD[name].uses_token} == OPEN_METHODS
         for name in sorted(endpoints.keys() - OPEN_METHODS):
             with pytest.raises(TokenNotFound):
                 await endpoints[name].run(endpoints[name].method.request(token="unknown"))

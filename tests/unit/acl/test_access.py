@@ -2,10 +2,10 @@
 
 import pytest
 
-from pyconsul_agent.acl.access import ANYONE, VALID, enforce, needs
-from pyconsul_agent.acl.authorizer import MANAGE, authorizer
+from pyconsul_agent.acl.access import ANY_VALID_TOKEN, ANYONE, enforce, needs
+from pyconsul_agent.acl.authorizer import MANAGE_ALL, authorizer
 from pyconsul_agent.acl.filters import FILTERS, filter_reply
-from pyconsul_agent.acl.methods import KEY_LIST_POLICY, METHODS
+from pyconsul_agent.acl.methods import ACCESS_BY_METHOD, KEY_LIST_POLICY
 from pyconsul_agent.acl.rules import parse_rules
 from pyconsul_agent.errors import PermissionDenied
 from pyconsul_agent.structs import methods
@@ -21,13 +21,13 @@ WRITER = authorizer(
 
 
 def test_every_method_declares_its_access():
-    assert sorted(KNOWN.keys() - METHODS.keys()) == []
+    assert sorted(KNOWN.keys() - ACCESS_BY_METHOD.keys()) == []
 
 
 def test_filtered_methods_have_filters():
     without = [
         name
-        for name, access in {**METHODS, **KEY_LIST_POLICY}.items()
+        for name, access in {**ACCESS_BY_METHOD, **KEY_LIST_POLICY}.items()
         if access.filter is filter_reply and name in KNOWN and KNOWN[name].reply not in FILTERS
     ]
     assert without == []
@@ -36,10 +36,10 @@ def test_filtered_methods_have_filters():
 def test_declarations_resolve_fields_of_real_requests():
     """A path that a request does not have would only show when somebody calls."""
     asked = 0
-    for name, access in METHODS.items():
+    for name, access in ACCESS_BY_METHOD.items():
         if name in KNOWN and access.allows is not None:
             request = KNOWN[name].request()
-            assert access.allows(MANAGE, request) is True, name
+            assert access.allows(MANAGE_ALL, request) is True, name
             asked += 1
     assert asked > 25
 
@@ -56,16 +56,16 @@ def test_invalid_declarations_fail_early():
 def test_denied_caller_gets_declared_response():
     request = DCSpecificRequest()
     assert enforce(ANYONE, NOBODY, request)
-    assert enforce(VALID, NOBODY, request)
+    assert enforce(ANY_VALID_TOKEN, NOBODY, request)
     with pytest.raises(PermissionDenied, match=r"^Permission denied$"):
-        enforce(METHODS["Operator.RaftGetConfiguration"], NOBODY, request)
+        enforce(ACCESS_BY_METHOD["Operator.RaftGetConfiguration"], NOBODY, request)
     with pytest.raises(PermissionDenied, match=r"^Permission denied: Missing operator:read permissions$"):
-        enforce(METHODS["Operator.AutopilotState"], NOBODY, request)
+        enforce(ACCESS_BY_METHOD["Operator.AutopilotState"], NOBODY, request)
 
 
 def test_tree_delete_requires_write_on_whole_prefix():
     def may(op, key):
-        return METHODS["KVS.Apply"].allows(WRITER, KVSRequest(op=op, dir_ent=DirEntry(key=key)))
+        return ACCESS_BY_METHOD["KVS.Apply"].allows(WRITER, KVSRequest(op=op, dir_ent=DirEntry(key=key)))
 
     assert may("set", b"a/y")
     assert may("delete-tree", b"a/y")
@@ -74,15 +74,15 @@ def test_tree_delete_requires_write_on_whole_prefix():
 
 
 def test_hidden_service_has_empty_proxy_list():
-    access = METHODS["Health.ServiceNodes"]
+    access = ACCESS_BY_METHOD["Health.ServiceNodes"]
     assert enforce(access, NOBODY, ServiceSpecificRequest(service_name="web"))
     assert not enforce(access, NOBODY, ServiceSpecificRequest(service_name="web", connect=True))
-    assert enforce(access, MANAGE, ServiceSpecificRequest(service_name="web", ingress=True))
+    assert enforce(access, MANAGE_ALL, ServiceSpecificRequest(service_name="web", ingress=True))
 
 
 def test_key_listing_can_require_list_permission():
     reader = authorizer([parse_rules('key_prefix "a/" { policy = "read" }')], default_allow=False)
-    assert enforce(METHODS["KVS.List"], reader, KeyRequest(key=b"a/"))
+    assert enforce(ACCESS_BY_METHOD["KVS.List"], reader, KeyRequest(key=b"a/"))
     with pytest.raises(PermissionDenied):
         enforce(KEY_LIST_POLICY["KVS.List"], reader, KeyRequest(key=b"a/"))
 
@@ -93,7 +93,7 @@ def test_intention_match_requires_service_read():
     def may(*names):
         entries = tuple(IntentionMatchEntry(name=name) for name in names)
         request = IntentionQueryRequest(match=IntentionQueryMatch(type="source", entries=entries))
-        return METHODS["Intention.Match"].allows(reader, request)
+        return ACCESS_BY_METHOD["Intention.Match"].allows(reader, request)
 
     assert may("web")
     assert not may("web", "db")

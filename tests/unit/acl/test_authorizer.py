@@ -7,10 +7,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from pyconsul_agent.acl.access import evaluate_permission
-from pyconsul_agent.acl.authorizer import MANAGE, authorizer
+from pyconsul_agent.acl.authorizer import MANAGE_ALL, authorizer
 from pyconsul_agent.acl.policies import NEVER_NS, AuthorizerCache, PolicyText, effective_policies, expires_ns
 from pyconsul_agent.acl.rules import LEVELS, parse_rules
-from pyconsul_agent.acl.templates import TEMPLATES, agent_recovery, render, service_identity
+from pyconsul_agent.acl.templates import TEMPLATES, agent_recovery_rules, render, service_identity_rules
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.structs.acl import (
     ACLNodeIdentity,
@@ -167,8 +167,8 @@ def test_management_grants_more_than_default_allow():
     assert open_to_all.operator_write()
     assert open_to_all.key_write_prefix(b"")
     assert not open_to_all.acl_read()
-    assert MANAGE.acl_write()
-    assert MANAGE.service_read_all()
+    assert MANAGE_ALL.acl_write()
+    assert MANAGE_ALL.service_read_all()
 
 
 def test_wildcard_check_covers_nonexistent_names():
@@ -186,7 +186,7 @@ def test_mesh_and_peering_default_to_operator_rule():
 
 
 def test_recovery_token_grants_only_local_agent():
-    found = authorizer([parse_rules(agent_recovery('n"1'))], default_allow=False)
+    found = authorizer([parse_rules(agent_recovery_rules('n"1'))], default_allow=False)
     assert found.agent_write('n"1')
     assert found.node_read("other")
     assert not found.agent_read("other")
@@ -197,7 +197,7 @@ def test_recovery_token_grants_only_local_agent():
 
 def test_name_cannot_inject_rules():
     name = 'a" { policy = "write" } operator = "write" node "${b'
-    found = authorizer([parse_rules(service_identity(name))], default_allow=False)
+    found = authorizer([parse_rules(service_identity_rules(name))], default_allow=False)
     assert found.service_write(name)
     assert found.service_write(f"{name}-sidecar-proxy")
     assert not found.operator_read()
@@ -225,7 +225,7 @@ def test_policies_apply_only_in_their_datacenters():
         service_identities=(ACLServiceIdentity(service_name="web", datacenters=("dc1",)),),
     )
     found = effective_policies(token, role={"role": role}.get, policy=policies.get, datacenter="dc1")
-    assert found == [PolicyText("a"), PolicyText(service_identity("web")), PolicyText("c")]
+    assert found == [PolicyText("a"), PolicyText(service_identity_rules("web")), PolicyText("c")]
 
 
 def test_legacy_tokens_keep_their_rules():

@@ -2,7 +2,7 @@
 
 import pytest
 
-from pyconsul_agent.acl.authorizer import MANAGE, authorizer
+from pyconsul_agent.acl.authorizer import MANAGE_ALL, authorizer
 from pyconsul_agent.acl.filters import HIDDEN, filter_reply
 from pyconsul_agent.acl.rules import parse_rules
 from pyconsul_agent.structs.acl import ACLToken, ACLTokenListStub
@@ -228,7 +228,7 @@ CASES = [
 def test_unreadable_rows_are_filtered(reply, seen):
     assert filter_reply(reply, CALLER) == (seen, True)
     assert filter_reply(seen, CALLER)[1] is False, "what is left can all be seen"
-    assert filter_reply(reply, MANAGE) == (reply, False)
+    assert filter_reply(reply, MANAGE_ALL) == (reply, False)
 
 
 SECRETS = [
@@ -255,4 +255,4 @@ SECRETS = [
 def test_secrets_require_acl_write(reply, seen):
     reader = authorizer([parse_rules('acl = "read"')], default_allow=True)
     assert filter_reply(reply, reader) == (seen, False)
-    assert filter_reply(reply, MANAGE) == (reply, False)
+    assert filter_reply(reply, MANAGE_ALL) == (reply, False)

@@ -3,7 +3,7 @@
 import pytest
 
 from pyconsul_agent.acl.review import WARNINGS_MAX, lint_policy
-from pyconsul_agent.acl.templates import node_identity, service_identity
+from pyconsul_agent.acl.templates import node_identity_rules, service_identity_rules
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.server.endpoints.acl import policies
 from pyconsul_agent.structs.acl_builtin import MANAGEMENT_POLICY, READ_ONLY_POLICY
@@ -56,7 +56,13 @@ def test_misleading_rules_produce_warnings(text, warning):
 
 
 def test_ordinary_policies_have_no_warnings():
-    texts = (MANAGEMENT_POLICY.rules, READ_ONLY_POLICY.rules, service_identity("web"), node_identity("n"), "")
+    texts = (
+        MANAGEMENT_POLICY.rules,
+        READ_ONLY_POLICY.rules,
+        service_identity_rules("web"),
+        node_identity_rules("n"),
+        "",
+    )
     repeated = 'acl = "read"\nacl = "read"\n' + rule("key", "a", "read") * 2
     assert [lint_policy(text) for text in (*texts, repeated)] == [[]] * 6
 

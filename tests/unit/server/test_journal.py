@@ -9,7 +9,7 @@ from pathlib import Path
 import msgpack
 import pytest
 
-from pyconsul_agent.acl.authorizer import MANAGE, Authorizer
+from pyconsul_agent.acl.authorizer import MANAGE_ALL, Authorizer
 from pyconsul_agent.acl.rules import Rule, Rules
 from pyconsul_agent.env.real import RealFiles
 from pyconsul_agent.fsm.machine import StateMachine
@@ -83,7 +83,7 @@ class Server:
             self.machine.apply(replace(entry, extensions=single_chunk_extensions(actor)) if actor else entry)
             self.index = index
 
-    async def read(self, after=0, rights=MANAGE, **more):
+    async def read(self, after=0, rights=MANAGE_ALL, **more):
         """None if changes are gone."""
         request = ChangesRequest(**{"limit": 10_000, **more})
         page, reader = (

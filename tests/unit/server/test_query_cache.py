@@ -2,7 +2,7 @@
 
 import pytest
 
-from pyconsul_agent.acl.authorizer import MANAGE, authorizer
+from pyconsul_agent.acl.authorizer import MANAGE_ALL, authorizer
 from pyconsul_agent.acl.rules import parse_rules
 from pyconsul_agent.server.acl.view import VisibleRows
 from pyconsul_agent.server.query_cache import QueryCache
@@ -26,10 +26,10 @@ class Tree:
         index, rows = yield from kv.list_prefix(store, watch, b"app/")
         return IndexedDirEntries(index=index, entries=tuple(rows))
 
-    def start(self, rights=MANAGE):
+    def start(self, rights=MANAGE_ALL):
         return self.cache.wrap(KVS_LIST, KeyRequest(key=b"app/"), rights, self._query)(WatchSet())
 
-    def read(self, rights=MANAGE):
+    def read(self, rights=MANAGE_ALL):
         reply = self.start(rights)
         return reply if isinstance(reply, QueryMeta) else run_steps(reply)
 
@@ -62,7 +62,7 @@ async def test_unrelated_write_and_unrelated_deny_rule_keep_the_reply(tree):
 
 async def test_filtered_reply_is_cached_only_for_its_own_permissions(tree):
     limited = denying("app/0")
-    replies = [tree.read(rights) for rights in (limited, MANAGE) * 2]
+    replies = [tree.read(rights) for rights in (limited, MANAGE_ALL) * 2]
     assert [(len(reply.entries), reply.results_filtered_by_acls) for reply in replies] == [(1, True), (2, False)] * 2
     assert tree.runs == 1
 
@@ -86,7 +86,7 @@ async def test_result_without_hidden_rows_is_not_shared_with_a_caller_who_sees_t
 
     tree.store.tables.nodes.put(b"n1", Node(node="n1", id="ab"))
     limited = authorizer([parse_rules(rules)], default_allow=False)
-    callers = (limited, limited, limited, MANAGE, limited)
+    callers = (limited, limited, limited, MANAGE_ALL, limited)
     replies = [tree.cache.wrap(KVS_LIST, KeyRequest(), rights, query)(WatchSet()) for rights in callers]
     assert [reply.index for reply in replies] == [0, 0, 0, 1, 0]
 

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from pyconsul_agent.acl.authorizer import MANAGE, authorizer
+from pyconsul_agent.acl.authorizer import MANAGE_ALL, authorizer
 from pyconsul_agent.acl.filters import filter_reply
 from pyconsul_agent.acl.policies import AuthorizerCache, PolicyText
 from pyconsul_agent.acl.resolved import UNRESTRICTED
@@ -65,7 +65,7 @@ def listing(store, index=0):
     )
     (run,) = (endpoint.run for endpoint in endpoints.endpoints() if endpoint.method.name == "KVS.List")
     request = KeyRequest(key=b"k/", min_query_index=index)
-    return asyncio.ensure_future(run(request, caller=SimpleNamespace(authorizer=MANAGE)))
+    return asyncio.ensure_future(run(request, caller=SimpleNamespace(authorizer=MANAGE_ALL)))
 
 
 async def test_large_read_yields_and_is_snapshot_isolated():

@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from conformance.vectors.check_rpc_subscribe import PREFACE, commit, copy_of
-from pyconsul_agent.acl.authorizer import MANAGE
+from pyconsul_agent.acl.authorizer import MANAGE_ALL
 from pyconsul_agent.errors import NoPathToDatacenter
 from pyconsul_agent.runtime.rpc import grpc_server, http2
 from pyconsul_agent.runtime.rpc.server import RPCServer
@@ -330,7 +330,7 @@ def test_lagging_subscriber_is_reset_and_freed():
         store, feeds = Store(), None
         feeds = Feeds(store)
         commit(store, [(1, register("web"))])
-        with feeds.read(HEALTH, "web", MANAGE) as (feed, reader):
+        with feeds.read(HEALTH, "web", MANAGE_ALL) as (feed, reader):
             for index in range(EVENTS_MAX):
                 commit(store, [(index + 2, register("web", port=index + 1))])
                 await asyncio.sleep(0)
@@ -352,7 +352,7 @@ def test_buffered_bytes_are_bounded(monkeypatch):
         monkeypatch.setattr(feed_module, "ALL_BYTES_MAX", 3000)
         store = Store()
         feeds = Feeds(store)
-        with feeds.read(HEALTH, "web", MANAGE) as (feed, _):
+        with feeds.read(HEALTH, "web", MANAGE_ALL) as (feed, _):
             for index in range(1, 60):
                 commit(store, [(index, register("web", port=index))])
                 await asyncio.sleep(0)
@@ -368,14 +368,14 @@ def test_feeds_are_bounded_and_idle_ones_make_room(monkeypatch):
         monkeypatch.setattr(feed_module, "FEEDS_MAX", 2)
         store = Store()
         feeds = Feeds(store)
-        with feeds.read(HEALTH, "a", MANAGE):
+        with feeds.read(HEALTH, "a", MANAGE_ALL):
             with (
-                feeds.read(HEALTH, "b", MANAGE),
+                feeds.read(HEALTH, "b", MANAGE_ALL),
                 pytest.raises(feed_module.TooManyFeeds),
-                feeds.read(HEALTH, "c", MANAGE),
+                feeds.read(HEALTH, "c", MANAGE_ALL),
             ):
                 pass
-            with feeds.read(HEALTH, "c", MANAGE):
+            with feeds.read(HEALTH, "c", MANAGE_ALL):
                 assert len(feeds) == 2
         await asyncio.sleep(IDLE_S + 1)
         assert len(feeds) == len(store.watchers) == 0

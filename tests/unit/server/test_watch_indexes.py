@@ -5,7 +5,7 @@ from unittest.mock import AsyncMock, MagicMock, patch
 
 import pytest
 
-from pyconsul_agent.acl.authorizer import MANAGE
+from pyconsul_agent.acl.authorizer import MANAGE_ALL
 from pyconsul_agent.acl.policies import AuthorizerCache, PolicyText
 from pyconsul_agent.acl.resolved import ResolvedToken
 from pyconsul_agent.acl.settings import ACLSettings
@@ -211,7 +211,7 @@ class Server:
         duty = AsyncMock()
         monkeypatch.setattr(methods, "ConnectSwitch", lambda *parts: MagicMock(ca=lambda: duty))
         access = build_access_control(core, MagicMock(), MagicMock(), ACLSettings())
-        access.tokens.resolve = AsyncMock(return_value=ResolvedToken(MANAGE))
+        access.tokens.resolve = AsyncMock(return_value=ResolvedToken(MANAGE_ALL))
         offered = methods.build_endpoints(core, *[MagicMock() for _ in range(6)], access)
         self.endpoints = {each.method.name: each for each in offered.endpoints}
         self.apply(CommandType.CONNECT_CA, {"Op": "set-config", "Config": {"ClusterID": IDS[0]}})
@@ -274,7 +274,7 @@ def test_every_read_is_watched_here_or_named_as_an_exception(monkeypatch):
 @pytest.mark.parametrize("seed", range(SEEDS))
 @pytest.mark.parametrize("walk", WALKS)
 async def test_changed_response_wakes_watcher_with_higher_index(walk, seed, monkeypatch):
-    presented, rights = [(LATER, MANAGE), (REFERENCE, MANAGE), (LATER, LIMITED)][seed % 3]
+    presented, rights = [(LATER, MANAGE_ALL), (REFERENCE, MANAGE_ALL), (LATER, LIMITED)][seed % 3]
     server, (reads, families) = Server(monkeypatch, presented), WALKS[walk]
     watchers = [Watcher(server, name, fields, rights) for name, asked in reads.items() for fields in asked]
     writes, commits, wrong = Writes(seed, server.store), [], {}
@@ -299,7 +299,7 @@ async def test_changed_response_wakes_watcher_with_higher_index(walk, seed, monk
 @pytest.mark.parametrize("seed", range(SEEDS))
 @pytest.mark.parametrize("connect", [False, True])
 async def test_subscriber_gets_every_change_with_higher_index(connect, seed, monkeypatch):
-    rights = LIMITED if seed % 2 else MANAGE
+    rights = LIMITED if seed % 2 else MANAGE_ALL
     server, request = Server(monkeypatch, LATER), ServiceSpecificRequest(service_name="web", connect=connect)
 
     def subscribed():

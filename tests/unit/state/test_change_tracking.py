@@ -5,7 +5,7 @@ from functools import partial
 
 import pytest
 
-from pyconsul_agent.acl.authorizer import MANAGE
+from pyconsul_agent.acl.authorizer import MANAGE_ALL
 from pyconsul_agent.server import feeds
 from pyconsul_agent.server.feeds import Feed, Reader
 from pyconsul_agent.state import catalog, health, registration
@@ -74,7 +74,7 @@ class WholeFeed(Feed):
 @pytest.mark.parametrize("topic", [Topic.SERVICE_HEALTH, Topic.SERVICE_HEALTH_CONNECT])
 async def test_incremental_feed_matches_full_read(topic, seed):
     store, draw = Store(), random.Random(seed)
-    feed, whole = (kind(store, topic, "web", MANAGE, lambda: 1 << 20) for kind in (Feed, WholeFeed))
+    feed, whole = (kind(store, topic, "web", MANAGE_ALL, lambda: 1 << 20) for kind in (Feed, WholeFeed))
     reader, whole_reader = Reader(feed), Reader(whole)
     for index in range(1, STEPS):
         change(store, index, draw)
@@ -99,7 +99,7 @@ async def test_large_snapshot_is_sliced_at_one_index(monkeypatch):
     store, encoded = Store(), []
     monkeypatch.setattr(feeds, "encode_registered", lambda row: encoded.append(row) or b"%d" % row.service.port)
     register(1, 80)
-    feed = Feed(store, Topic.SERVICE_HEALTH, "web", MANAGE, lambda: 1 << 20)
+    feed = Feed(store, Topic.SERVICE_HEALTH, "web", MANAGE_ALL, lambda: 1 << 20)
     steps = feed.snapshot()
     next(steps), next(steps)
     assert len(encoded) == slices.SLICE_ROWS

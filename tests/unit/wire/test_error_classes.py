@@ -3,7 +3,7 @@
 import pytest
 
 from pyconsul_agent import errors
-from pyconsul_agent.acl.resolved import ACLS_OFF
+from pyconsul_agent.acl.resolved import ACLS_DISABLED_ERROR
 from pyconsul_agent.state.acl import BOOTSTRAP_OVER
 from pyconsul_agent.structs.connect_ca import RATE_LIMITED
 from pyconsul_agent.wire import netrpc
@@ -14,7 +14,7 @@ from pyconsul_agent.wire import netrpc
     [
         (errors.PermissionDenied(), errors.Forbidden),
         (errors.TokenNotFound(), errors.UnknownToken),
-        (ACLS_OFF, errors.ACLsDisabled),
+        (ACLS_DISABLED_ERROR, errors.ACLsDisabled),
         (netrpc.unknown_method("Catalog.Later", {"Catalog"}), errors.UnknownMethod),
         (RATE_LIMITED, errors.SigningRateLimited),
         (str(errors.RPCRateExceeded()), errors.TooManyCalls),

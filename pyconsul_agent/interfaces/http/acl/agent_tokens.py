@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from pyconsul_agent.acl.own_tokens import NAMES
+from pyconsul_agent.acl.own_tokens import TOKEN_KIND_BY_NAME
 from pyconsul_agent.agent.token_file import TokenFile
 from pyconsul_agent.interfaces.http.agent_rights import on_node
 from pyconsul_agent.interfaces.http.handlers import decode_body
@@ -29,10 +29,10 @@ class AgentTokens:
         """Set one of the agent's tokens; an empty token clears it."""
         name = request.path.removeprefix(PREFIX)
         given = decode_body(request, AgentToken)
-        if name not in NAMES:
+        if name not in TOKEN_KIND_BY_NAME:
             raise HTTPError(404, f"Token {quote(name)} is unknown")
         try:
-            await self._file.set_secret(NAMES[name], given.token)
+            await self._file.set_secret(TOKEN_KIND_BY_NAME[name], given.token)
         except OSError as error:
             raise HTTPError(500, f"failed to persist tokens: {error.strerror}") from None
         return Response()

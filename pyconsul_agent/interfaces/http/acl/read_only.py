@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from pyconsul_agent.acl.access import VALID, evaluate_permission, needs
+from pyconsul_agent.acl.access import ANY_VALID_TOKEN, evaluate_permission, needs
 from pyconsul_agent.acl.translate import translate
 from pyconsul_agent.errors import DecodeError, RPCError, TokenNotFound
 from pyconsul_agent.interfaces.http.acl.collections import READ
@@ -34,7 +34,7 @@ class ReadOnlyRoutes(ServerHandlers):
     """Translates legacy rules, checks permissions, and reports the replication status."""
 
     def routes(self) -> list[Route]:
-        decisions = VALID.with_endpoint_check("nothing: the response lists the caller's own permissions")
+        decisions = ANY_VALID_TOKEN.with_endpoint_check("nothing: the response lists the caller's own permissions")
         return [
             Route(TRANSLATE, (("POST", self.translate),), needs("acl:read")),
             Route(f"{TRANSLATE}/", (("GET", self.translate_token),), READ),

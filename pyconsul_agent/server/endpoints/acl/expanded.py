@@ -6,7 +6,7 @@ import hashlib
 from collections.abc import Iterator
 
 from pyconsul_agent.acl.settings import ACLSettings
-from pyconsul_agent.acl.templates import TEMPLATES, node_identity, render, service_identity
+from pyconsul_agent.acl.templates import TEMPLATES, node_identity_rules, render, service_identity_rules
 from pyconsul_agent.record import replace
 from pyconsul_agent.state import acl_reads
 from pyconsul_agent.state.store import Store
@@ -40,9 +40,11 @@ def expand_token(
 def _synthetic_policies(owner: ACLToken | ACLRole) -> Iterator[ACLPolicy]:
     for service in owner.service_identities or ():
         name = service.service_name
-        yield _synthetic_policy(f'service identity "{name}"', service_identity(name), service.datacenters)
+        yield _synthetic_policy(f'service identity "{name}"', service_identity_rules(name), service.datacenters)
     for node in owner.node_identities or ():
-        yield _synthetic_policy(f'node identity "{node.node_name}"', node_identity(node.node_name), (node.datacenter,))
+        yield _synthetic_policy(
+            f'node identity "{node.node_name}"', node_identity_rules(node.node_name), (node.datacenter,)
+        )
     for templated in owner.templated_policies or ():
         if template := TEMPLATES.get(templated.template_name):
             yield _synthetic_policy(

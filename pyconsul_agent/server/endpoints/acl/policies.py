@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from pyconsul_agent.acl.identities import POLICY_NAME
+from pyconsul_agent.acl.identities import POLICY_NAME_PATTERN
 from pyconsul_agent.acl.review import lint_policy
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.record import replace
@@ -101,7 +101,7 @@ class Policies(ACLService):
             return f"Length must be greater than 0 and less than {NAME_LENGTH_MAX}"
         if name.lower().startswith(("/", "builtin/")):
             return "Names cannot be prefixed with '/' or 'builtin/'"
-        if not POLICY_NAME.fullmatch(name) or ("/" in name and not self._place.presented.policy_name_slash):
+        if not POLICY_NAME_PATTERN.fullmatch(name) or ("/" in name and not self._place.presented.policy_name_slash):
             return "Only alphanumeric characters, a single '/', '-' and '_' are allowed"
         return None
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from pyconsul_agent.acl.identities import ROLE_NAME, node_identities, service_identities, templated_policies
+from pyconsul_agent.acl.identities import ROLE_NAME_PATTERN, node_identities, service_identities, templated_policies
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.record import replace
 from pyconsul_agent.server.endpoints.acl.shared import NAME_CHARACTERS, ACLService, resolve_links
@@ -67,7 +67,7 @@ class Roles(ACLService):
         """Validate the role, and return it normalized for the log. Raises RPCError."""
         if not role.name:
             raise RPCError("Invalid Role: no Name is set")
-        if not ROLE_NAME.fullmatch(role.name):
+        if not ROLE_NAME_PATTERN.fullmatch(role.name):
             raise RPCError(f"Invalid Role: invalid Name. {NAME_CHARACTERS}")
         if role.id:
             if node_id_problem(role.id):

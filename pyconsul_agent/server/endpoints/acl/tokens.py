@@ -13,7 +13,7 @@ from pyconsul_agent.acl.denials import explain_denial
 from pyconsul_agent.acl.filters import filter_reply
 from pyconsul_agent.acl.identities import node_identities, service_identities, templated_policies
 from pyconsul_agent.acl.policies import expires_ns
-from pyconsul_agent.acl.resolved import ACLS_OFF, ANONYMOUS, ResolvedToken, TokenResolver
+from pyconsul_agent.acl.resolved import ACLS_DISABLED_ERROR, ANONYMOUS, ResolvedToken, TokenResolver
 from pyconsul_agent.errors import PermissionDenied, RPCError, TokenNotFound
 from pyconsul_agent.record import replace
 from pyconsul_agent.server.acl.reset_file import ResetFile
@@ -331,7 +331,7 @@ class Tokens(ACLService):
     async def bootstrap(self, request: ACLInitialTokenBootstrapRequest) -> ACLToken:
         """Issue the first management token. Repeating this requires the last bootstrap's index in the reset file."""
         if not self._place.is_primary:
-            raise RPCError(ACLS_OFF)
+            raise RPCError(ACLS_DISABLED_ERROR)
         last, told = acl_reads.bootstrap_index(self._store), await self._reset_file.index()
         if last and not told:
             raise RPCError(f"{acl.BOOTSTRAP_OVER} (reset index: {last})")
