@@ -61,21 +61,21 @@ SYNC_WAIT_MAX_S = 1.0
 
 compat: Consul blocks each change for as long as its call to a server takes, which is 7 s without a leader.
 """
-STALE_S = 2.0
-SCALE_FROM = 128
+MAX_STALE_S = 2.0
+SCALE_THRESHOLD = 128
 WRITES_AT_ONCE = 64
 """The number of concurrent writes. They reach the leader together, so they share one disk write."""
 
-Entry = tuple[str, str]
+EntryKey = tuple[str, str]
 """A kind (`service` or `check`) and an ID."""
-NODE: Entry = ("the node", "")
+NODE_ENTRY: EntryKey = ("the node", "")
 
 
 def scale_factor(members: int) -> int:
     """Return the slowdown factor for a cluster's size: 1 up to 128 members, plus one for each doubling."""
-    if members <= SCALE_FROM:
+    if members <= SCALE_THRESHOLD:
         return 1
-    return math.ceil(math.log2(members) - math.log2(SCALE_FROM)) + 1
+    return math.ceil(math.log2(members) - math.log2(SCALE_THRESHOLD)) + 1
 
 
 class AntiEntropy:
@@ -118,7 +118,7 @@ class AntiEntropy:
         The first comparison reads from the leader, because a server that started together with this agent may not have
         applied its log yet.
         """
-        self._refusals: dict[Entry, str] = {}
+        self._refusals: dict[EntryKey, str] = {}
         self.is_node_denied = False
         """Whether ACLs denied the last attempt to register the node."""
 
@@ -146,14 +146,14 @@ class AntiEntropy:
         elif not write.is_deregistration:
             self.is_node_denied |= write.node and isinstance(error, Refused)
             of_refused = any(("service", self._service_of(id_)) in self._refusals for id_ in write.checks)
-            named = [NODE] if write.node else services or ([] if of_refused else checks)
+            named = [NODE_ENTRY] if write.node else services or ([] if of_refused else checks)
             self._refusals.update(dict.fromkeys(named, strip_error_prefixes(str(error))))
 
     def _service_of(self, check_id: str) -> str:
         return check.service_id if (check := self._state.check(check_id)) else ""
 
     def _node_is_there(self) -> None:
-        self._refusals.pop(NODE, None)
+        self._refusals.pop(NODE_ENTRY, None)
         self.is_node_denied = False
 
     def changed(self) -> None:
@@ -285,7 +285,7 @@ class AntiEntropy:
             node=self._state.node.name,
             token=self._agent_token(),
             allow_stale=self.has_compared,
-            max_stale_duration=duration(STALE_S),
+            max_stale_duration=duration(MAX_STALE_S),
         )
         node, services = await self._remote_services(request)
         checks = (await self._caller.call(HEALTH_NODE_CHECKS, request)).health_checks or ()

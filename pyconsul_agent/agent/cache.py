@@ -54,7 +54,7 @@ from pyconsul_agent.wire.subscribe import EVENT
 
 REFRESH_WAIT_S = 600.0
 """How long each blocking query of a refresh may take."""
-CONNECTED_S = 31.0
+CONNECTED_AFTER_S = 31.0
 """How long a refresh must run without an error before the server is considered reachable."""
 REFRESH_PAUSE_S = 1.0
 """The pause before the next refresh if the last one returned immediately and without a change."""
@@ -353,7 +353,7 @@ class Cache:
         except ValueError:
             return  # fall back to an RPC, so that a server reports the invalid filter
         while self._subscriber is not None and self._may_stream(entry, request) and failures < STREAM_FAILURES_MAX:
-            connected = asyncio.get_running_loop().call_later(CONNECTED_S, _mark_connected, entry)
+            connected = asyncio.get_running_loop().call_later(CONNECTED_AFTER_S, _mark_connected, entry)
             try:
                 failures = 0 if await self._consume_subscription(self._subscriber, slot, view) else failures + 1
             except TimeoutError:
@@ -425,7 +425,7 @@ class Cache:
         entry, loop = slot.entry, asyncio.get_running_loop()
         # After an error we may reach different servers with lower indexes, so read without blocking first.
         blocking = kind.refreshed and entry.valid and entry.error is None
-        connected = loop.call_later(CONNECTED_S, _mark_connected, entry) if blocking else None
+        connected = loop.call_later(CONNECTED_AFTER_S, _mark_connected, entry) if blocking else None
         try:
             wait_s = self._call_wait_s(kind, request)
             reply = await self._caller.call(

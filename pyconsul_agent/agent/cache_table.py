@@ -29,7 +29,7 @@ BYTES_PER_ENTRY = 14 * 1024
 """The measured overhead of an entry, excluding its value: its key, its task and its pending RPC."""
 BYTES_PER_ENCODED_BYTE = 4
 """The memory used by a value (measured: 2) and its JSON, per byte of its wire encoding."""
-ROWS_WEIGHED = 8
+SIZE_SAMPLE_ROWS = 8
 """The number of rows that are sampled to estimate the size of a longer list."""
 BACKOFF_FAILURES_MIN = 3
 BACKOFF_MAX_S = 60.0
@@ -160,7 +160,7 @@ class CacheTable:
         entry.error, entry.lost_contact_at, entry.fetched_at = None, None, now
         # An index of 0 means that nothing was ever written. An immediate retry would not block, so back off.
         entry.failures = 0 if index > 0 or not entry.refreshed else entry.failures + 1
-        weight = BYTES_PER_ENTRY + BYTES_PER_ENCODED_BYTE * encoded_bytes(value)
+        weight = BYTES_PER_ENTRY + BYTES_PER_ENCODED_BYTE * estimate_encoded_size(value)
         if not entry.gone:
             self.size_bytes += weight - entry.weight
             entry.weight = weight
@@ -210,13 +210,13 @@ class CacheTable:
         return entry.fetch_limit.wait_s(1.0) if rate > 0 else BACKOFF_MAX_S
 
 
-def encoded_bytes(value: object) -> int:
+def estimate_encoded_size(value: object) -> int:
     """Estimate the size of `value` on the wire."""
     if is_record(value):
-        return sum(encoded_bytes(getattr(value, spec.name)) for spec in fields(value))
+        return sum(estimate_encoded_size(getattr(value, spec.name)) for spec in fields(value))
     if isinstance(value, Mapping):
         value = tuple(value.items())
-    if not isinstance(value, (tuple, list)) or len(value) <= ROWS_WEIGHED:
+    if not isinstance(value, (tuple, list)) or len(value) <= SIZE_SAMPLE_ROWS:
         return len(encode(value))
-    sample = value[:: len(value) // ROWS_WEIGHED][:ROWS_WEIGHED]
-    return len(encode(sample)) * len(value) // ROWS_WEIGHED
+    sample = value[:: len(value) // SIZE_SAMPLE_ROWS][:SIZE_SAMPLE_ROWS]
+    return len(encode(sample)) * len(value) // SIZE_SAMPLE_ROWS

@@ -30,7 +30,7 @@ FIRST_ANSWER_WAIT_S = 2.0
 compat: Consul rejects the registration if the servers do not respond.
 """
 PAUSE_MIN_S, PAUSE_MAX_S = 0.1, 10.0
-LOGOUT_FAILURES = 7
+UNKNOWN_TOKEN_FAILURES_MAX = 7
 """The number of reads (about 20 s) that may fail with an unknown token before a warning is logged."""
 
 
@@ -142,7 +142,7 @@ class CentralConfig:
                 # Join failures are logged elsewhere, and a scheduler logs a token out just before it removes the
                 # service.
                 is_passing = isinstance(error, NoServers) or (
-                    isinstance(error, UnknownToken) and failures < LOGOUT_FAILURES
+                    isinstance(error, UnknownToken) and failures < UNKNOWN_TOKEN_FAILURES_MAX
                 )
                 if str(error) != logged and not is_passing:
                     logged = str(error)

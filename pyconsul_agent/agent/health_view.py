@@ -13,7 +13,7 @@ from pyconsul_agent.structs.subscribe import (
     Topic,
 )
 
-STREAMING = 1
+STREAMING_BACKEND = 1
 """The `Backend` value of a reply that came from a subscription."""
 INSTANCES_MAX = 100_000
 
@@ -79,7 +79,7 @@ class HealthView:
     def reply(self) -> IndexedCheckServiceNodes:
         """Build the reply, sorted by node and service ID. A subscription carries no information about the leader."""
         nodes = tuple(row for _, row in sorted(self._rows.items()))
-        return IndexedCheckServiceNodes(index=self.index, nodes=nodes or None, backend=STREAMING)
+        return IndexedCheckServiceNodes(index=self.index, nodes=nodes or None, backend=STREAMING_BACKEND)
 
     def _apply_update(self, update: ServiceHealthUpdate | None) -> None:
         instance = None if update is None else update.check_service_node

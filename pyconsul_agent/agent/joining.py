@@ -29,7 +29,7 @@ NAME_ATTEMPTS = 10
 NAME_INTERVAL_S = 1.0
 
 FIRST_PAUSE_S = 1.0
-PAUSE_GROWTH = 1.5
+BACKOFF_FACTOR = 1.5
 """The growth factor of the retry pause.
 
 The first pauses are short because agents that are started together come up at slightly different times.
@@ -145,7 +145,7 @@ async def join_until_done(join: Join, addresses: Sequence[str], rules: RetryRule
             await join_once(join, addresses, log, pool=pool)
             return
         except JoinFailed as error:
-            pause_s = backoff_s(failures, FIRST_PAUSE_S, rules.interval_s, growth=PAUSE_GROWTH)
+            pause_s = backoff_s(failures, FIRST_PAUSE_S, rules.interval_s, growth=BACKOFF_FACTOR)
             if pause_s >= rules.interval_s:
                 attempt += 1
             if rules.attempts_max and attempt > rules.attempts_max:

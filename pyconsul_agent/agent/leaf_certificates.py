@@ -33,7 +33,7 @@ from pyconsul_agent.wire.spiffe import MESH_GATEWAY, Identity
 LEAVES_MAX = 4096
 """The maximum number of cached leaf certificates. Beyond it, the least recently used one is evicted."""
 RENEW_FROM, RENEW_UNTIL = 0.6, 0.9
-SPREAD_S = 30.0
+RENEWAL_SPREAD_S = 30.0
 """The period over which renewals are spread after a rotation or a failure."""
 RETRY_S = 1.0
 KEEP_MARGIN_S = 180.0
@@ -130,7 +130,7 @@ class LeafCertificates:
             entry.outdated = True
             # Every peer rejects a leaf whose root is gone.
             is_trusted = any(root.id == entry.root_id for root in roots.roots or ())
-            spread_s = SPREAD_S if is_trusted else RETRY_S
+            spread_s = RENEWAL_SPREAD_S if is_trusted else RETRY_S
             entry.renew_at = min(entry.renew_at, self._now() + self._random.uniform(0, spread_s))
         entry.roots_index = roots.index
         entry.renew_at = min(entry.renew_at, self._renewal_deadline(entry))  # the clock may have been set back
@@ -146,7 +146,9 @@ class LeafCertificates:
                 entry.leaf = None
                 raise
             self._failure_log.emit((service, str(error)), service=service, error=str(error))
-            entry.renew_at = min(self._now() + self._random.uniform(RETRY_S, SPREAD_S), old.valid_before.unix_seconds)
+            entry.renew_at = min(
+                self._now() + self._random.uniform(RETRY_S, RENEWAL_SPREAD_S), old.valid_before.unix_seconds
+            )
             return old
 
     async def _renew(self, entry: _Entry, identity: Identity, token: str) -> IssuedCert:
@@ -165,7 +167,7 @@ class LeafCertificates:
         except ValueError as error:
             raise RPCError(f"invalid response from the CA: {error}") from None
         if entry.leaf is not None and signed_by == entry.signed_by and self._should_keep_old_leaf(entry.leaf, leaf):
-            entry.renew_at = self._now() + SPREAD_S
+            entry.renew_at = self._now() + RENEWAL_SPREAD_S
             return entry.leaf
         begin, end = leaf.valid_after.unix_seconds, leaf.valid_before.unix_seconds
         entry.due_at = begin + (end - begin) * self._random.uniform(RENEW_FROM, RENEW_UNTIL)
@@ -183,8 +185,8 @@ class LeafCertificates:
         """
         now = self._now()
         if entry.leaf is not None and entry.leaf.valid_after.unix_seconds > now:
-            return now + SPREAD_S
-        return max(entry.due_at, now + SPREAD_S)
+            return now + RENEWAL_SPREAD_S
+        return max(entry.due_at, now + RENEWAL_SPREAD_S)
 
     def _should_keep_old_leaf(self, old: IssuedCert, new: IssuedCert) -> bool:
         """Return whether to keep the old leaf certificate.

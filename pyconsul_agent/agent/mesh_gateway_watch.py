@@ -42,7 +42,7 @@ ENTRY_LIST = CacheType("config-entries", methods.CONFIG_ENTRY_LIST)
 EXPORTS = CacheType("exported-peered-services", methods.INTERNAL_EXPORTED_PEERED_SERVICES)
 REMOTE_WAIT_S = 5.0
 """How long the first configuration waits for the gateways of a datacenter that does not respond."""
-IS_PROXY = 'Service.Kind == "connect-proxy"'
+PROXY_FILTER = 'Service.Kind == "connect-proxy"'
 FOREVER_S = 365 * 86_400.0
 
 
@@ -144,7 +144,7 @@ class MeshGatewayWatch:
             if name.endswith(SIDECAR_SUFFIX) and name.removesuffix(SIDECAR_SUFFIX) in found:
                 found.remove(name)  # the usual sidecar, which needs no watch of its own
             elif not self._instances(name):
-                proxies = (row.service for row in self._instances(name, IS_PROXY, connect=False))
+                proxies = (row.service for row in self._instances(name, PROXY_FILTER, connect=False))
                 found.update(proxy.proxy.destination_service_name for proxy in proxies if proxy is not None)
         return sorted(found)
 

@@ -23,7 +23,7 @@ from pyconsul_agent.structs.node_operations import (
 )
 from pyconsul_agent.wire.go.gotypes import quote
 
-PAUSE_S = 0.1
+FETCH_PAUSE_S = 0.1
 """The minimum delay between fetches. Any member can announce orders, so this limits the RPCs that it can trigger."""
 
 
@@ -64,7 +64,7 @@ class NodeOperationWorker:
             except ConsulError as error:
                 self._log.warn("failed to exchange an operator request with the leader", error=str(error))
                 self._resync()
-            await sleep(PAUSE_S)
+            await sleep(FETCH_PAUSE_S)
 
     async def _run_operation(self, order: Order) -> None:
         node = self._registry.state.node

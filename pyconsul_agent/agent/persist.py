@@ -29,7 +29,7 @@ from pyconsul_agent.wire.go import gojson
 _UUID = patterns.pattern(r"^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$")
 FILES_MAX = 65_536
 FILE_BYTES_MAX = 4 * 1024 * 1024
-SET_ASIDE = ".corrupt"
+CORRUPT_SUFFIX = ".corrupt"
 """The suffix that is appended to the name of a corrupt file. Such files are never read again."""
 LOCAL, REMOTE = "local", "remote"
 """The sources of a definition: local (the agent or its configuration) or remote (the HTTP API)."""
@@ -56,13 +56,13 @@ def lock_data_dir(files: Files, data_dir: str) -> Callable[[], None]:
         raise ConfigError(f"data_dir {data_dir} cannot be used: {(error.strerror or str(error)).lower()}") from None
 
 
-HOST_IDS = ("/sys/class/dmi/id/product_uuid", "/etc/machine-id", "/proc/sys/kernel/random/boot_id")
+HOST_ID_FILES = ("/sys/class/dmi/id/product_uuid", "/etc/machine-id", "/proc/sys/kernel/random/boot_id")
 """The files that may identify the host, in order of preference."""
 
 
 def host_node_id(files: Files) -> str:
     """Derive a node ID that is the same for every agent on this host, or return "" if the host has no identifier."""
-    for path in HOST_IDS:
+    for path in HOST_ID_FILES:
         try:
             text = files.read(path).decode("ascii", "replace").strip().lower()
         except OSError:
@@ -299,7 +299,7 @@ class Persistence:
         if not self._dir:
             return
         for file in self._list_paths(f"{self._dir}/{folder}")[:FILES_MAX]:
-            if file.endswith(("tmp", SET_ASIDE)) or self._files.is_dir(file):
+            if file.endswith(("tmp", CORRUPT_SUFFIX)) or self._files.is_dir(file):
                 continue
             try:
                 body = self._read_object(file)
@@ -357,9 +357,9 @@ class Persistence:
     def _quarantine_file(self, file: str, error: Exception) -> None:
         """Rename a corrupt file so that it is ignored, but remains available to the operator."""
         reason = f"no {error}" if isinstance(error, KeyError) else str(error)
-        self._log.error("Moved a corrupt file aside", path=file, to=file + SET_ASIDE, error=reason)
+        self._log.error("Moved a corrupt file aside", path=file, to=file + CORRUPT_SUFFIX, error=reason)
         try:
-            self._files.rename(file, file + SET_ASIDE)
+            self._files.rename(file, file + CORRUPT_SUFFIX)
         except OSError as failure:
             self._log.error("Cannot move a corrupt file aside", path=file, error=str(failure))
 

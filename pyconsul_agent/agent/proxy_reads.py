@@ -31,7 +31,7 @@ from pyconsul_agent.record import MutableRecord, Record, replace
 from pyconsul_agent.structs.base import duration
 from pyconsul_agent.structs.requests import QueryMeta, QueryOptions
 
-WAIT = duration(30.0)
+BLOCKING_WAIT = duration(30.0)
 """The timeout of one blocking read from the cache."""
 QUERY_POLL_S = 10.0
 PAUSE_MIN_S, PAUSE_MAX_S = 0.1, 10.0
@@ -179,7 +179,9 @@ class ProxyReads:
 
         async def after(last: ReplyT | None) -> ReplyT:
             index = 0 if last is None else max(last.index, 1)
-            return (await self._cache.get(kind, replace(asked, min_query_index=index, max_query_time=WAIT))).value
+            return (
+                await self._cache.get(kind, replace(asked, min_query_index=index, max_query_time=BLOCKING_WAIT))
+            ).value
 
         return self.follow(
             cache_key(kind, asked), what, after, is_needed=is_needed, is_local=self._is_local_datacenter(asked)
@@ -193,7 +195,7 @@ class ProxyReads:
         async def after(last: T | None) -> T:
             if last is not None:
                 await sleep(QUERY_POLL_S)
-            return (await self._cache.get(kind, replace(asked, max_query_time=WAIT))).value
+            return (await self._cache.get(kind, replace(asked, max_query_time=BLOCKING_WAIT))).value
 
         return self.follow(
             cache_key(kind, asked), what, after, is_needed=is_needed, is_local=self._is_local_datacenter(asked)

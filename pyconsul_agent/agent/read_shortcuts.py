@@ -16,9 +16,9 @@ reproduce exactly.
 Errors are rendered by the same handlers. The general path takes over if a read may be retried, needs a new connection
 or a token lookup, or if a rate limit is set.
 
-Handlers are not written twice. `PlainRead` runs them with `SUSPENDING` as their caller: first up to their RPC, and then
-on from its reply. The exceptions are the JSON of a single key (`interfaces.http.server.key_reads`) and common DNS
-questions (`interfaces.dns.direct`, `node_addresses`). `tests/sim/shortcuts/test_read_shortcuts.py` and
+Handlers are not written twice. `PlainRead` runs them with `SUSPENDING_CALLER` as their caller: first up to their RPC,
+and then on from its reply. The exceptions are the JSON of a single key (`interfaces.http.server.key_reads`) and common
+DNS questions (`interfaces.dns.direct`, `node_addresses`). `tests/sim/shortcuts/test_read_shortcuts.py` and
 `test_direct_lookups.py` compare both paths.
 """
 
@@ -89,7 +89,7 @@ class _SuspendingCaller:
         return reply
 
 
-SUSPENDING = _SuspendingCaller()
+SUSPENDING_CALLER = _SuspendingCaller()
 """The `Caller` for handlers that `PlainRead` runs. They must not await anything else."""
 
 

@@ -98,7 +98,7 @@ class Registry:
         log: Log,
         *,
         sidecar_ports: tuple[int, int] = sidecars.PORTS,
-        expose_ports: tuple[int, int] = exposed.PORTS,
+        expose_ports: tuple[int, int] = exposed.DEFAULT_PORT_RANGE,
         synced: Callable[[], Awaitable[None]] | None = None,
         central: CentralConfig | None = None,
     ) -> None:

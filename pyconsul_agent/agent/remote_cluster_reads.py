@@ -33,7 +33,7 @@ from pyconsul_agent.xds.snapshot import PeerCallers, PeerTrust, ResolvedUpstream
 SERVICE_DUMP = CacheType("service-dump", methods.INTERNAL_SERVICE_DUMP)
 NO_PEERING_POLL_S = 60.0
 """The polling interval for servers that do not support peering."""
-REREAD_S = 1.0
+REREAD_PAUSE_S = 1.0
 """The pause after a read that returned no change, in case a server does not block."""
 
 CallPeering = Callable[[Method[Any, Any], Any], Awaitable[Any]]
@@ -115,7 +115,7 @@ class RemoteClusterReads:
                 await sleep(NO_PEERING_POLL_S)
                 return last
             if reply.index == index:
-                await sleep(REREAD_S)
+                await sleep(REREAD_PAUSE_S)
             return reply
 
         return self._reads.follow(what, what, after)

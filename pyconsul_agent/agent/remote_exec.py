@@ -36,13 +36,13 @@ CHUNK_DEADLINE_S = 0.5
 """How long to wait before writing a partial chunk."""
 BACKLOG_BYTES_MAX = 4 * 1024 * 1024
 """The limit for unwritten output. The excess is dropped, and a notice is inserted in its place."""
-DROPPED = b"\n[output dropped: the cluster takes it too slowly]\n"
+OUTPUT_DROPPED_NOTICE = b"\n[output dropped: the cluster takes it too slowly]\n"
 NAME_CHARACTERS_MAX = 512
 WAIT_S_MIN, WAIT_S_MAX = 0.1, 3600.0
 COULD_NOT_RUN = 255
 SHELL = "/bin/sh"
 TEMPORARY_FOLDER = "/tmp"  # noqa: S108 - the file names are unpredictable
-Write = Callable[[str, bytes], Awaitable[None]]
+WriteKey = Callable[[str, bytes], Awaitable[None]]
 
 
 class Job(Record):
@@ -113,7 +113,7 @@ class _OutputBuffer:
         if len(data) <= room:
             self._dropping = self._dropping and room < BACKLOG_BYTES_MAX // 2
         elif not self._dropping:
-            self._pending_bytes += DROPPED
+            self._pending_bytes += OUTPUT_DROPPED_NOTICE
             self._dropping = True
         self._wake.set()
 
@@ -219,7 +219,7 @@ class RemoteExec:
         if not await self._caller.call(KVS_APPLY, request):
             raise _SessionEnded(f"write of {key} failed")
 
-    async def _execute(self, job: Job, write: Write) -> int:
+    async def _execute(self, job: Job, write: WriteKey) -> int:
         """Run the job and return its exit code. On any exit, stop the program and remove the script file."""
         script = ""
         arguments = list(job.arguments)
@@ -255,7 +255,7 @@ class RemoteExec:
         return max(ended.exit_code, -1)
 
 
-async def _upload_output(output: _OutputBuffer, write: Write, wait_s: float) -> None:
+async def _upload_output(output: _OutputBuffer, write: WriteKey, wait_s: float) -> None:
     number = 0
     while (chunk := await output.chunk(wait_s)) is not None:
         await write(f"out/{number:05x}", chunk)

@@ -16,8 +16,8 @@ from pyconsul_agent.env.base import Blocking, Files
 from pyconsul_agent.errors import ConfigError
 
 FILE_NAME = "acl-tokens.json"
-RECOVERY_NAME = "recovery.token"
-RECOVERY_FORM = patterns.pattern(r"[0-9a-f-]{36}")
+RECOVERY_FILE_NAME = "recovery.token"
+RECOVERY_TOKEN_PATTERN = patterns.pattern(r"[0-9a-f-]{36}")
 BYTES_MAX = 64 * 1024
 STORED_NAMES = {
     "replication": "replication",
@@ -52,9 +52,9 @@ def recovery_token(files: Files, data_dir: str, uuid: Callable[[], str]) -> str:
 
     The secret survives restarts so that it is available when the disk is full.
     """
-    path = f"{data_dir}/{RECOVERY_NAME}"
+    path = f"{data_dir}/{RECOVERY_FILE_NAME}"
     secret = files.read(path, bytes_max=BYTES_MAX).decode("ascii", "replace").strip() if files.exists(path) else ""
-    if not RECOVERY_FORM.fullmatch(secret):
+    if not RECOVERY_TOKEN_PATTERN.fullmatch(secret):
         secret = uuid()
         files.write_atomic(path, f"{secret}\n".encode(), mode=0o600)
     return secret

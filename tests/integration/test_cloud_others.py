@@ -58,7 +58,7 @@ def test_command_failure_omits_arguments(tmp_path, text, cause):
 
 
 def test_hung_command_is_killed(tmp_path, monkeypatch):
-    monkeypatch.setattr(command, "COMMAND_S", 0.2)
+    monkeypatch.setattr(command, "COMMAND_TIMEOUT_S", 0.2)
     script(tmp_path, "echo 10.0.0.1; sleep 600")
     with pytest.raises(NetError, match="did not finish within"):
         printed(tmp_path)

@@ -40,7 +40,7 @@ TAKEN = {
     + gzip.compress(b"i", mtime=0),
     "gzip that is none": OK + b"Content-Encoding: gzip\r\n" + END,
 }
-"""Responses that pass the check. The body is `hi`, or empty for those in `WITHOUT_BODY`."""
+"""Responses that pass the check. The body is `hi`, or empty for those in `BODYLESS_STATUSES`."""
 WITHOUT_BODY = ("no content with a length", "gzip that is none")
 REFUSED = {
     "two lengths": OK + b"Content-Length: 3\r\n" + END,

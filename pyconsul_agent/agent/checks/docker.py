@@ -18,9 +18,9 @@ from pyconsul_agent.errors import NetError, NetTimeout
 from pyconsul_agent.structs.base import seconds
 from pyconsul_agent.structs.checks import CheckType
 
-CALL_S = 10.0
+CALL_TIMEOUT_S = 10.0
 """The timeout for calls that the Engine handles without waiting for a command."""
-DAY_S = 86_400.0
+DEFAULT_COMMAND_TIMEOUT_S = 86_400.0
 """The command timeout for checks that do not specify one."""
 ERROR_BYTES_MAX = 512
 ANSWER_BYTES_MAX = 256 * 1024
@@ -112,7 +112,9 @@ class DockerExecutor:
             "Cmd": list(check.script_args or ()),
         }
         said = HeadBuffer(ANSWER_BYTES_MAX)
-        answer = await self._send_request("POST", f"/containers/{quote(container, safe='')}/exec", said, CALL_S, wanted)
+        answer = await self._send_request(
+            "POST", f"/containers/{quote(container, safe='')}/exec", said, CALL_TIMEOUT_S, wanted
+        )
         if answer.status == 404:
             raise DockerFailed(f"create exec failed for unknown container {container}")
         _require_status(answer, 201, f"create exec failed for container {container}", said.data)
@@ -121,7 +123,7 @@ class DockerExecutor:
     async def _run(self, run: str, check: CheckType, limit: int) -> str:
         """Start an exec instance, wait for it to finish, and return its output."""
         said = TailBuffer(limit)
-        timeout_s = seconds(check.timeout) or DAY_S
+        timeout_s = seconds(check.timeout) or DEFAULT_COMMAND_TIMEOUT_S
         start = {"Detach": False, "Tty": False}
         answer = await self._send_request("POST", f"/exec/{run}/start", OutputDecoder(said), timeout_s, start)
         _require_status(answer, 200, f"start exec failed for container {check.docker_container_id}", said.data)
@@ -132,7 +134,7 @@ class DockerExecutor:
     async def _inspect_exec(self, run: str) -> dict[str, Any]:
         """Return the state of an exec instance, or an empty dict if the Engine no longer knows it."""
         said = HeadBuffer(ANSWER_BYTES_MAX)
-        answer = await self._send_request("GET", f"/exec/{run}/json", said, CALL_S)
+        answer = await self._send_request("GET", f"/exec/{run}/json", said, CALL_TIMEOUT_S)
         return _parse_json_object(said.data) if answer.status == 200 else {}
 
     async def _send_request(

@@ -14,7 +14,7 @@ from pyconsul_agent.structs.catalog import ExposePath
 from pyconsul_agent.structs.checks import CheckType
 from pyconsul_agent.structs.proxy_rules import CONNECT_PROXY, LOOPBACK
 
-PORTS = (21500, 21755)
+DEFAULT_PORT_RANGE = (21500, 21755)
 GRPC_PATH = "/grpc.health.v1.Health/Check"
 
 

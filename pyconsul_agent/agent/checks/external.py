@@ -12,7 +12,7 @@ import asyncio
 from collections.abc import Callable, Iterable, Sequence, Set
 from functools import partial
 
-from pyconsul_agent.agent.checks.external_check import SharedCheck, check_of, has_result, is_node_check
+from pyconsul_agent.agent.checks.external_check import SharedCheck, has_result, is_node_check, runnable_check
 from pyconsul_agent.agent.checks.external_group import CheckRunnerGroup
 from pyconsul_agent.agent.checks.node_probe import node_probe
 from pyconsul_agent.agent.checks.runners import CheckDependencies, Probe, Result, create_probe, output_limit, run_probe
@@ -36,16 +36,16 @@ from pyconsul_agent.wire import external_checks as external
 from pyconsul_agent.wire.external_checks import Report, needs_runner, owner, row_digest
 from pyconsul_agent.wire.msgpack import encode
 
-EXTERNAL = {EXTERNAL_NODE: "true"}
-PROBED = {**EXTERNAL, EXTERNAL_PROBE: "true"}
+EXTERNAL_NODE_META = {EXTERNAL_NODE: "true"}
+PROBED_NODE_META = {**EXTERNAL_NODE_META, EXTERNAL_PROBE: "true"}
 CHECKS_MAX = 16_384
 """The maximum number of checks in one agent's share."""
 NODE_PROBE = CheckType(interval=duration(10.0))
 NODE_CHECK_NAME = "External Node Status"
 FIRST_RUN_S_MAX = 5.0
 """The longest period over which first runs are spread, so that a takeover is quick regardless of the intervals."""
-RENEW_S = 2.0
-CALL_S = 5.0
+RENEW_INTERVAL_S = 2.0
+CALL_TIMEOUT_S = 5.0
 LIST_WAIT_S = 15.0
 """The blocking time of the query for checks.
 
@@ -54,7 +54,7 @@ A change to node metadata does not wake that query, so it can take this long to 
 LIST_PAUSE_S = 2.0
 """The pause between list queries, which any change to any check in the datacenter wakes."""
 WRITE_PAUSE_S = 0.25
-WRITES_MAX = 32
+TXN_ROWS_MAX = 32
 """The maximum number of rows per transaction. Each may need two of the 64 operations that all versions allow."""
 WRITE_BYTES_MAX = 256 * 1024
 WARN_AGAIN_S = 300.0
@@ -63,7 +63,7 @@ REPORT_PAUSE_S = 5.0
 REPORT_AGAIN_S = 60.0
 """The minimum interval between reports that differ only in when the checks last ran."""
 
-Key = tuple[str, str]
+CheckKey = tuple[str, str]
 """A node name and a check ID."""
 
 
@@ -109,10 +109,10 @@ class ExternalChecks:
         self._watch_task: asyncio.Task[None] | None = None
         self._expiry_timer: asyncio.TimerHandle | None = None
         self._list_generation = 0
-        self._running_checks: dict[Key, SharedCheck] = {}
-        self._runners: dict[Key, asyncio.Task[None]] = {}
+        self._running_checks: dict[CheckKey, SharedCheck] = {}
+        self._runners: dict[CheckKey, asyncio.Task[None]] = {}
         self._probed_addresses: dict[str, str] = {}
-        self._unwritten_checks: dict[Key, None] = {}
+        self._unwritten_checks: dict[CheckKey, None] = {}
         self._has_unwritten = asyncio.Event()
         self._warned_at: dict[str, float] = {}
 
@@ -140,7 +140,7 @@ class ExternalChecks:
             while True:
                 started_at = loop.time()
                 try:
-                    async with timeout(CALL_S):
+                    async with timeout(CALL_TIMEOUT_S):
                         agents = await self._runner_group.renew()
                 except (ConsulError, TimeoutError) as error:
                     if (
@@ -150,7 +150,7 @@ class ExternalChecks:
                 else:
                     failing_since = started_at
                     self._update_agents(agents, until=started_at + self._runner_group.ttl_s)
-                await sleep(RENEW_S)
+                await sleep(RENEW_INTERVAL_S)
         finally:
             if self._expiry_timer is not None:
                 self._expiry_timer.cancel()
@@ -189,7 +189,7 @@ class ExternalChecks:
             if report == published or (now < due and _without_run_times(report) == _without_run_times(published)):
                 continue
             try:
-                async with timeout(CALL_S):
+                async with timeout(CALL_TIMEOUT_S):
                     await self._runner_group.publish(report)
             except (ConsulError, TimeoutError) as error:
                 self._warn("Cannot report the state of external checks", error=str(error) or "no response")
@@ -225,14 +225,14 @@ class ExternalChecks:
             request = ChecksInStateRequest(
                 datacenter=self._settings.datacenter,
                 state="any",
-                node_meta_filters=EXTERNAL,
+                node_meta_filters=EXTERNAL_NODE_META,
                 min_query_index=index,
                 max_query_time=duration(LIST_WAIT_S),
                 token=self._token(),
             )
             self._list_generation += 1
             try:
-                async with timeout(2 * CALL_S + (LIST_WAIT_S if index else 0)):
+                async with timeout(2 * CALL_TIMEOUT_S + (LIST_WAIT_S if index else 0)):
                     reply = await self._dependencies.caller.call(HEALTH_CHECKS_IN_STATE, request)
                     probed = await self._probed_nodes()
             except (ConsulError, TimeoutError) as error:
@@ -250,7 +250,9 @@ class ExternalChecks:
 
     async def _probed_nodes(self) -> dict[str, str]:
         """Return the addresses of the nodes to probe, by node name. Raises ConsulError."""
-        request = DCSpecificRequest(datacenter=self._settings.datacenter, node_meta_filters=PROBED, token=self._token())
+        request = DCSpecificRequest(
+            datacenter=self._settings.datacenter, node_meta_filters=PROBED_NODE_META, token=self._token()
+        )
         reply = await self._dependencies.caller.call(CATALOG_LIST_NODES, request)
         return {node.node: node.address or node.node for node in reply.nodes or ()}
 
@@ -259,11 +261,11 @@ class ExternalChecks:
         request = NodeSpecificRequest(datacenter=self._settings.datacenter, node=node, token=self._token())
         while True:
             try:
-                async with timeout(CALL_S):
+                async with timeout(CALL_TIMEOUT_S):
                     found = (await self._dependencies.caller.call(CATALOG_NODE_SERVICES, request)).node_services
             except (ConsulError, TimeoutError) as error:
                 self._warn("Cannot list the services of an external node", node=node, error=str(error) or "no response")
-                await sleep(RENEW_S)
+                await sleep(RENEW_INTERVAL_S)
             else:
                 services = (found.services if found else None) or {}
                 return sorted({service.port for service in services.values() if service and 0 < service.port <= 0xFFFF})
@@ -276,7 +278,7 @@ class ExternalChecks:
         Return which nodes this agent owns, in the same format as `known`.
         """
         is_own: dict[str, bool] = {}
-        kept: set[Key] = set()
+        kept: set[CheckKey] = set()
         expecting = self._checks_with_expect()
         for count, row in enumerate(rows, 1):
             if row.node not in is_own:
@@ -333,11 +335,11 @@ class ExternalChecks:
             self._start_runner(key, shared)
         return True
 
-    def _start_runner(self, key: Key, shared: SharedCheck) -> None:
+    def _start_runner(self, key: CheckKey, shared: SharedCheck) -> None:
         row, settings = shared.row, self._settings
         if shared.address:
             check, probe = NODE_PROBE, node_probe(shared.address, partial(self._ports_of, row.node), self._dependencies)
-        elif (defined := check_of(row.definition)) is not None:
+        elif (defined := runnable_check(row.definition)) is not None:
             check, probe = (
                 defined,
                 create_probe(defined, self._dependencies, output_limit(defined, settings.output_bytes_max)),
@@ -362,7 +364,7 @@ class ExternalChecks:
         )
         self._runners[key] = self._tasks.start_task(work, f"external check {row.node}/{row.check_id}")
 
-    def _stop_runner(self, key: Key) -> None:
+    def _stop_runner(self, key: CheckKey) -> None:
         self._unwritten_checks.pop(key, None)
         self._running_checks.pop(key, None)
         if (task := self._runners.pop(key, None)) is not None:
@@ -376,14 +378,14 @@ class ExternalChecks:
         finally:
             shared.ran_unix_s = int(seconds(self._dependencies.clock.wall_ns()))
 
-    def _record_result(self, key: Key, _: str, status: str, output: str) -> None:
+    def _record_result(self, key: CheckKey, _: str, status: str, output: str) -> None:
         if (shared := self._running_checks.get(key)) is not None:
             shared.record_result(
                 Result(status, "" if self._settings.discards_output else output), self._dependencies.clock.monotonic()
             )
             self._note_change(key, shared)
 
-    def _note_change(self, key: Key, shared: SharedCheck) -> None:
+    def _note_change(self, key: CheckKey, shared: SharedCheck) -> None:
         if shared.operations(self._dependencies.clock.monotonic()):
             self._unwritten_checks[key] = None
             self._has_unwritten.set()
@@ -396,16 +398,16 @@ class ExternalChecks:
             self._has_unwritten.clear()
             while batch := self._next_batch():
                 try:
-                    async with timeout(CALL_S):
+                    async with timeout(CALL_TIMEOUT_S):
                         await self._write(batch)
                 except (ConsulError, TimeoutError) as error:
                     self._warn("Cannot write results of external checks", error=str(error) or "no response")
-                    await sleep(RENEW_S)
+                    await sleep(RENEW_INTERVAL_S)
 
-    def _next_batch(self) -> list[tuple[Key, TxnOp]]:
-        batch: list[tuple[Key, TxnOp]] = []
+    def _next_batch(self) -> list[tuple[CheckKey, TxnOp]]:
+        batch: list[tuple[CheckKey, TxnOp]] = []
         rows = size = 0
-        while self._unwritten_checks and rows < WRITES_MAX and size < WRITE_BYTES_MAX:
+        while self._unwritten_checks and rows < TXN_ROWS_MAX and size < WRITE_BYTES_MAX:
             del self._unwritten_checks[key := next(iter(self._unwritten_checks))]
             operations = self._running_checks[key].operations(self._dependencies.clock.monotonic())
             if problem := unsupported_field_error(
@@ -419,7 +421,7 @@ class ExternalChecks:
                     break  # deregistering the service also removes its other checks
         return batch
 
-    async def _write(self, batch: Sequence[tuple[Key, TxnOp]]) -> None:
+    async def _write(self, batch: Sequence[tuple[CheckKey, TxnOp]]) -> None:
         """Write one transaction. If it fails, requeue the checks that did not cause the failure. Raises ConsulError."""
         request = TxnRequest(
             datacenter=self._settings.datacenter, ops=tuple(op for _, op in batch), token=self._token()

@@ -12,11 +12,11 @@ from pyconsul_agent.structs.health import HealthCheck, HealthCheckDefinition
 from pyconsul_agent.structs.txn import TxnCheckOp, TxnOp, TxnServiceOp
 from pyconsul_agent.wire.external_checks import NODE_CHECK, NOT_RUN, digest, needs_runner
 
-INTERVAL = duration(30.0)
+DEFAULT_INTERVAL = duration(30.0)
 """The interval for check definitions that do not specify one."""
 
 
-def check_of(definition: HealthCheckDefinition) -> CheckType | None:
+def runnable_check(definition: HealthCheckDefinition) -> CheckType | None:
     """Return the check to run, or None if it is not a network check.
 
     Only the listed fields are copied, so it is never a script.
@@ -39,7 +39,7 @@ def check_of(definition: HealthCheckDefinition) -> CheckType | None:
         h2ping_use_tls=definition.h2ping_use_tls,
         tls_server_name=definition.tls_server_name,
         tls_skip_verify=definition.tls_skip_verify,
-        interval=definition.interval if definition.interval > 0 else INTERVAL,
+        interval=definition.interval if definition.interval > 0 else DEFAULT_INTERVAL,
         timeout=max(definition.timeout, duration(0)),
         output_max_size=definition.output_max_size,
     )

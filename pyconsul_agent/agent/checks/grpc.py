@@ -21,8 +21,8 @@ from pyconsul_agent.wire.protobuf import VARINT, bytes_field, parse_fields
 
 REPLY_BYTES_MAX = 64 * 1024
 HEALTH_PATH = "/grpc.health.v1.Health/Check"
-SERVING = {0: "UNKNOWN", 1: "SERVING", 2: "NOT_SERVING", 3: "SERVICE_UNKNOWN"}
-CODES = (
+SERVING_STATUS_NAMES = {0: "UNKNOWN", 1: "SERVING", 2: "NOT_SERVING", 3: "SERVICE_UNKNOWN"}
+STATUS_CODE_NAMES = (
     "OK",
     "Canceled",
     "Unknown",
@@ -72,7 +72,7 @@ def probe(check: CheckType, tools: CheckDependencies, output_bytes_max: int) -> 
             return Result(CRITICAL, str(RPCFailed("Unavailable", text)))
         if status == 1:
             return Result(PASSING, f"gRPC check {target}: success")
-        return Result(CRITICAL, f"gRPC {target} serving status: {SERVING.get(status, str(status))}")
+        return Result(CRITICAL, f"gRPC {target} serving status: {SERVING_STATUS_NAMES.get(status, str(status))}")
 
     return run
 
@@ -119,7 +119,7 @@ def _parse_response_status(told: dict[str, str], body: bytes) -> int:
     code = told.get("grpc-status", "2")
     if code != "0":
         number = int(code) if code.isascii() and code.isdigit() and len(code) < 4 else 2
-        name = CODES[number] if number < len(CODES) else f"Code({number})"
+        name = STATUS_CODE_NAMES[number] if number < len(STATUS_CODE_NAMES) else f"Code({number})"
         raise RPCFailed(name, unquote(told.get("grpc-message", "")))
     try:
         return serving_status(body)

@@ -12,7 +12,7 @@ from pyconsul_agent.errors import NetError
 from pyconsul_agent.structs.base import seconds
 from pyconsul_agent.structs.checks import CheckType
 
-PING = b"consul\0\0"
+PING_PAYLOAD = b"consul\0\0"
 
 
 def probe(check: CheckType, tools: CheckDependencies, output_bytes_max: int) -> Probe:
@@ -45,9 +45,9 @@ def probe(check: CheckType, tools: CheckDependencies, output_bytes_max: int) -> 
 
 
 async def _ping(wire: HTTP2Client) -> None:
-    wire.h2.ping(PING)
+    wire.h2.ping(PING_PAYLOAD)
     await wire.flush()
     while True:
         for event in await wire.events():
-            if isinstance(event, h2.events.PingAckReceived) and event.ping_data == PING:
+            if isinstance(event, h2.events.PingAckReceived) and event.ping_data == PING_PAYLOAD:
                 return

@@ -18,7 +18,7 @@ from pyconsul_agent.errors import DialRefused, NetError
 TIMEOUT_S = 5.0
 PORTS_MAX = 8
 ADDRESSES_MAX = 2
-USUAL_PORTS = (80, 443)
+FALLBACK_PORTS = (80, 443)
 """The ports to try if none of the node's services has one."""
 TRACEROUTE_PORT = 33434
 
@@ -29,7 +29,7 @@ def node_probe(address: str, ports_of: Callable[[], Awaitable[Sequence[int]]], t
 
     async def probe() -> Result:
         nonlocal ports
-        ports = ports or (await ports_of())[:PORTS_MAX] or USUAL_PORTS
+        ports = ports or (await ports_of())[:PORTS_MAX] or FALLBACK_PORTS
         try:
             async with timeout(TIMEOUT_S):
                 hosts = await tools.resolver.resolve(address)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NoReturn
 
-from pyconsul_agent.agent.checks.runners import ALIAS_REFRESH_S, Report, Result, alias_result
+from pyconsul_agent.agent.checks.runners import ALIAS_REFRESH_S, ReportCallback, Result, alias_result
 from pyconsul_agent.agent.checks.status import CRITICAL
 from pyconsul_agent.agent.delegate import Caller
 from pyconsul_agent.backoff import backoff_s
@@ -18,11 +18,11 @@ from pyconsul_agent.structs.requests import NodeSpecificRequest
 
 MAX_STALE_S = 15.0
 RETRY_S = 1.0
-PATIENT_FAILURES = 3
+FAILURES_BEFORE_BACKOFF = 3
 
 
 async def run_remote_alias(
-    check: CheckType, caller: Caller, report: Report, *, datacenter: str, token: Callable[[], str]
+    check: CheckType, caller: Caller, report: ReportCallback, *, datacenter: str, token: Callable[[], str]
 ) -> NoReturn:
     """Report the aliased health after each change, until cancelled. A single failed query is ignored."""
     index, failures = 0, 0
@@ -42,7 +42,7 @@ async def run_remote_alias(
 
 def retry_delay_s(failures: int) -> float:
     """Return how long to wait after the given number of consecutive failures."""
-    return RETRY_S if failures <= PATIENT_FAILURES else backoff_s(failures, 1.0, ALIAS_REFRESH_S)
+    return RETRY_S if failures <= FAILURES_BEFORE_BACKOFF else backoff_s(failures, 1.0, ALIAS_REFRESH_S)
 
 
 async def _fetch_result(

@@ -34,7 +34,7 @@ from pyconsul_agent.structs.health import HealthCheck
 
 TIMEOUT_S = 10.0
 INTERVAL_S_MIN = 1.0
-FIRST_RUN = 0.5
+FIRST_RUN_FRACTION = 0.5
 """The fraction of the interval over which first runs are spread, so that each has a result after one interval."""
 ALIAS_REFRESH_S = 60.0
 
@@ -47,7 +47,7 @@ class Result(Record):
     at_once: bool = False
 
 
-Report = Callable[[str, str, str], None]
+ReportCallback = Callable[[str, str, str], None]
 """A callback that is invoked as `report(check_id, status, output)`."""
 
 Probe = Callable[[], Awaitable[Result]]
@@ -91,7 +91,7 @@ def create_thresholds(check: CheckType) -> Thresholds:
 async def run_probe(
     check: CheckType,
     probe: Probe,
-    report: Report,
+    report: ReportCallback,
     rng: random.Random,
     *,
     first_s_max: float = math.inf,
@@ -103,7 +103,7 @@ async def run_probe(
     """
     interval_s = max(seconds(check.interval), INTERVAL_S_MIN)
     thresholds = thresholds or create_thresholds(check)
-    await sleep(rng.uniform(0, min(FIRST_RUN * interval_s, first_s_max)))
+    await sleep(rng.uniform(0, min(FIRST_RUN_FRACTION * interval_s, first_s_max)))
     while True:
         try:
             result = await probe()
@@ -170,7 +170,7 @@ async def tls_for_check(
 class TTLTimer:
     """The timer of a TTL check, which turns critical if no update arrives in time."""
 
-    def __init__(self, check: CheckType, report: Report, *, output_bytes_max: int = OUTPUT_BYTES_MAX) -> None:
+    def __init__(self, check: CheckType, report: ReportCallback, *, output_bytes_max: int = OUTPUT_BYTES_MAX) -> None:
         self._check = check
         self._report = report
         self._output_limit = output_bytes_max
@@ -232,7 +232,9 @@ def alias_result(service_id: str, exists: bool, checks: Sequence[HealthCheck], *
     return Result(PASSING, "All checks passing." if checks else "No checks found.")
 
 
-async def run_alias(check_id: str, evaluate: Callable[[], Result], changed: asyncio.Event, report: Report) -> None:
+async def run_alias(
+    check_id: str, evaluate: Callable[[], Result], changed: asyncio.Event, report: ReportCallback
+) -> None:
     """Evaluate the alias immediately, whenever its target changes, and every minute."""
     while True:
         changed.clear()

@@ -28,7 +28,7 @@ from pyconsul_agent.wire.go import gojson
 AGE_S_MAX = 30.0
 """The maximum age of the status file. An older file is ignored."""
 REFRESH_S = 10.0
-PAUSE_S = 0.25
+WRITE_INTERVAL_S = 0.25
 """The minimum interval between writes."""
 FIRST_RUN_S = 1.0
 """The period over which the first runs of checks with a restored status are spread."""
@@ -125,7 +125,7 @@ class SavedStatuses:
                 self._changed.clear()
                 if await self.write(is_due=loop.time() >= refresh_at):
                     refresh_at = loop.time() + REFRESH_S
-                await sleep(PAUSE_S)
+                await sleep(WRITE_INTERVAL_S)
         finally:
             self._state.unwatch(self._wake_writer)
 

@@ -23,8 +23,10 @@ from pyconsul_agent.record import Record
 API = Service(name="Azure Resource Manager")
 API_VERSION = "2018-10-01"
 """The Azure API version that supports listing the network interfaces of scale sets."""
-LOGIN = Service(name="Microsoft Entra ID")
-METADATA = Service(name="the instance metadata service", is_metadata=True, transient=TRANSIENT_STATUSES | {404, 410})
+LOGIN_SERVICE = Service(name="Microsoft Entra ID")
+METADATA_SERVICE = Service(
+    name="the instance metadata service", is_metadata=True, transient=TRANSIENT_STATUSES | {404, 410}
+)
 """The instance metadata service, which responds with 404 or 410 while it is being updated."""
 METADATA_URL = "http://169.254.169.254"
 ENV_VARS = {
@@ -110,7 +112,7 @@ class AzureProvider:
             "scope": f"{cloud.api}/.default",
         }
         call = Call(url=f"{cloud.login}/{_quote_segment(tenant)}/oauth2/v2.0/token", form=form, secrets=(secret,))
-        return await self._rest.access_token(LOGIN, call)
+        return await self._rest.access_token(LOGIN_SERVICE, call)
 
     async def _token_of_managed_identity(self, client: str, cloud: Cloud) -> str:
         for name in UNSUPPORTED_VARIABLES:
@@ -120,14 +122,14 @@ class AzureProvider:
         if client:
             query["client_id"] = client
         try:
-            return await self._rest.access_token(METADATA, self._metadata_call("identity/oauth2/token", query))
+            return await self._rest.access_token(METADATA_SERVICE, self._metadata_call("identity/oauth2/token", query))
         except NetError as error:
             raise NetError(f"{error}; give this machine a managed identity, or set a client secret") from None
 
     async def _own_subscription(self) -> str:
         call = self._metadata_call("instance/compute/subscriptionId", {"api-version": "2021-02-01", "format": "text"})
         try:
-            return (await self._rest.fetch(METADATA, call)).decode(errors="replace").strip()
+            return (await self._rest.fetch(METADATA_SERVICE, call)).decode(errors="replace").strip()
         except NetError as error:
             raise NetError(f"{error}; outside Azure, add subscription_id=") from None
 

@@ -11,7 +11,7 @@ from pyconsul_agent.env.base import Process
 from pyconsul_agent.errors import NetError
 from pyconsul_agent.hostport import split
 
-COMMAND_S = 60.0
+COMMAND_TIMEOUT_S = 60.0
 OUTPUT_BYTES_MAX = 1024 * 1024
 SECRET_CHARS_MIN = 8
 """The minimum length at which an argument is treated as a possible secret and redacted from error messages."""
@@ -27,7 +27,7 @@ async def addresses_from_command(process: Process, environ: Mapping[str, str], s
     try:
         result = await process.run(
             [program, *arguments],
-            timeout_s=COMMAND_S,
+            timeout_s=COMMAND_TIMEOUT_S,
             output_bytes_max=OUTPUT_BYTES_MAX,
             environment=dict(environ),
             separate_errors=True,
@@ -35,7 +35,7 @@ async def addresses_from_command(process: Process, environ: Mapping[str, str], s
     except OSError as error:
         raise NetError(f"cannot run {program}: {error.strerror or error}") from None
     if result.timed_out:
-        raise NetError(f"{program} did not finish within {COMMAND_S:.0f}s, and was killed")
+        raise NetError(f"{program} did not finish within {COMMAND_TIMEOUT_S:.0f}s, and was killed")
     if result.exit_code != 0:
         reason = redact_text(result.errors.decode(errors="replace"), _possible_secrets(arguments))
         raise NetError(f"{program} exited with code {result.exit_code}: {reason or 'no error message'}")

@@ -7,7 +7,7 @@ import json
 import sys
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 
-from pyconsul_agent.agent.cloud.settings import CHOICES, Settings, choice, parse_settings
+from pyconsul_agent.agent.cloud.settings import AWS_CHOICES, Settings, effective_choice, parse_settings
 from pyconsul_agent.env import package_files
 from pyconsul_agent.env.base import Process
 from pyconsul_agent.env.log import Log
@@ -15,7 +15,7 @@ from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import NetError
 from pyconsul_agent.wire.cloud_join import is_cloud, without_secrets
 
-LOOKUP_S = 90.0
+LOOKUP_TIMEOUT_S = 90.0
 """The timeout for resolving one string, including all pages and retries."""
 OUTPUT_BYTES_MAX = 4 * 1024 * 1024
 
@@ -49,10 +49,10 @@ class Discovery:
             return [text], ""
         shown = without_secrets(text)
         try:
-            async with timeout(LOOKUP_S):
+            async with timeout(LOOKUP_TIMEOUT_S):
                 found = await self._providers[settings["provider"]](settings)
         except (NetError, TimeoutError) as error:
-            problem = f"discover-{settings['provider']}: {str(error) or f'no response within {LOOKUP_S:.0f}s'}"
+            problem = f"discover-{settings['provider']}: {str(error) or f'no response within {LOOKUP_TIMEOUT_S:.0f}s'}"
             self._log.error("Cannot discover address", address=shown, error=problem)
             return [], problem
         self._log.info("Discovered servers", address=shown, servers=" ".join(found))
@@ -61,11 +61,11 @@ class Discovery:
 
 async def aws_addresses(process: Process, environ: Mapping[str, str], settings: Settings) -> list[str]:
     """Look up addresses for the `aws` provider by running `env.aws_lookup`. Secrets are passed on standard input."""
-    asked = json.dumps({**settings, **{key: choice(settings, key) for key in CHOICES}}).encode()
+    asked = json.dumps({**settings, **{key: effective_choice(settings, key) for key in AWS_CHOICES}}).encode()
     try:
         result = await process.run(
             package_files.command(package_files.AWS_LOOKUP),
-            timeout_s=LOOKUP_S,
+            timeout_s=LOOKUP_TIMEOUT_S,
             output_bytes_max=OUTPUT_BYTES_MAX,
             environment=dict(environ),
             stdin=asked,

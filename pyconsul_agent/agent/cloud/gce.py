@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from functools import partial
 from urllib.parse import quote, urlencode
 
-from pyconsul_agent.agent.cloud.google_credentials import METADATA, GoogleCredentials
+from pyconsul_agent.agent.cloud.google_credentials import METADATA_SERVICE, GoogleCredentials
 from pyconsul_agent.agent.cloud.rest import PARSE_ERRORS, Document, RESTClient, Service, Session, redact_text
 from pyconsul_agent.agent.cloud.settings import Settings, zone_matcher
 from pyconsul_agent.env.base import Env
@@ -14,12 +14,12 @@ from pyconsul_agent.errors import NetError
 
 API = Service(name="the Compute Engine API")
 ENDPOINT = "https://compute.googleapis.com"
-QUERY = {
+LIST_PARAMETERS = {
     "maxResults": "500",
     "returnPartialSuccess": "true",  # a zone that is down must not hide the servers in the others
     "fields": "nextPageToken,unreachables,items/*/instances(status,tags/items,networkInterfaces/networkIP)",
 }
-NOT_RUNNING = ("STOPPING", "STOPPED", "SUSPENDING", "SUSPENDED", "TERMINATED")
+SKIPPED_STATES = ("STOPPING", "STOPPED", "SUSPENDING", "SUSPENDED", "TERMINATED")
 """The states of instances that are skipped. compat: Consul also tries to join instances in these states."""
 
 
@@ -36,7 +36,7 @@ class GCEProvider:
         session = Session(self._rest, API, partial(self._credentials.token, settings.get("credentials_file", "")))
         found: list[str] = []
         unreachable: set[str] = set()
-        query = QUERY
+        query = LIST_PARAMETERS
         while True:
             page = await session.page(f"{url}?{urlencode(query, errors='replace')}")
             try:
@@ -46,14 +46,14 @@ class GCEProvider:
                 raise NetError(f"the response from {API.name} is not a list of instances") from None
             if not page.get("nextPageToken"):
                 break
-            query = {**QUERY, "pageToken": page["nextPageToken"]}
+            query = {**LIST_PARAMETERS, "pageToken": page["nextPageToken"]}
         if not found and (zones := sorted(filter(zone_matcher(settings), unreachable))):
             raise NetError(f"{API.name} found no instances, but could not list {redact_text(', '.join(zones), ())}")
         return found
 
     async def _own_project(self) -> str:
         try:
-            body = await self._rest.fetch(METADATA, self._credentials.metadata_call("project/project-id"))
+            body = await self._rest.fetch(METADATA_SERVICE, self._credentials.metadata_call("project/project-id"))
         except NetError as error:
             raise NetError(f"{error}; outside Google Cloud, add project_name=") from None
         return body.decode(errors="replace").strip()
@@ -69,5 +69,5 @@ def _addresses(page: Document, settings: Settings) -> Iterator[str]:
             tags = (instance.get("tags") or {}).get("items") or ()
             interfaces = instance.get("networkInterfaces") or [{}]
             address = interfaces[0].get("networkIP")
-            if address and settings["tag_value"] in tags and instance.get("status") not in NOT_RUNNING:
+            if address and settings["tag_value"] in tags and instance.get("status") not in SKIPPED_STATES:
                 yield str(address)

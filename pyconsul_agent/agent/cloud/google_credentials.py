@@ -19,9 +19,9 @@ from pyconsul_agent.env.pem import plain_text
 from pyconsul_agent.env.tls import bounded_reader
 from pyconsul_agent.errors import NetError
 
-METADATA = Service(name="the metadata server", is_metadata=True)
+METADATA_SERVICE = Service(name="the metadata server", is_metadata=True)
 METADATA_HOST = "metadata.google.internal"
-LOGIN = Service(name="Google's token service")
+TOKEN_SERVICE = Service(name="Google's token service")
 TOKEN_URL = "https://oauth2.googleapis.com/token"  # noqa: S105  (a URL)
 SCOPE = "https://www.googleapis.com/auth/compute.readonly"
 JWT_GRANT = "urn:ietf:params:oauth:grant-type:jwt-bearer"
@@ -49,10 +49,10 @@ class GoogleCredentials:
         """Return a new access token, using `credentials_file` if it is set. Raises NetError."""
         call = await self._env.blocking(lambda: self._call_of_file(credentials_file))
         if call is not None:
-            return await self._rest.access_token(LOGIN, call)
+            return await self._rest.access_token(TOKEN_SERVICE, call)
         try:
             return await self._rest.access_token(
-                METADATA, self.metadata_call("instance/service-accounts/default/token")
+                METADATA_SERVICE, self.metadata_call("instance/service-accounts/default/token")
             )
         except NetError as error:
             raise NetError(f"{error}; give this machine a service account, or add credentials_file=") from None

@@ -23,21 +23,21 @@ from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.record import Record, field
 from pyconsul_agent.wire.redaction import redacted
 
-ACCOUNT = "/var/run/secrets/kubernetes.io/serviceaccount"
-PLUGIN_S = 30.0
+SERVICE_ACCOUNT_DIR = "/var/run/secrets/kubernetes.io/serviceaccount"
+PLUGIN_TIMEOUT_S = 30.0
 PLUGIN_BYTES_MAX = 1024 * 1024
 REASON_CHARS_MAX = 300
-PATHS = ("certificate-authority", "client-certificate", "client-key", "tokenFile")
+PATH_KEYS = ("certificate-authority", "client-certificate", "client-key", "tokenFile")
 """The keys whose values are paths relative to their kubeconfig."""
 STATIC_CREDENTIAL_KEYS = ("token", "tokenFile", "username", "client-certificate", "client-certificate-data")
 """The keys of static credentials. If any is set, client-go does not run a plugin."""
-BRACES_MAX = 1000
+JSON_STARTS_MAX = 1000
 """The maximum number of positions in a plugin's output that are tried as the start of its ExecCredential."""
-UNSUPPORTED = ("auth-provider", "as", "as-uid", "as-groups", "proxy-url")
-OMITTED = ("DATA+OMITTED", "REDACTED")
+UNSUPPORTED_KEYS = ("auth-provider", "as", "as-uid", "as-groups", "proxy-url")
+REDACTION_PLACEHOLDERS = ("DATA+OMITTED", "REDACTED")
 """The placeholders that `kubectl config view` prints for certificates and secrets."""
 
-Entry = dict[str, Any]
+ContextEntry = dict[str, Any]
 """A context's cluster and user merged into one dict, with the keys of a kubeconfig."""
 
 
@@ -77,7 +77,7 @@ class Credentials:
         except (TypeError, LookupError, AttributeError):
             raise NetError(f"{kubeconfig or 'the kubeconfig'} has a value of the wrong type") from None
 
-    def _load_context(self, kubeconfig: str) -> Entry:
+    def _load_context(self, kubeconfig: str) -> ContextEntry:
         environ = self._environ
         usual = environ.get("KUBECONFIG") or f"{environ.get('HOME', '')}/.kube/config"
         host, port = environ.get("KUBERNETES_SERVICE_HOST"), environ.get("KUBERNETES_SERVICE_PORT")
@@ -90,9 +90,13 @@ class Credentials:
                 f"there is no kubeconfig at {usual}, and KUBERNETES_SERVICE_HOST or KUBERNETES_SERVICE_PORT is not set"
             )
         server = f"https://{endpoint(host, int(port))}"
-        return {"server": server, "certificate-authority": f"{ACCOUNT}/ca.crt", "tokenFile": f"{ACCOUNT}/token"}
+        return {
+            "server": server,
+            "certificate-authority": f"{SERVICE_ACCOUNT_DIR}/ca.crt",
+            "tokenFile": f"{SERVICE_ACCOUNT_DIR}/token",
+        }
 
-    def _api_server_access(self, entry: Entry) -> APIServerAccess:
+    def _api_server_access(self, entry: ContextEntry) -> APIServerAccess:
         def source(key: str) -> str:
             return f"{key}-data" if entry.get(f"{key}-data") else str(entry.get(key) or "")
 
@@ -118,7 +122,7 @@ class Credentials:
             self._authorization(entry) if server.startswith("https://") else "",
         )
 
-    def _authorization(self, entry: Entry) -> str:
+    def _authorization(self, entry: ContextEntry) -> str:
         if entry.get("tokenFile") and (not entry.get("token") or self._files.is_file(entry["tokenFile"])):
             if not (token := plain_text(self._read(entry["tokenFile"])).strip()):
                 raise ValueError(f"{entry['tokenFile']} is empty")
@@ -129,7 +133,7 @@ class Credentials:
             return "Basic " + base64.b64encode(f"{entry['username']}:{entry.get('password', '')}".encode()).decode()
         return ""
 
-    async def _run_plugin(self, entry: Entry) -> Entry:
+    async def _run_plugin(self, entry: ContextEntry) -> ContextEntry:
         """Run the user's credential plugin, such as `aws eks get-token`, and return its credentials."""
         plugin = entry["exec"]
         spec: dict[str, Any] = {"interactive": False}
@@ -140,7 +144,7 @@ class Credentials:
         variables = {variable["name"]: variable["value"] for variable in plugin.get("env") or ()}
         result = await self._process.run(
             [plugin["command"], *(plugin.get("args") or ())],
-            timeout_s=PLUGIN_S,
+            timeout_s=PLUGIN_TIMEOUT_S,
             output_bytes_max=PLUGIN_BYTES_MAX,
             environment={**self._environ, **variables, "KUBERNETES_EXEC_INFO": json.dumps(info)},
         )
@@ -158,7 +162,7 @@ class Credentials:
 
 def _exec_credential_status(output: str) -> Any:
     """Return the status of the ExecCredential in a plugin's output (which includes stderr), or None."""
-    for brace in islice(re.finditer(r"\{", output), BRACES_MAX):
+    for brace in islice(re.finditer(r"\{", output), JSON_STARTS_MAX):
         with suppress(ValueError, RecursionError):
             found = json.JSONDecoder().raw_decode(output, brace.start())[0]
             if found.get("kind") == "ExecCredential":
@@ -181,11 +185,11 @@ def _parse_kubeconfig(path: str, data: bytes) -> Mapping[str, Any]:
         raise ValueError(f"{path}{f':{mark.line + 1}' if mark else ''} is not valid YAML") from None
 
 
-def _current_context(documents: list[tuple[str, Mapping[str, Any]]]) -> Entry:
+def _current_context(documents: list[tuple[str, Mapping[str, Any]]]) -> ContextEntry:
     """Return the current context of several files. The first file that defines a name or a value wins."""
     where = ", ".join(path for path, _ in documents)
 
-    def named(kind: str, name: str) -> Entry:
+    def named(kind: str, name: str) -> ContextEntry:
         for path, document in documents:
             for row in document.get(f"{kind}s") or ():
                 if row["name"] == name:
@@ -197,15 +201,15 @@ def _current_context(documents: list[tuple[str, Mapping[str, Any]]]) -> Entry:
         raise ValueError(f"{where} has no current-context")
     context = named("context", current)
     entry = named("cluster", context["cluster"]) | (named("user", context["user"]) if context.get("user") else {})
-    if omitted := [key for key, value in entry.items() if value in OMITTED]:
+    if omitted := [key for key, value in entry.items() if value in REDACTION_PLACEHOLDERS]:
         raise ValueError(f"{where}: {omitted[0]} was omitted: export the kubeconfig with `kubectl config view --raw`")
-    if unsupported := [key for key in UNSUPPORTED if entry.get(key)]:
+    if unsupported := [key for key in UNSUPPORTED_KEYS if entry.get(key)]:
         raise ValueError(f"{where}: {unsupported[0]} is not supported")
     return entry
 
 
-def _resolve_paths(given: Mapping[str, Any], folder: str) -> Entry:
-    entry = {**given, **{key: posixpath.join(folder, given[key]) for key in PATHS if given.get(key)}}
+def _resolve_paths(given: Mapping[str, Any], folder: str) -> ContextEntry:
+    entry = {**given, **{key: posixpath.join(folder, given[key]) for key in PATH_KEYS if given.get(key)}}
     if (plugin := given.get("exec")) and "/" in plugin["command"]:
         entry["exec"] = {**plugin, "command": posixpath.join(folder, plugin["command"])}
     return entry

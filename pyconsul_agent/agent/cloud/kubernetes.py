@@ -24,7 +24,7 @@ PORT_ANNOTATION = "consul.hashicorp.com/auto-join-port"
 PODS_PER_PAGE = 100
 """The page size. A page is about a megabyte, which can be decoded in one iteration of the event loop."""
 PAGE_BYTES_MAX = 8 * 1024 * 1024
-ANSWER_S = 20.0
+RESPONSE_TIMEOUT_S = 20.0
 RETRIES_MAX = 5
 """The maximum number of retries for one listing, across all causes."""
 PAUSE_S_MAX = 30.0
@@ -82,7 +82,7 @@ class KubernetesProvider:
             skip_verify=access.skip_verify,
         )
         body, tls = HeadBuffer(PAGE_BYTES_MAX), AgentTLS(Contexts(checks=CheckTLS(access.material, access.server_name)))
-        answer = await self._make_client(tls).ask(request, body, timeout_s=ANSWER_S)
+        answer = await self._make_client(tls).ask(request, body, timeout_s=RESPONSE_TIMEOUT_S)
         if body.total > PAGE_BYTES_MAX:
             raise NetError(f"error listing pods: a page is larger than {PAGE_BYTES_MAX} bytes")
         if answer.status == 200 and answer.problem:

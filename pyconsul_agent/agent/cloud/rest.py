@@ -36,7 +36,7 @@ If the requested delay is longer, lookups fail immediately until the remaining d
 """
 RETRY_AFTER_S_MAX = 3600.0
 TRANSIENT_STATUSES = frozenset({408, 429, 500, 502, 503, 504})
-RATE_LIMITS = ("rateLimitExceeded", "userRateLimitExceeded")
+RATE_LIMIT_REASONS = ("rateLimitExceeded", "userRateLimitExceeded")
 """The error reasons with which Google reports rate limiting in a 403 response."""
 PARSE_ERRORS = (ValueError, LookupError, TypeError, AttributeError, RecursionError)
 """The exceptions raised by reading a JSON document with an unexpected structure."""
@@ -182,7 +182,9 @@ def redact_text(text: str, secrets: Iterable[str]) -> str:
 
 def _is_rate_limit(status: int, body: bytes) -> bool:
     try:
-        return status == 403 and any(error["reason"] in RATE_LIMITS for error in json.loads(body)["error"]["errors"])
+        return status == 403 and any(
+            error["reason"] in RATE_LIMIT_REASONS for error in json.loads(body)["error"]["errors"]
+        )
     except PARSE_ERRORS:
         return False
 

@@ -12,9 +12,9 @@ from pyconsul_agent.wire.go.regexp import BadRegexp, compile_regexp
 
 Settings = Mapping[str, str]
 
-CHOICES = {"service": ("ec2", "ecs"), "addr_type": ("private_v4", "public_v4", "public_v6")}
+AWS_CHOICES = {"service": ("ec2", "ecs"), "addr_type": ("private_v4", "public_v4", "public_v6")}
 """The allowed values for `provider=aws`. The first is the default, and also replaces an unknown value."""
-EXTRAS = {"aws": "botocore", "k8s": "yaml"}
+MODULE_BY_EXTRA = {"aws": "botocore", "k8s": "yaml"}
 """The module that each extra installs."""
 
 
@@ -114,14 +114,14 @@ def zone_matcher(settings: Settings) -> Callable[[str], bool]:
 
 def require_extra(provider: str) -> None:
     """Raise ValueError if the provider's extra is not installed. Nothing is imported."""
-    if find_spec(EXTRAS[provider]) is None:
+    if find_spec(MODULE_BY_EXTRA[provider]) is None:
         who = "provider=aws" if provider == "aws" else "using a kubeconfig with provider=k8s"
         raise ValueError(f"{who} needs the extra '{provider}': pip install 'pyconsul-agent[{provider}]'")
 
 
-def choice(settings: Settings, key: str) -> str:
-    """Return the effective value of a key in `CHOICES`."""
-    return settings[key] if settings.get(key) in CHOICES[key] else CHOICES[key][0]
+def effective_choice(settings: Settings, key: str) -> str:
+    """Return the effective value of a key in `AWS_CHOICES`."""
+    return settings[key] if settings.get(key) in AWS_CHOICES[key] else AWS_CHOICES[key][0]
 
 
 def ignored_settings(settings: Settings) -> Iterator[str]:
@@ -142,8 +142,12 @@ def ignored_settings(settings: Settings) -> Iterator[str]:
             yield f'the single quotes in {key} are part of its value: use double quotes, as in key="value"'
     if provider == "aws" and "tag_value" not in settings:
         yield "provider=aws has no tag_value, so it finds only tags whose value is empty"
-    for key in CHOICES if provider == "aws" else ():
-        if settings.get(key) and settings[key] != (used := choice(settings, key)):
-            yield f"{key}={settings[key]} is not one of {', '.join(CHOICES[key])}, so {used} is used"
-    if provider == "aws" and settings.get("service") == "ecs" and choice(settings, "addr_type") != "private_v4":
+    for key in AWS_CHOICES if provider == "aws" else ():
+        if settings.get(key) and settings[key] != (used := effective_choice(settings, key)):
+            yield f"{key}={settings[key]} is not one of {', '.join(AWS_CHOICES[key])}, so {used} is used"
+    if (
+        provider == "aws"
+        and settings.get("service") == "ecs"
+        and effective_choice(settings, "addr_type") != "private_v4"
+    ):
         yield "service=ecs only supports addr_type=private_v4; using that instead"

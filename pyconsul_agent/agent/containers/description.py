@@ -26,11 +26,11 @@ from pyconsul_agent.wire.redaction import is_secret_name, redacted
 AddressMode = Literal["published", "internal"]
 """The ports to register: host ports with the node's address, or the container's own ports and address."""
 
-SOURCE = {"external-source": "docker"}
+SOURCE_META = {"external-source": "docker"}
 """The metadata that marks a service as registered from a container."""
-PREFIX = "SERVICE_"
+LABEL_PREFIX = "SERVICE_"
 PORT_KEY_PATTERN = patterns.pattern(r"(\d+)_(.+)")
-NAME = patterns.pattern(r"(?:\d+_)?NAME")
+NAME_KEY_PATTERN = patterns.pattern(r"(?:\d+_)?NAME")
 INTERVAL, CHECKS = "10s", ("CHECK_HTTP", "CHECK_HTTPS", "CHECK_TCP", "CHECK_TTL", "CHECK_SCRIPT", "CHECK_GRPC")
 CHECK_OPTION_KEYS = frozenset(
     {
@@ -46,8 +46,8 @@ CHECK_OPTION_KEYS = frozenset(
     }
 )
 KNOWN_KEYS = frozenset({"ID", "NAME", "TAGS", "IGNORE"})
-EVERY_ADDRESS = ("0.0.0.0", "::")  # noqa: S104 - compared, not bound
-COMMA = patterns.pattern(r"(?<!\\),")
+WILDCARD_ADDRESSES = ("0.0.0.0", "::")  # noqa: S104 - compared, not bound
+UNESCAPED_COMMA = patterns.pattern(r"(?<!\\),")
 
 
 class Port(Record):
@@ -80,7 +80,7 @@ def container_services(
     if given.get("IGNORE") or state.get("Restarting") or not state.get("Running", True):
         return []  # the engine lists a container as running while it waits for its restart
     found = container_ports(container, which, address)
-    if not found and any(text for key, text in given.items() if NAME.fullmatch(key)):
+    if not found and any(text for key, text in given.items() if NAME_KEY_PATTERN.fullmatch(key)):
         is_mapped = which == "published" and container["HostConfig"].get("NetworkMode") != "host"
         raise ValueError(
             "the container has a SERVICE_NAME, but no "
@@ -115,11 +115,11 @@ def _best_binding(inside: int, protocol: str, bindings: Sequence[Mapping[str, st
 
     def rank(binding: Mapping[str, str]) -> tuple[bool, bool, bool]:
         ip = binding.get("HostIp") or node
-        return ipaddress.ip_address(ip).is_loopback, (":" in ip) != (":" in node), ip not in (*EVERY_ADDRESS, node)
+        return ipaddress.ip_address(ip).is_loopback, (":" in ip) != (":" in node), ip not in (*WILDCARD_ADDRESSES, node)
 
     binding = min(bindings, key=rank)
     address = binding.get("HostIp", "")
-    return Port(inside, protocol, "" if address in EVERY_ADDRESS else address, int(binding["HostPort"]))
+    return Port(inside, protocol, "" if address in WILDCARD_ADDRESSES else address, int(binding["HostPort"]))
 
 
 def _port_numbers(named: Mapping[str, Any] | None) -> Iterator[tuple[int, str]]:
@@ -133,10 +133,12 @@ def _service_settings(container: Mapping[str, Any]) -> dict[str, str]:
     config = container["Config"]
     variables = dict(line.split("=", 1) for line in config.get("Env") or () if "=" in line)
     public = {
-        name: text for name, text in variables.items() if name.startswith(PREFIX) and _is_public_variable(name, text)
+        name: text
+        for name, text in variables.items()
+        if name.startswith(LABEL_PREFIX) and _is_public_variable(name, text)
     }
     words = {**public, **(config.get("Labels") or {})}
-    return {name.removeprefix(PREFIX): text for name, text in words.items() if name.startswith(PREFIX)}
+    return {name.removeprefix(LABEL_PREFIX): text for name, text in words.items() if name.startswith(LABEL_PREFIX)}
 
 
 def _is_public_variable(variable: str, text: str) -> bool:
@@ -144,7 +146,7 @@ def _is_public_variable(variable: str, text: str) -> bool:
 
     Unlike a label, a variable may be intended only for the program in the container.
     """
-    key = variable.removeprefix(PREFIX)
+    key = variable.removeprefix(LABEL_PREFIX)
     if of_port := PORT_KEY_PATTERN.fullmatch(key):
         key = of_port[2]
     if key in KNOWN_KEYS or key.startswith("CHECK_"):
@@ -173,14 +175,14 @@ def _describe_service(
     image = container["Config"]["Image"].partition("@")[0].rpartition("/")[2].partition(":")[0]
     udp = ":udp" if port.protocol == "udp" else ""
     meta = {key.lower(): text for key, text in words.items() if key not in KNOWN_KEYS and not key.startswith("CHECK_")}
-    tags = tuple(tag.replace("\\,", ",") for tag in COMMA.split(words.get("TAGS", "")) if tag)
+    tags = tuple(tag.replace("\\,", ",") for tag in UNESCAPED_COMMA.split(words.get("TAGS", "")) if tag)
     service = NodeService(
         id=words.get("ID") or f"{node}:{name}:{port.inside}{udp}",
         service=words.get("NAME") or (f"{image}-{port.inside}" if several else image),
         tags=(*tags, "udp") if udp and "udp" not in tags else tags,
         address=port.address,
         port=port.outside,
-        meta={**meta, **SOURCE, "container": name},
+        meta={**meta, **SOURCE_META, "container": name},
     )
     if problem := meta_problem({key: "*" * len(text.encode(errors="replace")) for key, text in meta.items()}):
         raise ValueError(re.sub(r"\*+", "***", problem))  # the error is logged, so mask the value
@@ -188,10 +190,11 @@ def _describe_service(
         raise ValueError(problem)
     kind = next((kind for kind in CHECKS if words.get(kind)), "")
     asked = [key for key, text in words.items() if text and key.startswith("CHECK_")]
-    ignored = tuple(PREFIX + key for key in sorted(asked) if key != kind and key not in CHECK_OPTION_KEYS)
+    ignored = tuple(LABEL_PREFIX + key for key in sorted(asked) if key != kind and key not in CHECK_OPTION_KEYS)
     if ignored and not kind:  # without a check the service would count as healthy
         raise ValueError(
-            f"{ignored[0]} does not define a supported check: use one of {', '.join(PREFIX + kind for kind in CHECKS)}"
+            f"{ignored[0]} does not define a supported check: use one of "
+            f"{', '.join(LABEL_PREFIX + kind for kind in CHECKS)}"
         )
     check = _build_check(words, kind, port.address or address, port.outside)
     return ContainerService(service, (check,) if check else (), ignored)
@@ -233,14 +236,14 @@ def _bool_setting(words: Mapping[str, str], key: str) -> bool:
     try:
         return parse_bool(words.get(key) or "false")
     except ValueError:
-        raise ValueError(f"{PREFIX}{key} must be true or false") from None
+        raise ValueError(f"{LABEL_PREFIX}{key} must be true or false") from None
 
 
 def _duration_setting(words: Mapping[str, str], key: str, default: str = "0") -> Duration:
     try:
         return parse_duration(words.get(key) or default)
     except ValueError as error:
-        raise ValueError(f"{PREFIX}{key}: {error}") from None
+        raise ValueError(f"{LABEL_PREFIX}{key}: {error}") from None
 
 
 def _parse_expectation(words: Mapping[str, str]) -> Expectation | None:

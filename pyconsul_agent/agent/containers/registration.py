@@ -14,7 +14,7 @@ from contextlib import AbstractAsyncContextManager, suppress
 from typing import Any, Protocol
 from urllib.parse import quote
 
-from pyconsul_agent.agent.containers.description import SOURCE, AddressMode, ContainerService, container_services
+from pyconsul_agent.agent.containers.description import SOURCE_META, AddressMode, ContainerService, container_services
 from pyconsul_agent.backoff import backoff_s
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import sleep, timeout_at
@@ -23,11 +23,13 @@ from pyconsul_agent.structs.catalog import NodeService
 from pyconsul_agent.structs.checks import CheckType
 
 CONTAINER_EVENTS = ("start", "die", "rename", "connect", "disconnect")
-EVENTS = f"/events?filters={quote(json.dumps({'type': ['container', 'network'], 'event': list(CONTAINER_EVENTS)}))}"
-BURST_S = 0.05
+EVENTS_PATH = (
+    f"/events?filters={quote(json.dumps({'type': ['container', 'network'], 'event': list(CONTAINER_EVENTS)}))}"
+)
+DEBOUNCE_S = 0.05
 """The delay that batches events. Containers often start and stop together, and one scan covers them all."""
 RESYNC_INTERVAL_S = 60.0
-NAMED_MAX = 10_000
+CHANGED_CONTAINERS_MAX = 10_000
 RETRY_MIN_S, RETRY_MAX_S = 1.0, 30.0
 
 
@@ -73,7 +75,11 @@ class _ChangedContainers:
                 actor = event.get("Actor") or {}
                 of_network = event.get("Type") == "network"
                 identity = (actor.get("Attributes") or {}).get("container") if of_network else actor.get("ID")
-                if identity and self._changed_containers is not None and len(self._changed_containers) < NAMED_MAX:
+                if (
+                    identity
+                    and self._changed_containers is not None
+                    and len(self._changed_containers) < CHANGED_CONTAINERS_MAX
+                ):
                     self._changed_containers.add(identity)
                 else:
                     self._changed_containers = None
@@ -129,7 +135,7 @@ class ContainerRegistrar:
         failures, was_there = 0, False
         while True:
             try:
-                async with self._engine.stream(EVENTS) as events:
+                async with self._engine.stream(EVENTS_PATH) as events:
                     await self.sync_services()
                     self._log.info("registering containers", which=self._which, services=len(self._known_services))
                     failures, was_there = 0, True
@@ -157,7 +163,7 @@ class ContainerRegistrar:
                 with suppress(TimeoutError):
                     async with timeout_at(min(loop.time() + pause_s, whole_at)):
                         await changes.news.wait()
-                await sleep(BURST_S)
+                await sleep(DEBOUNCE_S)
                 if reading.done():
                     return reading.result()
                 changed = changes.take()
@@ -211,7 +217,7 @@ class ContainerRegistrar:
         registered = {
             name: service
             for name, service in self._registry.state.live_services().items()
-            if (service.meta or {}).get("external-source") == SOURCE["external-source"]
+            if (service.meta or {}).get("external-source") == SOURCE_META["external-source"]
         }
         known = {name: service for name, service in self._known_services.items() if name in registered}
         refused: dict[str, str] = {}

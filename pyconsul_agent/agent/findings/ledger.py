@@ -24,17 +24,17 @@ SIGNS_OF_SILENCE = ("agent-silent", "link-broken")
 """The kinds that are redundant when the same node has `server-silent`."""
 SILENCE_WARNED_S = 60.0
 """How long a live agent may fail to report its findings before that is a warning. A restart takes less."""
-ORDER = {kind: position for position, kind in enumerate(KINDS)}
+KIND_ORDER = {kind: position for position, kind in enumerate(KINDS)}
 
-Key = tuple[str, str, str]
+FaultKey = tuple[str, str, str]
 
 
 class FindingTracker:
     """Tracks findings across observations. `findings` and `told` hold the results of the last `evaluate`."""
 
     def __init__(self) -> None:
-        self._own_faults_since: dict[Key, float] = {}
-        self._shown_since: dict[Key, float] = {}
+        self._own_faults_since: dict[FaultKey, float] = {}
+        self._shown_since: dict[FaultKey, float] = {}
         self._observations = Observations(node="")
         self.findings: tuple[Finding, ...] = ()
         self.told: tuple[ReportedFault, ...] = ()
@@ -71,19 +71,19 @@ class FindingTracker:
         )
 
 
-def _key(fault: Fault) -> Key:
+def _key(fault: Fault) -> FaultKey:
     return fault.kind, fault.node, fault.subject
 
 
 def _rank(fault: Fault) -> tuple[int, int, str]:
-    return SEVERITIES.index(fault.severity), ORDER.get(fault.kind, len(ORDER)), fault.node
+    return SEVERITIES.index(fault.severity), KIND_ORDER.get(fault.kind, len(KIND_ORDER)), fault.node
 
 
 def _escalated(fault: Fault, age_s: float) -> Fault:
     return replace(fault, severity=WARNING) if fault.kind == "agent-silent" and age_s >= SILENCE_WARNED_S else fault
 
 
-def _update_start_times(since: dict[Key, float], faults: Iterable[Fault], now: float) -> dict[Key, float]:
+def _update_start_times(since: dict[FaultKey, float], faults: Iterable[Fault], now: float) -> dict[FaultKey, float]:
     return {_key(fault): since.get(_key(fault), now - fault.age_s) for fault in faults}
 
 

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 
 REFUSAL_SHOWN_S = 20.0
 """How long a refused request or a lack of file descriptors continues to be reported as a finding."""
-LATE_S = 1.0
+LATE_TIMER_S = 1.0
 LATE_COUNT_MIN = 3
 """The number of delays needed for a finding.
 
@@ -30,7 +30,7 @@ class OverloadTracker:
 
     def sample(self, now: float, *, late_s: float, has_descriptors: bool) -> None:
         """Record how late a timer fired, and whether a new client would get a file descriptor."""
-        if late_s >= LATE_S:
+        if late_s >= LATE_TIMER_S:
             self._late_timers.append((now, late_s))
         if not has_descriptors:
             self._out_of_descriptors_at = now

@@ -8,7 +8,7 @@ from pyconsul_agent.agent.findings.fault import Fault
 from pyconsul_agent.structs.diagnosis import CRITICAL, WARNING
 from pyconsul_agent.structs.observations import BrokenLink, Observations
 
-ELECTIONS_WARNED = 4
+ELECTIONS_WARN_THRESHOLD = 4
 """The number of recent elections that triggers a warning. A rolling restart of three servers causes fewer."""
 CONNECTION_LIMITS = ("limits.http_max_conns_per_client", "limits.rpc_max_conns_per_client")
 """The limits that lock out every program at an address, unlike a rate limit, which only slows callers down."""
@@ -30,7 +30,7 @@ def commit_faults(seen: Observations) -> Iterator[Fault]:
     elif server.commit_slow_s:
         summary = f"The leader {seen.node} is taking {server.commit_slow_s:.0f} s or more to commit a write."
         yield Fault("commits-slow", WARNING, "", summary)
-    if server.elections >= ELECTIONS_WARNED:
+    if server.elections >= ELECTIONS_WARN_THRESHOLD:
         summary = f"The servers have elected a leader {server.elections} times in the last 10 minutes."
         yield Fault("elections-repeated", WARNING, "", summary)
 

@@ -23,12 +23,12 @@ SKEW_WARNED_S = 10.0
 SKEW_CRITICAL_S = 3600.0
 LISTED_MAX = 8
 """The maximum number of faults per kind, where the catalog or an agent's services could produce thousands."""
-SERVERS_ADVISED = 3
-LAPSES_WARNED = 3
+RECOMMENDED_SERVERS = 3
+LAPSES_WARN_THRESHOLD = 3
 """The number of interruptions that triggers a warning. A restart or a pause causes just one."""
-KEY_ERRORS = (NO_KEY_FITS, REMOTE_IS_PLAIN, REMOTE_IS_SEALED)
+GOSSIP_KEY_ERRORS = (NO_KEY_FITS, REMOTE_IS_PLAIN, REMOTE_IS_SEALED)
 ACL_MODE_DESCRIPTIONS = {ACLS_OFF: "are off", "allow": "allow by default", "deny": "deny by default"}
-SECOND_CLUSTER = (
+SECOND_CLUSTER_ADVICE = (
     "If this server lost its disk and was started with -init again, it has created a second cluster. In that case, "
     "erase its data and enroll it with a join token from the original cluster."
 )
@@ -84,7 +84,7 @@ def _check_rpc_errors(seen: Observations) -> Iterator[Fault]:
 
 
 def _gossip_key_error(seen: Observations) -> str:
-    return next((text for text in KEY_ERRORS if text in seen.join_error), "")
+    return next((text for text in GOSSIP_KEY_ERRORS if text in seen.join_error), "")
 
 
 def _check_gossip(seen: Observations) -> Iterator[Fault]:
@@ -108,7 +108,7 @@ def _check_gossip(seen: Observations) -> Iterator[Fault]:
     for host, reason in seen.wrong_keys.items():
         summary = f"An agent at {host} is trying to reach {seen.node} with a different gossip key ({reason})."
         if seen.is_enrolled and seen.is_server and not seen.peers:
-            summary += f" {SECOND_CLUSTER}"
+            summary += f" {SECOND_CLUSTER_ADVICE}"
         yield Fault("gossip-key-wrong", WARNING, "", summary, host)
 
 
@@ -208,7 +208,7 @@ def _missing_servers(seen: Observations) -> Iterator[Fault]:
         return
     # A restored server starts alone and has never met the lost ones. That is expected, and `install` must succeed.
     starts_alone = len(server.judged) == 1 and not any(peer.is_server for peer in seen.peers)
-    severity = CRITICAL if len(server.judged) < SERVERS_ADVISED and not starts_alone else WARNING
+    severity = CRITICAL if len(server.judged) < RECOMMENDED_SERVERS and not starts_alone else WARNING
     summary = f"{cause}, which leaves {len(server.judged)} of {expected} servers."
     for name in candidates:
         if name.lower() not in present:
@@ -417,7 +417,7 @@ def _check_peer(peer: Peer, observer: str) -> Iterator[Fault]:
             "The agent runs an older pyconsul, so its commits, disk writes and links to other servers are not checked."
         )
         yield Fault("agent-unobserved", UNKNOWN, peer.name, summary)
-    if peer.lapses >= LAPSES_WARNED:
+    if peer.lapses >= LAPSES_WARN_THRESHOLD:
         summary = f"The agent's responses to {observer} have been interrupted {peer.lapses} times recently."
         yield Fault("packet-loss", WARNING, peer.name, summary)
 

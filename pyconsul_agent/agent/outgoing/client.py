@@ -28,8 +28,8 @@ from pyconsul_agent.wire.redaction import redacted_url
 
 REDIRECTS_MAX = 10
 READ_BYTES = 64 * 1024
-NO_HEAD = "context deadline exceeded (Client.Timeout exceeded while awaiting headers)"
-NO_END = "context deadline exceeded (Client.Timeout exceeded while reading body)"
+HEADER_TIMEOUT_ERROR = "context deadline exceeded (Client.Timeout exceeded while awaiting headers)"
+BODY_TIMEOUT_ERROR = "context deadline exceeded (Client.Timeout exceeded while reading body)"
 
 Stream = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
@@ -113,7 +113,7 @@ class Client:
                 )
                 await _read_head(answer, reader)
         except TimeoutError:
-            raise NetTimeout(NO_HEAD) from None
+            raise NetTimeout(HEADER_TIMEOUT_ERROR) from None
         except ssl.SSLError as error:
             raise ConnectionLost(tls_reason(error)) from error
         except OSError as error:
@@ -174,7 +174,7 @@ async def _read_body(answer: ResponseParser, reader: asyncio.StreamReader, end: 
                     return "unexpected EOF" if answer.has_length else None
                 answer.feed(data)
     except TimeoutError:
-        return NO_END
+        return BODY_TIMEOUT_ERROR
     except OSError as error:
         return error_text(error)
     return answer.problem or None

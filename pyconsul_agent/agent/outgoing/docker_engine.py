@@ -18,7 +18,7 @@ from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import DecodeError, NetError, NetTimeout
 
 HOST_DEFAULT = "unix:///var/run/docker.sock"
-ANSWER_S = 10.0
+RESPONSE_TIMEOUT_S = 10.0
 """The timeout for calls that the engine handles without waiting for a command."""
 LINE_BYTES_MAX = 2 * 1024 * 1024
 
@@ -46,12 +46,12 @@ class DockerEngine:
 
     async def version(self) -> str:
         """Return the API version as a path prefix, such as "/v1.43", or "" if the engine reports none."""
-        ping = await self._client.ask(self._build_request("GET", "/_ping"), HeadBuffer(0), timeout_s=ANSWER_S)
+        ping = await self._client.ask(self._build_request("GET", "/_ping"), HeadBuffer(0), timeout_s=RESPONSE_TIMEOUT_S)
         offered = ping.headers.get("api-version", "")
         return f"/v{offered}" if offered.replace(".", "").isdecimal() else ""
 
     async def ask(
-        self, method: str, path: str, body: BodySink, content: Any = None, timeout_s: float = ANSWER_S
+        self, method: str, path: str, body: BodySink, content: Any = None, timeout_s: float = RESPONSE_TIMEOUT_S
     ) -> ResponseHead:
         """Send a request and return the response, whatever its status.
 
@@ -94,7 +94,7 @@ class DockerEngine:
         with contextlib.ExitStack() as connection:
             with self._translate_errors():
                 request = self._build_request("GET", await self.version() + path)
-                answer, reader = await self._client.begin(request, unread, connection, timeout_s=ANSWER_S)
+                answer, reader = await self._client.begin(request, unread, connection, timeout_s=RESPONSE_TIMEOUT_S)
 
             async def pieces() -> AsyncIterator[bytes]:
                 while True:
@@ -117,7 +117,7 @@ class DockerEngine:
 
     async def _read_all(self, pieces: AsyncIterator[bytes]) -> bytes:
         try:
-            async with timeout(ANSWER_S):
+            async with timeout(RESPONSE_TIMEOUT_S):
                 data = b"".join([piece async for piece in pieces])
         except TimeoutError:
             raise self._engine_error("no response") from None

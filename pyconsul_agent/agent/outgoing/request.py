@@ -9,7 +9,7 @@ from pyconsul_agent.agent.outgoing.url import URL
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs.base import GoStruct
 
-WITH_BODY = {"POST", "PUT", "PATCH"}
+METHODS_WITH_BODY = {"POST", "PUT", "PATCH"}
 _HTTP_TOKEN_PATTERN = patterns.pattern(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+")
 _LINE_BREAK_OR_NUL = patterns.pattern(r"[\x00\r\n]")
 _RESERVED_HEADERS = {"host", "content-length", "transfer-encoding", "trailer", "connection"}
@@ -56,7 +56,7 @@ def encode_request(request: Request, url: URL, proxy: URL | None) -> bytes:
     target = f"http://{url.authority}{url.target}" if proxy is not None else url.target
     lines = [f"{request.method} {target} HTTP/1.1", f"Host: {host}"]
     lines += [f"{name}: {value}" for name, value in request.headers if name.lower() not in _RESERVED_HEADERS]
-    if request.body or request.method in WITH_BODY:
+    if request.body or request.method in METHODS_WITH_BODY:
         lines.append(f"Content-Length: {len(request.body)}")
     if url.credentials and not any(name.lower() == "authorization" for name, _ in request.headers):
         lines.append(f"Authorization: {url.credentials}")

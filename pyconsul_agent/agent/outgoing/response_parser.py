@@ -21,12 +21,12 @@ USED_HEADERS = frozenset({"content-length", "transfer-encoding", "content-encodi
 CHUNK_LINE_BYTES_MAX = 4096
 BODY_BYTES_MAX = 64 * 1024 * 1024
 """The maximum body size that is read, so that an endless body cannot monopolize the process."""
-UNPACKED_BYTES = 256 * 1024
+DECOMPRESS_CHUNK_BYTES = 256 * 1024
 SHOWN_BYTES_MAX = 64
 STATUS_TEXT_BYTES_MAX = 1024
 SWITCHING_PROTOCOLS = 101
-WITHOUT_BODY = (SWITCHING_PROTOCOLS, 204, 304)
-REDIRECTS = (301, 302, 303, 307, 308)
+BODYLESS_STATUSES = (SWITCHING_PROTOCOLS, 204, 304)
+REDIRECT_STATUSES = (301, 302, 303, 307, 308)
 
 _STATUS_LINE = patterns.pattern(rb"(?s)HTTP/(\d\.\d) +((\d{3}|\+\d\d)(?: .*)?)")
 _HEADER_NAME = patterns.pattern(rb"[ !#$%&'*+.^_`|~0-9A-Za-z-]*")
@@ -108,7 +108,7 @@ class ResponseParser:
     @property
     def location(self) -> str:
         """The redirect target, or "" if there is no redirect to follow."""
-        return self.headers.get("location", "") if self._follows_redirects and self.status in REDIRECTS else ""
+        return self.headers.get("location", "") if self._follows_redirects and self.status in REDIRECT_STATUSES else ""
 
     def feed(self, data: bytes) -> None:
         """Parse more data. Raises DecodeError for a malformed head. A malformed body just ends the response."""
@@ -130,7 +130,7 @@ class ResponseParser:
             version = yield from self._read_head()
         is_chunked, length = self._is_chunked(version), self._content_length()
         self.begun, self.has_length = True, is_chunked or length is not None
-        if not self._has_body or self.status in WITHOUT_BODY or self.location:
+        if not self._has_body or self.status in BODYLESS_STATUSES or self.location:
             return
         if self._accepts_gzip and self.headers.get("content-encoding", "").lower() == "gzip":
             self._decompressor = zlib.decompressobj(zlib.MAX_WBITS | 16)
@@ -230,7 +230,7 @@ class ResponseParser:
         while data and not self.over:
             if self._decompressor.eof:  # another gzip member follows
                 self._decompressor = zlib.decompressobj(zlib.MAX_WBITS | 16)
-            self._add_body_data(self._decompressor.decompress(data, UNPACKED_BYTES))
+            self._add_body_data(self._decompressor.decompress(data, DECOMPRESS_CHUNK_BYTES))
             data = self._decompressor.unused_data if self._decompressor.eof else self._decompressor.unconsumed_tail
 
     def _add_body_data(self, data: bytes) -> None:

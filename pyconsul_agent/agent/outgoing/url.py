@@ -8,7 +8,7 @@ from urllib.parse import quote, unquote, urljoin, urlsplit
 from pyconsul_agent import patterns
 from pyconsul_agent.record import Record
 
-PORTS = {"http": 80, "https": 443}
+DEFAULT_PORTS = {"http": 80, "https": 443}
 _CONTROL_CHARACTER = patterns.pattern(r"[\x00-\x1f\x7f]")
 _SAFE_CHARACTERS = "!#$%&'()*+,/:;=?@[]~"
 """The characters that are not percent-encoded in a request target."""
@@ -47,7 +47,7 @@ def parse(text: str) -> URL:
     except ValueError as error:
         # Python's error quotes the offending part, which may belong to a password.
         raise BadURL("invalid host or port, or a password that is not escaped" if "@" in text else str(error)) from None
-    if parts.scheme not in PORTS:
+    if parts.scheme not in DEFAULT_PORTS:
         if not parts.scheme and ":" in text.partition("/")[0]:
             raise BadURL("first path segment in URL cannot contain colon: http:// is missing")
         raise BadURL(f'unsupported protocol scheme "{parts.scheme}"')
@@ -65,7 +65,13 @@ def parse(text: str) -> URL:
         f"?{quote(parts.query, safe=_SAFE_CHARACTERS)}" if parts.query else ""
     )
     return URL(
-        text, parts.scheme, host, port or PORTS[parts.scheme], authority, target, _basic_auth_header(parts.netloc)
+        text,
+        parts.scheme,
+        host,
+        port or DEFAULT_PORTS[parts.scheme],
+        authority,
+        target,
+        _basic_auth_header(parts.netloc),
     )
 
 

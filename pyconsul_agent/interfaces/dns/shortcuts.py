@@ -12,7 +12,7 @@ from collections.abc import Callable, Hashable, Sequence
 from functools import partial
 from typing import Any
 
-from pyconsul_agent.agent.read_shortcuts import SUSPENDING, NotPlain, PlainRead, ReadFastPath, decode_outcome
+from pyconsul_agent.agent.read_shortcuts import SUSPENDING_CALLER, NotPlain, PlainRead, ReadFastPath, decode_outcome
 from pyconsul_agent.env.base import Address, Clock
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.read_cache import MIB, ReadCache
@@ -113,7 +113,7 @@ class DNSShortcuts:
         self._meter = meter
         self._prepared = prepared
         self._general_path = general
-        self._lookups = Lookups(SUSPENDING, config, clock, draw, _NoRecursion(), log, stale=meter.record_stale)
+        self._lookups = Lookups(SUSPENDING_CALLER, config, clock, draw, _NoRecursion(), log, stale=meter.record_stale)
         self._known_lookups = ReadCache[Hashable, _KnownLookup](BYTES_MAX)
         self.in_work = 0
         self.set_config(config)

@@ -9,7 +9,7 @@ import pytest
 from pyconsul_agent.acl.resolved import UNRESTRICTED
 from pyconsul_agent.agent import cache as caches
 from pyconsul_agent.agent.cache import Cache, cache_key
-from pyconsul_agent.agent.cache_table import BYTES_PER_ENTRY, LAST_GET_TTL_S, CacheLimits, encoded_bytes
+from pyconsul_agent.agent.cache_table import BYTES_PER_ENTRY, LAST_GET_TTL_S, CacheLimits, estimate_encoded_size
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs.base import duration
@@ -396,6 +396,6 @@ def test_large_response_size_is_estimated_by_sampling():
         return IndexedServiceNodes(service_nodes=tuple(ServiceNode(node=f"node-{n}" * (n % 5)) for n in range(count)))
 
     for count in (0, 5, 100, 5003):
-        assert encoded_bytes(reply(count)) == pytest.approx(len(encode(reply(count))), rel=0.1, abs=200)
+        assert estimate_encoded_size(reply(count)) == pytest.approx(len(encode(reply(count))), rel=0.1, abs=200)
     many = IndexedServices(services={f"service-{n}": ("a", "b") for n in range(1000)})
-    assert encoded_bytes(many) == pytest.approx(len(encode(many)), rel=0.1, abs=200)
+    assert estimate_encoded_size(many) == pytest.approx(len(encode(many)), rel=0.1, abs=200)

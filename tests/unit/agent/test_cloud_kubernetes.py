@@ -7,7 +7,7 @@ import json
 
 import pytest
 
-from pyconsul_agent.agent.cloud.kubeconfig import ACCOUNT, Credentials
+from pyconsul_agent.agent.cloud.kubeconfig import SERVICE_ACCOUNT_DIR, Credentials
 from pyconsul_agent.agent.cloud.kubernetes import RETRIES_MAX, KubernetesProvider, pod_address
 from pyconsul_agent.app.factories import make_client
 from pyconsul_agent.env.pem import certificates
@@ -43,8 +43,8 @@ class Site:
         self.credentials = Credentials(env.files, env.blocking, env.process, env.environ)
         self.pods = KubernetesProvider(self.credentials.access, functools.partial(make_client, env))
         server.pods = [pod("10.1.0.1")]
-        self.write(f"{ACCOUNT}/token", f"{server.token}\n")
-        for folder in (ACCOUNT, "/k"):
+        self.write(f"{SERVICE_ACCOUNT_DIR}/token", f"{server.token}\n")
+        for folder in (SERVICE_ACCOUNT_DIR, "/k"):
             self.write(f"{folder}/ca.crt", server.ca)
 
     def write(self, path, text, encoding="utf-8"):
@@ -90,7 +90,7 @@ def test_listing_survives_throttling_and_expired_tokens():
     async def scenario(site):
         def rotate():
             site.server.token = "second-secret"
-            site.write(f"{ACCOUNT}/token", "second-secret")
+            site.write(f"{SERVICE_ACCOUNT_DIR}/token", "second-secret")
             return 401, ""
 
         site.server.pods = list(map(pod, MANY))
@@ -126,7 +126,7 @@ def test_redirect_is_followed():
 
 def test_untrusted_server_gets_no_token():
     async def scenario(site):
-        site.write(f"{ACCOUNT}/ca.crt", Authority("other").pem)
+        site.write(f"{SERVICE_ACCOUNT_DIR}/ca.crt", Authority("other").pem)
         with pytest.raises(NetError, match="unknown authority"):
             await site.pods({})
         assert site.server.asked == []

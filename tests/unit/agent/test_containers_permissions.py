@@ -9,7 +9,7 @@ from pyconsul_agent.acl.authorizer import Authorizer
 from pyconsul_agent.acl.own_tokens import OwnTokens
 from pyconsul_agent.acl.rules import parse_rules
 from pyconsul_agent.agent.checks.runners import CheckDependencies
-from pyconsul_agent.agent.containers.description import SOURCE, container_services
+from pyconsul_agent.agent.containers.description import SOURCE_META, container_services
 from pyconsul_agent.agent.local import LocalState, NodeInfo
 from pyconsul_agent.agent.persist import Persistence
 from pyconsul_agent.agent.registry import CheckSettings, Registry
@@ -47,7 +47,7 @@ def test_container_is_limited_by_registration_token(tmp_path):
         tools = CheckDependencies(RealClock(), random.Random(1), *[None] * 8)
         registry = Registry(state, Persistence(RealFiles(), "", None, log), CheckSettings(), tools, log)
         registry.add_service(NodeService(id="payments", service="payments"), [])
-        registry.add_service(NodeService(id="marked", service="marked", meta=SOURCE), [])
+        registry.add_service(NodeService(id="marked", service="marked", meta=SOURCE_META), [])
         registry.add_check(CheckType(check_id="service:disk", name="disk", ttl=duration(60)))
         acl = type(Options().acl)(enabled=True)
         options = Options(register_containers="published", acl=acl, resolved=Resolved(advertise="10.0.0.1"))
@@ -103,7 +103,7 @@ def test_secret_like_variable_is_omitted_from_metadata(variable):
     assert described([variable, "SERVICE_REGION=north"]).service.meta == {
         "region": "north",
         "container": "web",
-        **SOURCE,
+        **SOURCE_META,
     }
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from pyconsul_agent.agent.checks.runners import CheckDependencies
 from pyconsul_agent.agent.local import LocalState, NodeInfo
-from pyconsul_agent.agent.persist import FILE_BYTES_MAX, HOST_IDS, Persistence, TTLState, host_node_id
+from pyconsul_agent.agent.persist import FILE_BYTES_MAX, HOST_ID_FILES, Persistence, TTLState, host_node_id
 from pyconsul_agent.agent.registry import CheckSettings, Registry
 from pyconsul_agent.env.real import RealFiles
 from pyconsul_agent.sim.disk import SimDisk, SimFiles
@@ -434,7 +434,7 @@ def test_check_registered_during_shutdown_is_saved_but_not_run(folder):
 
 class HostFiles:
     def __init__(self, **texts):
-        self.texts = {path: texts.get(path.rpartition("/")[2].replace("-", "_")) for path in HOST_IDS}
+        self.texts = {path: texts.get(path.rpartition("/")[2].replace("-", "_")) for path in HOST_ID_FILES}
 
     def read(self, path):
         if self.texts[path] is None:

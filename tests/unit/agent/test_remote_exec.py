@@ -149,7 +149,7 @@ def test_excess_output_is_truncated_with_note():
     store = Store(spec("x"))
     execute(store, Program(flood, flood))
     written = b"".join(value or b"" for name, value in store.written.items() if name.startswith("out/"))
-    assert written == b"x" * remote_exec.BACKLOG_BYTES_MAX + remote_exec.DROPPED
+    assert written == b"x" * remote_exec.BACKLOG_BYTES_MAX + remote_exec.OUTPUT_DROPPED_NOTICE
 
 
 def test_process_is_killed_when_session_ends():

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from pyconsul_agent.agent.delegate import Caller
 from pyconsul_agent.agent.read_shortcuts import (
-    SUSPENDING,
+    SUSPENDING_CALLER,
     NotPlain,
     PlainRead,
     ReadFastPath,
@@ -132,7 +132,7 @@ class ForwardedReads:
         self._reads = reads
         self._caller = servers
         self._handlers_for = handlers
-        self._handlers = handlers(SUSPENDING)
+        self._handlers = handlers(SUSPENDING_CALLER)
         self._pipeline = pipeline
         self._cache = cache
         self._date_header = date
