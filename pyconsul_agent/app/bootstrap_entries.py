@@ -9,7 +9,7 @@ from pyconsul_agent.errors import ConfigError, RPCError
 from pyconsul_agent.interfaces.http.config import decode_entry
 from pyconsul_agent.structs.config_kinds import ConfigEntry
 
-KEY = "config_entries.bootstrap"
+CONFIG_KEY = "config_entries.bootstrap"
 
 
 def bootstrap_entries(section: Mapping[str, Any]) -> tuple[ConfigEntry, ...]:
@@ -28,7 +28,7 @@ def bootstrap_entries(section: Mapping[str, Any]) -> tuple[ConfigEntry, ...]:
         try:
             entries.append(prepare_entry(decode_entry(_unwrap_block(row))))
         except (ValueError, RPCError) as error:
-            raise ConfigError(f"{KEY}[{position}]: {error}") from None
+            raise ConfigError(f"{CONFIG_KEY}[{position}]: {error}") from None
     return tuple(entries)
 
 

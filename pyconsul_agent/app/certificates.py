@@ -14,8 +14,8 @@ from pyconsul_agent.env.tls_names import dns_name_matches
 from pyconsul_agent.structs.observations import Lifetime
 
 DAY_S = 86_400.0
-WARNED_DAYS = 28
-OVERDUE_SHARE = 0.09
+EXPIRY_WARNING_DAYS = 28
+RENEWAL_OVERDUE_FRACTION = 0.09
 """The fraction of its lifetime remaining at which an `auto_encrypt` certificate should have been renewed."""
 
 Finding = tuple[bool, str, Mapping[str, object]]
@@ -45,8 +45,8 @@ class CertificateInspector:
 
     def _warning_period_s(self, certificate: Certificate) -> float:
         if certificate is self._parsed_certificates.get(self._tls.now.issued_certificate):
-            return OVERDUE_SHARE * (self._tls.now.issued_lifetime_s or certificate.ends - certificate.begins)
-        return WARNED_DAYS * DAY_S
+            return RENEWAL_OVERDUE_FRACTION * (self._tls.now.issued_lifetime_s or certificate.ends - certificate.begins)
+        return EXPIRY_WARNING_DAYS * DAY_S
 
     def issued_expires_at(self) -> int:
         """Return when the cluster-issued certificate expires, in Unix seconds, or 0 if there is none."""
@@ -113,7 +113,7 @@ class CertificateInspector:
                     f'The agent\'s CA "{certificate.subject}"',
                     certificate.begins,
                     certificate.ends,
-                    WARNED_DAYS * DAY_S,
+                    EXPIRY_WARNING_DAYS * DAY_S,
                 )
 
     def _find_problems(self, now: Contexts) -> Iterator[str]:

@@ -19,12 +19,12 @@ from pyconsul_agent.agent.watches import Watches, WatchResponse, parse_watches
 from pyconsul_agent.app import factories, info, xds
 from pyconsul_agent.app.certificates import OwnCertificates
 from pyconsul_agent.app.config_check import ConfigCheck
-from pyconsul_agent.app.exit_codes import CLEAN_STOP, EXIT_REMOVED, START_AGAIN
+from pyconsul_agent.app.exit_codes import CLEAN_STOP_ENV_VAR, EXIT_REMOVED, EXIT_RESTART
 from pyconsul_agent.app.files import socket_owner
 from pyconsul_agent.app.findings import Findings, FindingSources
 from pyconsul_agent.app.host_stats import host_document
 from pyconsul_agent.app.in_process_http import local_api_fetcher, send_request
-from pyconsul_agent.app.joins import Joins, missing_servers
+from pyconsul_agent.app.joins import Joins, missing_servers_error
 from pyconsul_agent.app.metrics import Metrics
 from pyconsul_agent.app.reload import Reloader, Reread, apply_node_limits, warn_of_restart
 from pyconsul_agent.app.routes import routes, shortcuts
@@ -154,7 +154,7 @@ class Agent:
         self._findings = Findings(options, env, self.delegate, self._metrics.registry, self._log, sources)
         self._make_interfaces()
         # Watch handlers must not be sent the agent's certificate.
-        self._handler_client = factories.make_client(env, AgentTLS())
+        self._handler_client = factories.make_http_client(env, AgentTLS())
         poster = HTTPPoster(self._handler_client)
         self._watches = Watches(local_api_fetcher(self._pipeline), env.process, poster, env.environ, self._log)
         self._reloader = Reloader(
@@ -170,11 +170,11 @@ class Agent:
         self._remote_exec = functools.cache(lambda: factories.make_remote_exec(options, env, node, tokens, log))
         execute = None if options.disable_remote_exec else self._start_remote_exec
         self._user_events = UserEventHandler(self._events, execute, log)
-        self._client = factories.make_client(env, self._tls)
+        self._client = factories.make_http_client(env, self._tls)
         self._registry = factories.make_registry(
             options, env, self.state, self._sync, node, self._client, self._tls, log
         )
-        self._containers = factories.make_containers(options, env, self._registry, tokens, node.tokens, log)
+        self._containers = factories.make_container_registrar(options, env, self._registry, tokens, node.tokens, log)
         self._external = factories.make_external_checks(options, env, node, self._client, self._tls, tokens, log)
         self._cache = factories.make_cache(options, env, node, log)
         self._operation_worker = NodeOperationWorker(
@@ -191,8 +191,8 @@ class Agent:
             AgentActions(self.request_leave, self.stats, self.monitor, self.reload, self.host),
             http_defaults(options, tokens),
         )
-        leaves = factories.make_leaves(env, node, self._cache, log)
-        self._grpc = xds.make_port(
+        leaves = factories.make_leaf_certificates(env, node, self._cache, log)
+        self._grpc = xds.make_grpc_port(
             options, env, self._registry, self._cache, leaves, node, log.named("envoy"), self._proxies
         )
         if not isinstance(node, ClientNode):
@@ -212,9 +212,9 @@ class Agent:
             self._findings.current,
             env.clock.monotonic,
         )
-        refusals = factories.make_refusals(env, self._metrics, log)
+        refusals = factories.make_denial_log(env, self._metrics, log)
         gate = ACLGate(node.tokens, tokens, refusals, node, options.datacenter) if options.acl.enabled else None
-        self._outside = factories.make_outside(options, env, gate)
+        self._outside = factories.make_non_api_handler(options, env, gate)
         self._pipeline = factories.make_pipeline(options, env, node, table, self._outside, gate, self._metrics, log)
         quick = shortcuts(options, node, self._cache, tokens) if has_shortcuts(env.environ) else None
         self._http = factories.make_http(options, env, self._pipeline, quick, log)
@@ -339,7 +339,7 @@ class Agent:
 
     async def _run_auto_encrypt(self) -> None:
         """Obtain a certificate from the servers, however long that takes, and keep it renewed. Must run first."""
-        if problem := missing_servers(self.options):
+        if problem := missing_servers_error(self.options):
             raise ConfigError(self.options.origins.add_locations(problem))
         source = factories.make_auto_encrypt(
             self.options,
@@ -393,7 +393,7 @@ class Agent:
         )
         if self._enrollment is not None:
             self._enrollment.stop_as_copy(text, self._fatal)
-        elif self._env.environ.get(CLEAN_STOP) == "1":
+        elif self._env.environ.get(CLEAN_STOP_ENV_VAR) == "1":
             self._fatal(Removed(text))
         else:
             self._fatal(ConsulError(text))
@@ -557,7 +557,7 @@ class Agent:
         """Make the process exit, because the agent cannot continue (for example, a failed disk or a duplicate ID)."""
         if isinstance(error, StartAgain):
             self._log.warn("restarting the agent", reason=str(error))
-            self.exit_code = START_AGAIN
+            self.exit_code = EXIT_RESTART
             self.finished.set()
             return
         self._log.error("fatal error, stopping", error=str(error))

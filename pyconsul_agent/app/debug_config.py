@@ -23,7 +23,7 @@ from pyconsul_agent.wire.go.gotypes import format_duration
 from pyconsul_agent.wire.redaction import redacted, redacted_arguments, redacted_url
 
 HIDDEN = "hidden"
-CIRCONUS = (
+CIRCONUS_KEYS = (
     "APIApp",
     "APIURL",
     "BrokerID",
@@ -340,7 +340,7 @@ def _telemetry_fields(options: Options) -> dict[str, Any]:
         "AllowedPrefixes": [rule[1:] for rule in rules if rule[:1] == "+"],
         "BlockedPrefixes": [rule[1:] for rule in rules if rule[:1] == "-"],
         "CirconusAPIToken": HIDDEN,
-        **{f"Circonus{name}": "" for name in CIRCONUS},
+        **{f"Circonus{name}": "" for name in CIRCONUS_KEYS},
         "Disable": False,
         "DisableCompatOneNine": telemetry.disable_compat_1_9,
         "DisableHostname": telemetry.disable_hostname,

@@ -37,7 +37,7 @@ REMOVED_KEYS = frozenset(
         "VerifyServerHostname",
     }
 )
-WITHOUT_EFFECT: Mapping[str, Any] = {
+NO_EFFECT_FIELDS: Mapping[str, Any] = {
     "AutoReloadConfigCoalesceInterval": "1s",
     "BuildDate": "1970-01-01 00:00:01 +0000 UTC",
     "Cloud": {},
@@ -64,7 +64,7 @@ def to_grouped_layout(shown: Mapping[str, Any], options: Options) -> dict[str, A
         "GRPCTLSAddrs": [],
         "GRPCTLSPort": -1,
         **{key: value for key, value in shown.items() if key not in REMOVED_KEYS},
-        **WITHOUT_EFFECT,
+        **NO_EFFECT_FIELDS,
         "ACLInitialManagementToken": HIDDEN,
         "ACLResolverSettings": {
             key: shown[key] for key in (*ACL_RESOLVER_KEYS, "ACLsEnabled", "Datacenter", "NodeName")

@@ -106,7 +106,7 @@ def make_node(
     if options.server:
         from pyconsul_agent.server.node import ServerNode
 
-        providers = ProviderClient(lambda trust: make_client(env, trust))
+        providers = ProviderClient(lambda trust: make_http_client(env, trust))
         config = server_config(options, node_id)
         if enrollment is not None:
             config = replace(config, keyring=enrollment.keyring, keyring_dir="", bootstrap=enrollment.is_founding)
@@ -212,7 +212,7 @@ def make_remote_exec(options: Options, env: Env, node: Node, tokens: OwnTokens, 
     )
 
 
-def make_client(env: Env, tls: AgentTLS) -> Client:
+def make_http_client(env: Env, tls: AgentTLS) -> Client:
     """Create the HTTP client for checks and watches."""
     return Client(env.user_net, env.user_resolver, env.blocking, env.environ, tls)
 
@@ -282,7 +282,7 @@ def make_external_checks(
     )
 
 
-def make_containers(
+def make_container_registrar(
     options: Options, env: Env, registry: Registry, tokens: OwnTokens, resolver: TokenResolver, log: Log
 ) -> ContainerRegistrar | None:
     """Create the task that registers this host's containers, or return None if it is disabled."""
@@ -309,7 +309,7 @@ def make_containers(
     )
 
 
-def make_leaves(env: Env, node: Node, cache: Cache, log: Log) -> LeafSource:
+def make_leaf_certificates(env: Env, node: Node, cache: Cache, log: Log) -> LeafSource:
     """Return the source of leaf certificates. Its code is loaded on first use."""
 
     @functools.cache
@@ -334,7 +334,7 @@ def make_cache(options: Options, env: Env, node: Node, log: Log) -> Cache:
     )
 
 
-def make_refusals(env: Env, metrics: Metrics, log: Log) -> DenialRecorder:
+def make_denial_log(env: Env, metrics: Metrics, log: Log) -> DenialRecorder:
     """Create the counter and logger for requests that this agent denies itself."""
     return DenialRecorder(log.named("acl"), metrics.parts.refused, env.clock)
 
@@ -375,7 +375,7 @@ def make_ui(options: Options, env: Env) -> UIFiles | None:
     return UIFiles(wanted.content_path, since=since, settings=settings, folder=wanted.dir)
 
 
-def make_outside(options: Options, env: Env, gate: ACLGate | None) -> NonAPIPaths:
+def make_non_api_handler(options: Options, env: Env, gate: ACLGate | None) -> NonAPIPaths:
     """Create the handler for paths outside the API: the web interface and profiles, if enabled."""
     profiles = Profiles() if options.enable_debug or gate is not None else None
     return NonAPIPaths(make_ui(options, env), profiles, gate, presented=options.presented)

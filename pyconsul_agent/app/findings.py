@@ -62,13 +62,13 @@ MEMBERS_PER_INTERVAL = 64
 
 This bounds a server's packet rate in large clusters.
 """
-RECENT_INTERVALS = 3
+REPORT_VALID_INTERVALS = 3
 """The number of intervals for which another agent's report stays valid."""
-VALID_INTERVALS = 4
+DIAGNOSIS_VALID_INTERVALS = 4
 """The number of intervals for which a diagnosis result is served to other agents."""
-REUSED_S = 1.0
+RESULT_REUSE_S = 1.0
 """How long the result of a check is reused for requests."""
-WIDE_S = 60.0
+QUERY_CLIENTS_FOR_S = 60.0
 """How long a client agent queries other clients as well as servers after its findings were requested."""
 RECHECK_S = 10.0
 """The minimum interval between checks of the agent's tokens, and between request-triggered retries of
@@ -151,10 +151,10 @@ class Findings:
             self._retry_due = clock() + RECHECK_S
             self._sync.tokens_changed()
         async with self._poll_lock:
-            self._wide_until = clock() + WIDE_S
+            self._wide_until = clock() + QUERY_CLIENTS_FOR_S
             if clock() >= self._reused_until:
                 await self._poll(is_requested=True)
-                self._reused_until = clock() + REUSED_S * self._interval_scale
+                self._reused_until = clock() + RESULT_REUSE_S * self._interval_scale
         return self._tracker.visible(may_read)
 
     def latest(self) -> tuple[Finding, ...]:
@@ -217,7 +217,7 @@ class Findings:
             acls=seen.acls,
             notifications=seen.notification_settings,
             certificate_ends=self._certificates.issued_expires_at(),
-            valid_s=VALID_INTERVALS * INTERVAL_S * self._interval_scale,
+            valid_s=DIAGNOSIS_VALID_INTERVALS * INTERVAL_S * self._interval_scale,
         )
         self._update_gauges()
         if seen.backups.age_s is not None:
@@ -237,7 +237,8 @@ class Findings:
         heard = self._node.reports.heard.get(member.name)
         if (
             heard
-            and self._env.clock.monotonic() - heard.report.stamp > RECENT_INTERVALS * INTERVAL_S * self._interval_scale
+            and self._env.clock.monotonic() - heard.report.stamp
+            > REPORT_VALID_INTERVALS * INTERVAL_S * self._interval_scale
         ):
             return None
         return heard

@@ -16,7 +16,7 @@ from pyconsul_agent.wire.go.gojson import Ordered
 
 PROC_BYTES_MAX = 256 * 1024
 KIB = 1024
-MEMORY = {
+MEMINFO_FIELDS = {
     "total": "MemTotal",
     "available": "MemAvailable",
     "free": "MemFree",
@@ -82,7 +82,7 @@ def _parse_number(text: str) -> int:
 
 def _memory_stats(text: str) -> Ordered:
     known = _parse_pairs(text, ":")
-    sizes = {ours: _parse_number(known.get(theirs, "")) * KIB for ours, theirs in MEMORY.items()}
+    sizes = {ours: _parse_number(known.get(theirs, "")) * KIB for ours, theirs in MEMINFO_FIELDS.items()}
     used = max(0, sizes["total"] - sizes["free"] - sizes["buffers"] - sizes["cached"])
     percent = used / sizes["total"] * 100 if sizes["total"] else 0.0
     return Ordered(total=sizes.pop("total"), available=sizes.pop("available"), used=used, usedPercent=percent, **sizes)

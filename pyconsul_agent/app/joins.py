@@ -17,7 +17,7 @@ from pyconsul_agent.agent.joining import (
     join_with_own_name,
 )
 from pyconsul_agent.agent.outgoing.client import Client
-from pyconsul_agent.app.factories import make_client
+from pyconsul_agent.app.factories import make_http_client
 from pyconsul_agent.config.options import Options
 from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.log import Log
@@ -111,7 +111,7 @@ class Joins:
         return not facts["leader_addr"] if self._node.is_server else facts["known_servers"] == "0"
 
 
-def missing_servers(options: Options) -> str | None:
+def missing_servers_error(options: Options) -> str | None:
     """Return an error if `auto_encrypt` has no servers to ask (where Consul would wait forever), or else None."""
     if options.auto_encrypt.tls and not (options.retry_join or options.start_join):
         return "auto_encrypt.tls needs retry_join or -retry-join: the agent requests its certificate from those servers"
@@ -160,12 +160,12 @@ def cloud_resolver(options: Options, env: Env, log: Log) -> ResolveAddresses:
 
     credentials = Credentials(env.files, env.blocking, env.process, env.environ)
     without_proxy = Client(env.user_net, env.user_resolver, env.blocking, {}, AgentTLS())
-    rest = RESTClient(make_client(env, AgentTLS()), without_proxy, env.random.random)
+    rest = RESTClient(make_http_client(env, AgentTLS()), without_proxy, env.random.random)
     providers: dict[str, Provider] = {
         "aws": functools.partial(aws_addresses, env.process, env.environ),
         "azure": AzureProvider(env.environ, rest),
         "exec": functools.partial(addresses_from_command, env.process, env.environ),
         "gce": GCEProvider(env, rest),
-        "k8s": KubernetesProvider(credentials.access, functools.partial(make_client, env)),
+        "k8s": KubernetesProvider(credentials.access, functools.partial(make_http_client, env)),
     }
     return Discovery(configured, providers, log).addresses

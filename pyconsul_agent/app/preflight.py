@@ -16,7 +16,7 @@ from pyconsul_agent.app.backup_s3 import ca_file_problem, check_s3
 from pyconsul_agent.app.bootstrap_entries import bootstrap_entries
 from pyconsul_agent.app.certificates import CertificateInspector
 from pyconsul_agent.app.files import socket_owner
-from pyconsul_agent.app.joins import cloud_warnings, missing_servers
+from pyconsul_agent.app.joins import cloud_warnings, missing_servers_error
 from pyconsul_agent.app.settings import dns_config, grpc_tls_settings, tls_settings
 from pyconsul_agent.app.unsupported import ignored_option_warnings
 from pyconsul_agent.config.definitions import port_problem
@@ -52,7 +52,7 @@ def preflight_warnings(options: Options, env: Env) -> list[str]:
     Raises ConfigError for a damaged TLS file and, as Consul does, for a `data_dir` that is a file. Problems that
     startup flags or a different machine could fix are only warnings.
     """
-    warnings = [*ignored_option_warnings(options), *cloud_warnings(options), missing_servers(options)]
+    warnings = [*ignored_option_warnings(options), *cloud_warnings(options), missing_servers_error(options)]
     if problem := ca_file_problem(options, env.files):
         warnings.append(f"{problem}: {NO_START}")
     with add_error_locations(options.origins):

@@ -14,13 +14,13 @@ from pyconsul_agent.env import package_files
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import sleep
 
-ENV_VAR = "PYCONSUL_PRELOAD"
+PRELOAD_ENV_VAR = "PYCONSUL_PRELOAD"
 """The environment variable that disables preloading when set to 0.
 
 Features are then loaded on first use, which saves memory where the files never change.
 """
 DELAY_S = 1.0
-ROOT = "pyconsul_agent"
+ROOT_PACKAGE = "pyconsul_agent"
 NOT_IN_AGENTS = ("__main__", "api", "cli", "embed", "proxy", "pytest_plugin", "sim", "sync")
 NOT_IN_PLAIN_CLIENTS = (
     "app.backups",
@@ -82,11 +82,11 @@ def needed_modules(options: Options) -> Iterator[str]:
     """Yield the names of the modules that an agent with these options can import."""
     skipped = {
         *NOT_IN_AGENTS,
-        *(package_files.module_name(name).removeprefix(f"{ROOT}.") for name in package_files.PROGRAMS),
+        *(package_files.module_name(name).removeprefix(f"{ROOT_PACKAGE}.") for name in package_files.PROGRAMS),
     }
     if not options.server and options.enrolled is None:
         skipped.update(NOT_IN_PLAIN_CLIENTS)
-    yield from _submodules(ROOT, skipped)
+    yield from _submodules(ROOT_PACKAGE, skipped)
     yield from LIBRARIES
     if any("k8s" in text for text in (*options.retry_join, *options.retry_join_wan)):
         from importlib.util import find_spec
@@ -99,7 +99,7 @@ def _submodules(package: str, skipped: set[str]) -> Iterator[str]:
     from pkgutil import iter_modules
 
     for found in iter_modules(importlib.import_module(package).__path__, f"{package}."):
-        if found.name.removeprefix(f"{ROOT}.") not in skipped:
+        if found.name.removeprefix(f"{ROOT_PACKAGE}.") not in skipped:
             yield found.name
             if found.ispkg:
                 yield from _submodules(found.name, skipped)

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 from pyconsul_agent.app import preload
 from pyconsul_agent.app.backup_s3 import check_ca_file
 from pyconsul_agent.app.compose import Agent
-from pyconsul_agent.app.exit_codes import CLEAN_STOP, EXIT_REMOVED, START_AGAIN
+from pyconsul_agent.app.exit_codes import CLEAN_STOP_ENV_VAR, EXIT_REMOVED, EXIT_RESTART
 from pyconsul_agent.app.files import log_sinks, pid_file, write_address_file
 from pyconsul_agent.app.preflight import check_options
 from pyconsul_agent.app.reload import Reread
@@ -36,8 +36,8 @@ if TYPE_CHECKING:
     from pyconsul_agent.runtime.raft.storage import RaftStorage
 
 LEAVE_TIMEOUT_S = 15.0
-NS = 1_000_000_000
-OLDEST_NS = 1_767_225_600 * NS
+NS_PER_SECOND = 1_000_000_000
+EARLIEST_PLAUSIBLE_NS = 1_767_225_600 * NS_PER_SECOND
 """The earliest plausible time, 2026-01-01. It predates this program, so a clock that is earlier must be wrong."""
 
 INTERRUPT, TERMINATED, HANGUP = "interrupt", "terminated", "hangup"
@@ -96,7 +96,7 @@ def storage_factory(env: Env, logs: LogStream, scratch: str) -> Callable[[Option
 
 async def _main(options: Options, env: Env, reread: Reread | None) -> int:
     if options.data_dir:
-        while (code := await _run(options, env, "", reread)) == START_AGAIN:
+        while (code := await _run(options, env, "", reread)) == EXIT_RESTART:
             try:
                 options = reread() if reread else options
             except ConfigError as error:
@@ -122,7 +122,7 @@ async def _run(options: Options, env: Env, scratch: str, reread: Reread | None) 
     notices = SystemdNotifier(env.environ)
     undo = on_signals(lambda word: None if signals.full() else signals.put_nowait(word))
     agent: Agent | None = None
-    code, stopped = 1, 0 if env.environ.get(CLEAN_STOP) == "1" else 1
+    code, stopped = 1, 0 if env.environ.get(CLEAN_STOP_ENV_VAR) == "1" else 1
     opened = contextlib.ExitStack()
     try:
         opened.enter_context(log_sinks(options, logs, env.clock.wall_ns))
@@ -131,7 +131,7 @@ async def _run(options: Options, env: Env, scratch: str, reread: Reread | None) 
         check_options(options, env.environ)
         check_ca_file(options, env.files)
         if options.resolved.missing_network and reread is not None:
-            code = START_AGAIN if await _wait_for_network(options, reread, env, signals, logs) else stopped
+            code = EXIT_RESTART if await _wait_for_network(options, reread, env, signals, logs) else stopped
             return code
         if options.enrolled is not None and not await _enroll(options, env, signals, logs):
             return stopped
@@ -145,7 +145,7 @@ async def _run(options: Options, env: Env, scratch: str, reread: Reread | None) 
         if await _start(agent, signals, logs):
             tasks = TaskOwner(log)
             opened.callback(tasks.start_task(HeapTuner().run(agent.restored), "heap").cancel)
-            if env.environ.get(preload.ENV_VAR) != "0":
+            if env.environ.get(preload.PRELOAD_ENV_VAR) != "0":
                 opened.callback(tasks.start_task(preload.preload(options, log), "preload").cancel)
             opened.enter_context(pid_file(options.pid_file, log))
             if options.enrolled is not None:
@@ -167,11 +167,11 @@ async def _run(options: Options, env: Env, scratch: str, reread: Reread | None) 
         if agent is not None:
             logs.release()
             await _stop(agent, logs)
-        if code != START_AGAIN:
+        if code != EXIT_RESTART:
             await env.blocking.close()
         undo()
         # Without an agent, no log has been shown, and the error on stderr is enough.
-        if agent is not None and code != START_AGAIN:
+        if agent is not None and code != EXIT_RESTART:
             log.event("exit_code", code=code)
         opened.close()
     return code
@@ -205,9 +205,10 @@ def _report_failure(logs: LogStream, error: Exception, *, started: bool) -> int:
 
 
 def _log_warnings(options: Options, log: Any, wall_ns: int) -> None:
-    if wall_ns < OLDEST_NS:
+    if wall_ns < EARLIEST_PLAUSIBLE_NS:
         log.warn(
-            "this host's clock is set in the past: certificates will not be valid yet", seconds_since_1970=wall_ns // NS
+            "this host's clock is set in the past: certificates will not be valid yet",
+            seconds_since_1970=wall_ns // NS_PER_SECOND,
         )
     if options.server and options.bootstrap:
         log.event("bootstrap_warning")
@@ -279,7 +280,7 @@ async def _run_until_stopped(
     while True:
         word = await _race_with_signal(signals.get(), agent.finished.wait())
         if word is None:
-            if agent.exit_code != START_AGAIN:
+            if agent.exit_code != EXIT_RESTART:
                 notices.stopping()
             return agent.exit_code
         log.event("signal", name=word)

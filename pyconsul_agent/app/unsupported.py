@@ -13,7 +13,7 @@ from pyconsul_agent.structs.service_rules import definition_faults
 
 DEFAULTS = Options()
 
-WITHOUT_EFFECT = (
+IGNORED_KEYS = (
     "ui_config.metrics_provider",
     "ui_config.metrics_provider_files",
     "ui_config.metrics_provider_options_json",
@@ -29,7 +29,7 @@ CA_KEYS = ("connect.ca_provider", "connect.ca_config")
 
 def ignored_option_warnings(options: Options) -> list[str]:
     """Return a warning for each option that is set but has no effect."""
-    lines = [f"{name} is set, but has no effect in this version" for name in WITHOUT_EFFECT if _is_set(options, name)]
+    lines = [f"{name} is set, but has no effect in this version" for name in IGNORED_KEYS if _is_set(options, name)]
     if options.notifications and not options.server:
         lines.append("notifications is set, but has no effect on a client agent: set it on the servers")
     if options.heartbeat.url and not options.server:

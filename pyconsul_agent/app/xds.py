@@ -36,7 +36,7 @@ class Proxies:
         return () if self.discovery is None else self.discovery.faults()
 
 
-def make_port(
+def make_grpc_port(
     options: Options,
     env: Env,
     registry: Registry,

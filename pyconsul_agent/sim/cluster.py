@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from pyconsul_agent.app.compose import Agent
-from pyconsul_agent.app.exit_codes import START_AGAIN
+from pyconsul_agent.app.exit_codes import EXIT_RESTART
 from pyconsul_agent.config.configure import configure
 from pyconsul_agent.config.options import Options
 from pyconsul_agent.config.sources import Sources
@@ -90,7 +90,7 @@ class Node:
     async def _main(self, env: Env) -> None:
         try:
             await self._run_agent(env)
-            while self.exit_codes[-1] == START_AGAIN:
+            while self.exit_codes[-1] == EXIT_RESTART:
                 await self._run_agent(env)
         finally:
             await env.blocking.close()

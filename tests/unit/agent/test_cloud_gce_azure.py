@@ -9,7 +9,7 @@ from pyconsul_agent.agent.cloud import rest
 from pyconsul_agent.agent.cloud.azure import AzureProvider
 from pyconsul_agent.agent.cloud.gce import GCEProvider
 from pyconsul_agent.agent.cloud.settings import parse_settings
-from pyconsul_agent.app.factories import make_client
+from pyconsul_agent.app.factories import make_http_client
 from pyconsul_agent.env import issuing
 from pyconsul_agent.env.base import stream_protocol
 from pyconsul_agent.env.tls import AgentTLS
@@ -27,7 +27,7 @@ class Recording:
     """A client that notes its URLs."""
 
     def __init__(self, env):
-        self._client, self.urls = make_client(env, AgentTLS()), []
+        self._client, self.urls = make_http_client(env, AgentTLS()), []
 
     async def ask(self, request, body, *, timeout_s):
         self.urls.append(request.url)

@@ -9,7 +9,7 @@ import pytest
 
 from pyconsul_agent.agent.cloud.kubeconfig import SERVICE_ACCOUNT_DIR, Credentials
 from pyconsul_agent.agent.cloud.kubernetes import RETRIES_MAX, KubernetesProvider, pod_address
-from pyconsul_agent.app.factories import make_client
+from pyconsul_agent.app.factories import make_http_client
 from pyconsul_agent.env.pem import certificates
 from pyconsul_agent.errors import NetError
 from pyconsul_agent.sim.env import make_env
@@ -41,7 +41,7 @@ class Site:
         self.server, self.host = server, world.network.add_host("10.0.0.1", name="a")
         self.env = env = make_env(world, self.host, environ=IN_POD)
         self.credentials = Credentials(env.files, env.blocking, env.process, env.environ)
-        self.pods = KubernetesProvider(self.credentials.access, functools.partial(make_client, env))
+        self.pods = KubernetesProvider(self.credentials.access, functools.partial(make_http_client, env))
         server.pods = [pod("10.1.0.1")]
         self.write(f"{SERVICE_ACCOUNT_DIR}/token", f"{server.token}\n")
         for folder in (SERVICE_ACCOUNT_DIR, "/k"):

@@ -10,7 +10,7 @@ from pyconsul_agent.acl.resolved import UnrestrictedResolver
 from pyconsul_agent.agent.containers.description import container_services
 from pyconsul_agent.agent.containers.registration import ContainerRegistrar
 from pyconsul_agent.agent.outgoing.docker_engine import DockerEngine
-from pyconsul_agent.app.factories import make_containers
+from pyconsul_agent.app.factories import make_container_registrar
 from pyconsul_agent.config.options import Options, Resolved
 from pyconsul_agent.env.real import real_env
 from pyconsul_agent.errors import NetError
@@ -241,9 +241,9 @@ def test_unreachable_engine_is_reported(host, text):
 
 def test_container_registration_is_off_by_default():
     env = real_env()
-    assert make_containers(Options(), env, Registry(), OwnTokens(), UnrestrictedResolver(), Recorder()) is None
+    assert make_container_registrar(Options(), env, Registry(), OwnTokens(), UnrestrictedResolver(), Recorder()) is None
     asked = Options(register_containers="internal", node_name="n", resolved=Resolved(advertise="10.0.0.1"))
-    assert make_containers(asked, env, Registry(), OwnTokens(), UnrestrictedResolver(), Recorder()) is not None
+    assert make_container_registrar(asked, env, Registry(), OwnTokens(), UnrestrictedResolver(), Recorder()) is not None
 
 
 def test_disconnected_container_is_deregistered(tmp_path):

@@ -13,7 +13,7 @@ from pyconsul_agent.agent.containers.description import SOURCE_META, container_s
 from pyconsul_agent.agent.local import LocalState, NodeInfo
 from pyconsul_agent.agent.persist import Persistence
 from pyconsul_agent.agent.registry import CheckSettings, Registry
-from pyconsul_agent.app.factories import make_containers
+from pyconsul_agent.app.factories import make_container_registrar
 from pyconsul_agent.config.options import Options, Resolved
 from pyconsul_agent.env.real import RealClock, RealFiles, real_env
 from pyconsul_agent.errors import NoServers
@@ -52,7 +52,7 @@ def test_container_is_limited_by_registration_token(tmp_path):
         acl = type(Options().acl)(enabled=True)
         options = Options(register_containers="published", acl=acl, resolved=Resolved(advertise="10.0.0.1"))
         env = replace(real_env(), environ={"DOCKER_HOST": f"unix://{tmp_path}/engine"})
-        containers = make_containers(options, env, registry, OwnTokens(), tokens, log)
+        containers = make_container_registrar(options, env, registry, OwnTokens(), tokens, log)
 
         async def names():
             await containers.sync_services()

@@ -2,14 +2,14 @@
 
 import tempfile
 
-from pyconsul_agent.app.process import OLDEST_NS, _log_warnings, _race_with_signal, _scratch_parent
+from pyconsul_agent.app.process import EARLIEST_PLAUSIBLE_NS, _log_warnings, _race_with_signal, _scratch_parent
 from pyconsul_agent.config.options import Options
 from tests.support.raft_cluster import Recorder
 
 
 def test_clock_in_past_is_reported():
     log = Recorder()
-    _log_warnings(Options(), log, OLDEST_NS)
+    _log_warnings(Options(), log, EARLIEST_PLAUSIBLE_NS)
     assert log.lines == []
     _log_warnings(Options(), log, 0)
     ((level, text, _),) = log.lines

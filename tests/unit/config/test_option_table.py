@@ -189,7 +189,7 @@ def optional_parts(options):
         external = factories.make_external_checks(options, *[UNUSED] * 4, NO_TOKENS, UNUSED)
         return (
             external and (external[0][1], external[0][3]()),
-            factories.make_containers(options, UNUSED, UNUSED, NO_TOKENS, UNUSED, UNUSED) is None,
+            factories.make_container_registrar(options, UNUSED, UNUSED, NO_TOKENS, UNUSED, UNUSED) is None,
             factories.make_token_file(options, UNUSED, NO_TOKENS),
             make_backups(options, UNUSED, UNUSED),
         )

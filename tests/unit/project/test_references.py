@@ -9,7 +9,7 @@ import pytest
 
 from pyconsul_agent import sync
 from pyconsul_agent.acl.rules import NAMED_RESOURCES
-from pyconsul_agent.app.unsupported import WITHOUT_EFFECT
+from pyconsul_agent.app.unsupported import IGNORED_KEYS
 from pyconsul_agent.cli.commands.config_explain import descriptions, find_description
 from pyconsul_agent.cli.main import main
 from pyconsul_agent.config.build import VALUES_WITHOUT_EFFECT
@@ -37,7 +37,7 @@ def test_every_key_has_a_description_and_every_description_a_key():
 
 def test_exactly_the_ignored_keys_are_documented_as_ignored():
     said = {key.name for key in all_keys() if descriptions()[find_description(key.name)][1].startswith("No effect")}
-    assert said == {*WITHOUT_EFFECT, *VALUES_WITHOUT_EFFECT}
+    assert said == {*IGNORED_KEYS, *VALUES_WITHOUT_EFFECT}
 
 
 def test_definition_fields_match_descriptions(reference):
