@@ -17,7 +17,7 @@ from pyconsul_agent.structs.raft import SnapshotMeta
 from pyconsul_agent.wire import backup
 from pyconsul_agent.wire.snapshot import ArchiveReader
 
-PIECE_BYTES = 64 * 1024
+CHUNK_BYTES = 64 * 1024
 BACKUP_KEY_FILE = Flag(
     "backup-key-file",
     "string",
@@ -74,7 +74,7 @@ def read_archive(file: IO[bytes], write_state: Callable[[bytes], object]) -> Sna
 
 def read_chunks(file: IO[bytes]) -> Iterator[bytes]:
     """Yield the remaining contents of a file in chunks."""
-    while piece := file.read(PIECE_BYTES):
+    while piece := file.read(CHUNK_BYTES):
         yield piece
 
 

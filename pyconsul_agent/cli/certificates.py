@@ -13,7 +13,7 @@ from typing import Any
 
 SERIAL_BITS = 128
 
-Pair = tuple[bytes, bytes]
+CertificateAndKey = tuple[bytes, bytes]
 
 
 class Refused(Exception):
@@ -22,7 +22,7 @@ class Refused(Exception):
 
 def make_authority(
     *, days: int, domain: str, common_name: str = "", cluster_id: str = "", permitted: Sequence[str] = ()
-) -> Pair:
+) -> CertificateAndKey:
     """Create a CA that may sign for the `permitted` domains, or for any domain if that list is empty.
 
     Raises Refused, ValueError.
@@ -55,7 +55,7 @@ def sign(
     node: str = "",
     dns: Sequence[str] = (),
     addresses: Sequence[str] = (),
-) -> Pair:
+) -> CertificateAndKey:
     """Create a certificate for a `server`, a `client` or the `cli`, with extra names. Raises Refused, ValueError."""
     from cryptography import x509
     from cryptography.hazmat.primitives.asymmetric import ec

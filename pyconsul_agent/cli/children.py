@@ -12,7 +12,7 @@ from typing import Any, TextIO
 
 from pyconsul_agent.watch.handler import shell_arguments
 
-Signals = Callable[[int, FrameType | None], Any]
+SignalHandler = Callable[[int, FrameType | None], Any]
 
 
 def command_arguments(words: Sequence[str], *, shell: bool, environ: Mapping[str, str]) -> list[str]:
@@ -97,7 +97,7 @@ _SIGNAL_NAMES: dict[int, str] = {
 }
 
 
-def on_signals(handler: Signals, *numbers: int) -> None:
+def on_signals(handler: SignalHandler, *numbers: int) -> None:
     """Install `handler` for the given signals. Does nothing outside the main thread of a real process."""
     for number in numbers:
         signal.signal(number, handler)
@@ -107,7 +107,7 @@ FORWARDED_SIGNALS = (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2, signal.SIGQU
 """The signals that are forwarded to the child. The command handles SIGINT and SIGTERM itself."""
 
 
-def forward(process: subprocess.Popen[bytes]) -> None:
+def forward_signals(process: subprocess.Popen[bytes]) -> None:
     """Forward this process's signals to the child process."""
 
     def passed(number: int, frame: FrameType | None) -> None:

@@ -14,7 +14,7 @@ from pyconsul_agent.cli.terminal import RED, colorize, supports_color
 if TYPE_CHECKING:
     from pyconsul_agent.cli.http_api import API
 
-JOIN_TOKEN = patterns.pattern(r"(PYC1-(?:server|client)-)[a-z2-7]+")
+JOIN_TOKEN_PATTERN = patterns.pattern(r"(PYC1-(?:server|client)-)[a-z2-7]+")
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,7 +76,7 @@ LEGACY_FLAGS = (
         shown="addr",
     ),
 )
-FORMAT = Flag("format", "string", "Output format: pretty or json.", "pretty")
+FORMAT_FLAG = Flag("format", "string", "Output format: pretty or json.", "pretty")
 
 CONNECTION = FlagGroup("connection", CLIENT_FLAGS)
 SERVERS = FlagGroup("servers", SERVER_FLAGS)
@@ -207,4 +207,4 @@ class Command:
 
 def without_join_tokens(text: str) -> str:
     """Redact join tokens from a message, which may repeat arguments that contain one by mistake."""
-    return JOIN_TOKEN.sub(r"\1...", text)
+    return JOIN_TOKEN_PATTERN.sub(r"\1...", text)

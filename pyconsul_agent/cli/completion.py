@@ -17,11 +17,11 @@ LINE_CHARACTERS_MAX = 64 * 1024
 INSTALL = "-autocomplete-install"
 ZSH_PREPARE = "autoload -U +X bashcompinit && bashcompinit"
 
-Flags = Callable[[str], Sequence[str]]
+FlagLookup = Callable[[str], Sequence[str]]
 """A function that returns the flag names (without the leading dash) for a command name."""
 
 
-def completions_for(line: str, commands: Sequence[str], flags_of: Flags) -> list[str]:
+def completions_for(line: str, commands: Sequence[str], flags_of: FlagLookup) -> list[str]:
     """Return the completions for the end of `line`. `commands` holds full names such as `kv get`, and group names."""
     *done, begun = _split_words(line[:LINE_CHARACTERS_MAX])
     name = ""

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from dnslib import RCODE, DNSError, DNSRecord
 
-ANSWER_S = 2.0
+RESPONSE_TIMEOUT_S = 2.0
 
 
 def probe_dns(host: str, port: int, name: str) -> str | None:
     """Query the addresses of `name` over UDP, and return the problem, or None on success."""
     try:
         question = DNSRecord.question(name)
-        answer = DNSRecord.parse(question.send(host, port, timeout=ANSWER_S, ipv6=":" in host))
+        answer = DNSRecord.parse(question.send(host, port, timeout=RESPONSE_TIMEOUT_S, ipv6=":" in host))
     except TimeoutError:
         return "no response"
     except DNSError as error:

@@ -18,10 +18,10 @@ TIMEOUT_S = 10.0
 RESPONSE_BYTES_MAX = 256 * 1024 * 1024
 PORT_MAX = 65535
 TRANSPARENT_LISTENER = "outbound_listener"
-NOT_UPSTREAMS = ("public_listener", "inbound_listener", TRANSPARENT_LISTENER)
-GATEWAY_STATISTICS = ("ingress_upstream_", "mesh_gateway_")
+NON_UPSTREAM_LISTENERS = ("public_listener", "inbound_listener", TRANSPARENT_LISTENER)
+GATEWAY_STAT_PREFIXES = ("ingress_upstream_", "mesh_gateway_")
 """The `stat_prefix` prefixes that identify a gateway listener shared by several services."""
-SERVICE_CLUSTER = r"(?:.*~)?(.+?)\.default\.(?:[^.]+\.)+?(?:internal|external)\..+"
+SERVICE_CLUSTER_PATTERN = r"(?:.*~)?(.+?)\.default\.(?:[^.]+\.)+?(?:internal|external)\..+"
 """Matches the name of a service's Envoy cluster. The group captures the service name, preceded by any subset."""
 
 
@@ -113,7 +113,7 @@ class EnvoyConfig:
                 )
             elif listener.get("traffic_direction") != "INBOUND":
                 found.add(_listener_id(listener))
-        return sorted(found.difference(NOT_UPSTREAMS, [""]))
+        return sorted(found.difference(NON_UPSTREAM_LISTENERS, [""]))
 
     def paths_of(self, identifier: str) -> list[TrafficPath]:
         """Return the traffic paths of the listeners with this ID."""
@@ -176,16 +176,19 @@ def _forwarding_chains(listener: Json) -> list[Json]:
 def _is_of_gateway(listener: Json) -> bool:
     """Return whether this is a gateway listener shared by several services, and so not named after a service."""
     for chain in _forwarding_chains(listener):
-        if chain["filters"][-1].get("typed_config", {}).get("stat_prefix", "").startswith(GATEWAY_STATISTICS):
+        if chain["filters"][-1].get("typed_config", {}).get("stat_prefix", "").startswith(GATEWAY_STAT_PREFIXES):
             return True
-        if "server_names" in chain.get("filter_chain_match", {}) and _listener_id(listener) not in NOT_UPSTREAMS:
+        if (
+            "server_names" in chain.get("filter_chain_match", {})
+            and _listener_id(listener) not in NON_UPSTREAM_LISTENERS
+        ):
             return True
     return False
 
 
 def _service_of(cluster: str) -> str:
     """Return the service behind an Envoy cluster. The result is empty for other targets, such as a datacenter."""
-    match = re.fullmatch(SERVICE_CLUSTER, cluster)
+    match = re.fullmatch(SERVICE_CLUSTER_PATTERN, cluster)
     return match[1] if match else ""
 
 

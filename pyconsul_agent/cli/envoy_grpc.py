@@ -15,7 +15,7 @@ from pyconsul_agent.record import Record
 from pyconsul_agent.xds.bootstrap import parse_address
 
 DEFAULT_GRPC = "localhost:8502"
-PROBE_S = 3.0
+PROBE_TIMEOUT_S = 3.0
 
 
 class _Ports(Record):
@@ -147,7 +147,7 @@ def _may_need_certificate(at: dict[str, Any]) -> bool:
         place = at["socket_address"]["address"], at["socket_address"]["port_value"]
         family = socket.AF_INET6 if ":" in place[0] else socket.AF_INET
     with socket.socket(family) as plain:
-        plain.settimeout(PROBE_S)
+        plain.settimeout(PROBE_TIMEOUT_S)
         if plain.connect_ex(place):
             return "pipe" not in at
         try:

@@ -13,7 +13,7 @@ KIND, NAME = "exported-services", "default"
 ATTEMPTS_MAX = 5
 
 
-def names_in(text: str, flag: str) -> list[str]:
+def split_names(text: str, flag: str) -> list[str]:
     """Split a comma-separated flag value into names. Raises Failure if a name is empty."""
     names = [name.strip() for name in text.split(",")] if text else []
     if not all(names):

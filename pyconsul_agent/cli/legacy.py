@@ -17,7 +17,7 @@ from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.wire.ipc import ForceLeave, Join, Joined, KeyOperation, KeyringAnswer, MemberRow, Members
 
 NOTHING_TO_SHOW = 2
-KINDS = {"consul": "server", "node": "client"}
+AGENT_TYPE_BY_ROLE = {"consul": "server", "node": "client"}
 
 
 More = ParamSpec("More")
@@ -72,7 +72,7 @@ def _standard_rows(rows: Sequence[MemberRow]) -> list[list[str]]:
         tags = row.tags or {}
         build = tags.get("build", "").partition(":")[0] if tags.get("build") else "< 0.3"
         line = [row.name, _address(row), row.status]
-        kind = KINDS.get(tags.get("role", ""))
+        kind = AGENT_TYPE_BY_ROLE.get(tags.get("role", ""))
         line += [kind, build, tags.get("vsn", ""), tags.get("dc", "")] if kind else ["unknown", "", "", ""]
         table.append(line)
     return table

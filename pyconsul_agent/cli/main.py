@@ -26,7 +26,7 @@ from pyconsul_agent.wire.go.gotypes import quote
 PROGRAM_NAMES = ("consul", "pyconsul")
 """The names under which the program is installed. If invoked by another name, it uses the first."""
 HELP_FLAGS = ("-h", "-help", "--help")
-NO_ROOM = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
+DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 EXPLAIN_A_MISSING_AGENT = ("install", "upgrade", "troubleshoot")
 """The commands that give their own advice if they cannot reach the agent."""
 
@@ -315,7 +315,7 @@ COMMANDS: dict[str, Entry] = {
     "watch": Entry("Watches cluster data for changes", "watch:WATCH"),
 }
 
-TASKS = {
+HELP_SECTIONS = {
     "Run an agent": "agent validate reload install upgrade version",
     "Inspect the cluster": "status ui members catalog history troubleshoot monitor",
     "Manage services": "services maint intention connect config peering",
@@ -357,7 +357,7 @@ def main(
         _give_up_output()
         return 1
     except OSError as error:
-        if error.filename is None and error.errno in NO_ROOM:  # code that writes to its own file sets the name
+        if error.filename is None and error.errno in DISK_FULL_ERRNOS:  # code that writes to its own file sets the name
             error.filename = "standard output"
             _give_up_output()
         return context.print_error(f"Error: {format_os_error(error)}")
@@ -528,7 +528,7 @@ def _unknown_command_message(program: str, group: str, words: Sequence[str]) -> 
 
 def _top_usage(program: str) -> str:
     names = _subcommands("")
-    sections = {task: commands.split() for task, commands in TASKS.items()}
+    sections = {task: commands.split() for task, commands in HELP_SECTIONS.items()}
     sections["Other commands"] = sorted(set(names).difference(*sections.values()))
     return (
         f"Usage: {program} [--version] [--help] <command> [<args>]\n\n"

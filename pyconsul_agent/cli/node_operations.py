@@ -13,7 +13,7 @@ from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import decode_body, expect_ok
 from pyconsul_agent.cli.listings import fail_on_api_error
 
-NODE = Flag("node", "string", "Act on the agent on this node, instead of the agent that the command connects to.")
+NODE_FLAG = Flag("node", "string", "Act on the agent on this node, instead of the agent that the command connects to.")
 
 
 def target_node(context: Context) -> str:

@@ -17,10 +17,10 @@ Document = dict[str, Any]
 Row = Mapping[str, Any]
 
 CRITICAL, WARNING, MAINTENANCE = "critical", "warning", "maintenance"
-ORDER = (CRITICAL, WARNING, MAINTENANCE)
+STATUS_ORDER = (CRITICAL, WARNING, MAINTENANCE)
 DATED_NODES_MAX = 50
 """The maximum number of failing nodes whose start time is looked up. Each costs one read of the journal."""
-CHANGES_READ = 200
+CHANGES_READ_MAX = 200
 
 
 def overview(api: API, service: str) -> Document:
@@ -41,7 +41,7 @@ def overview(api: API, service: str) -> Document:
     failing = [row for node, instance in instances if (row := _failing_row(node, instance))]
     if not service:
         failing += [row for node in nodes if not node["Services"] and (row := _failing_row(node, None))]
-    failing.sort(key=lambda row: (ORDER.index(row["Status"]), row["Service"], row["Node"], row["ID"]))
+    failing.sort(key=lambda row: (STATUS_ORDER.index(row["Status"]), row["Service"], row["Node"], row["ID"]))
     _add_start_times(api, failing, is_stale=not leader)
     names = {server["Address"]: server["Name"] for server in diagnosis.get("Servers") or ()}
     return {
@@ -165,7 +165,7 @@ def _failing_row(node: Row, instance: Row | None) -> Document | None:
         checks,
         key=lambda check: (
             _check_severity(check) != MAINTENANCE,
-            ORDER.index(_check_severity(check)),
+            STATUS_ORDER.index(_check_severity(check)),
             check["ServiceID"],
         ),
     )
@@ -194,7 +194,7 @@ def _add_start_times(api: API, failing: Sequence[Document], *, is_stale: bool) -
     """
     for node in list(dict.fromkeys(row["Node"] for row in failing))[:DATED_NODES_MAX]:
         try:
-            changes = api.json(command_calls.check_changes(node, CHANGES_READ, is_stale=is_stale))["Changes"]
+            changes = api.json(command_calls.check_changes(node, CHANGES_READ_MAX, is_stale=is_stale))["Changes"]
         except APIError:
             return
         started = dict(_status_changes(changes or ()))

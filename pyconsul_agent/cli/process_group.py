@@ -17,7 +17,7 @@ from typing import TextIO
 from pyconsul_agent.cli import children
 from pyconsul_agent.env import boot_clock
 
-GUARD = os.path.join(os.path.dirname(__file__), "lock_guard.py")
+GUARD_SCRIPT = os.path.join(os.path.dirname(__file__), "lock_guard.py")
 TICK_S = 0.02
 
 
@@ -29,7 +29,7 @@ class ProcessGroup:
     ) -> None:
         """Start the guard and the program. Raises OSError."""
         self._guard_process = subprocess.Popen(  # noqa: S603 - our own file
-            [sys.executable, "-I", "-S", GUARD],
+            [sys.executable, "-I", "-S", GUARD_SCRIPT],
             stdin=subprocess.PIPE,
             stdout=subprocess.DEVNULL,
             bufsize=0,

@@ -12,21 +12,21 @@ from pyconsul_agent.cli.http_api import API
 from pyconsul_agent.hostport import split
 
 FILE_NAME = "recovery.token"
-DEFAULT_FOLDERS = ("/var/lib/pyconsul", "/data", "/consul/data")
+DEFAULT_DATA_DIRS = ("/var/lib/pyconsul", "/data", "/consul/data")
 """The default data directories: one for the systemd service, and two for the container image."""
-DATA_DIR = Flag(
+DATA_DIR_FLAG = Flag(
     "data-dir",
     "string",
     f"The agent's data directory, whose {FILE_NAME} is used; this works without servers. If neither this "
     "flag nor a token "
-    f"is given and the agent is on loopback, the command tries {', '.join(DEFAULT_FOLDERS)}.",
+    f"is given and the agent is on loopback, the command tries {', '.join(DEFAULT_DATA_DIRS)}.",
     shown="path",
 )
 ADMIN_DATA_DIR = Flag(
     "data-dir",
     "string",
     "The data directory of an enrolled server, whose admin.token is used. If neither this flag nor a token is given "
-    f"and the agent is on loopback, the command tries {', '.join(DEFAULT_FOLDERS)}.",
+    f"and the agent is on loopback, the command tries {', '.join(DEFAULT_DATA_DIRS)}.",
     shown="path",
 )
 
@@ -47,7 +47,7 @@ def candidate_clients(context: Context, problems: list[str], name: str = FILE_NA
     """
     api, named = context.api(), context.text("data-dir")
     is_given = bool(context.text("token") or context.text("token-file"))
-    guessed = DEFAULT_FOLDERS if not api.connection.token and _is_local_agent(api) else ()
+    guessed = DEFAULT_DATA_DIRS if not api.connection.token and _is_local_agent(api) else ()
     for folder in () if is_given else (named,) if named else guessed:
         path = Path(folder, name)
         try:

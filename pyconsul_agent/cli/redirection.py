@@ -15,8 +15,8 @@ from pyconsul_agent.cli.failures import Failure
 
 INBOUND, INBOUND_REDIRECT = "CONSUL_PROXY_INBOUND", "CONSUL_PROXY_IN_REDIRECT"
 OUTBOUND, OUTBOUND_REDIRECT = "CONSUL_PROXY_OUTPUT", "CONSUL_PROXY_REDIRECT"
-DNS = "CONSUL_DNS_REDIRECT"
-CHAINS = (INBOUND, INBOUND_REDIRECT, OUTBOUND, OUTBOUND_REDIRECT, DNS)
+DNS_CHAIN = "CONSUL_DNS_REDIRECT"
+CHAINS = (INBOUND, INBOUND_REDIRECT, OUTBOUND, OUTBOUND_REDIRECT, DNS_CHAIN)
 LOOPBACK = "127.0.0.1"
 SKIP_OPEN_CONNECTIONS = "-p tcp ! --syn -j RETURN"
 """A rule that exempts already established connections from redirection.
@@ -74,8 +74,8 @@ def _dns_rules(wanted: Redirection) -> Iterator[str]:
     match = f"-d {host} --dport 53" if wanted.dns_port else "--dport 53"
     target = f"{host}:{wanted.dns_port}" if wanted.dns_port else host
     for protocol in ("udp", "tcp"):
-        yield f"-A {DNS} -p {protocol} {match} -j DNAT --to-destination {target}"
-        yield f"-A OUTPUT -p {protocol} {match} -j {DNS}"
+        yield f"-A {DNS_CHAIN} -p {protocol} {match} -j DNAT --to-destination {target}"
+        yield f"-A OUTPUT -p {protocol} {match} -j {DNS_CHAIN}"
 
 
 def _outbound_rules(wanted: Redirection) -> Iterator[str]:

@@ -24,19 +24,19 @@ from pyconsul_agent.capabilities import (
 )
 from pyconsul_agent.cli.failures import Failure
 
-HOME = Path("/opt/pyconsul")
-RELEASES = HOME / "releases"
+INSTALL_DIR = Path("/opt/pyconsul")
+RELEASES_DIR = INSTALL_DIR / "releases"
 PREVIOUS_FILE = "previous.json"
 """The file in RELEASES that holds the command of the release to roll back to."""
-COMMAND = Path("/usr/bin/pyconsul")
+COMMAND_PATH = Path("/usr/bin/pyconsul")
 """The path of the `pyconsul` command.
 
 It is in /usr/bin because sudo on Red Hat systems does not search /usr/local/bin.
 """
-OTHER_COMMANDS = (Path("/usr/local/bin/pyconsul"), Path("/usr/local/bin/consul"), Path("/usr/bin/consul"))
+OPTIONAL_COMMAND_LINKS = (Path("/usr/local/bin/pyconsul"), Path("/usr/local/bin/consul"), Path("/usr/bin/consul"))
 """Optional links, which follow the active release if the operator has created them."""
 DISTRIBUTION = "pyconsul-agent"
-TOOLS = ("pip", "setuptools", "wheel")
+PACKAGING_TOOLS = ("pip", "setuptools", "wheel")
 EXTRA_PACKAGES = ("botocore", "pyyaml")
 """The packages installed by the agent's own extras. pip does not mark these as requested."""
 ERROR_LINES = 8
@@ -45,10 +45,10 @@ ERROR_LINES = 8
 @contextmanager
 def upgrade_lock() -> Iterator[None]:
     """Hold the lock that prevents concurrent upgrades. Raises Failure if another upgrade is running, or OSError."""
-    RELEASES.mkdir(parents=True, exist_ok=True)
-    for directory in (RELEASES.parent, RELEASES):
+    RELEASES_DIR.mkdir(parents=True, exist_ok=True)
+    for directory in (RELEASES_DIR.parent, RELEASES_DIR):
         _let_all_read(directory)
-    with open(os.open(RELEASES / "lock", os.O_WRONLY | os.O_CREAT, 0o600), "wb") as lock:
+    with open(os.open(RELEASES_DIR / "lock", os.O_WRONLY | os.O_CREAT, 0o600), "wb") as lock:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
@@ -68,7 +68,7 @@ def environment_directory(program: Sequence[str]) -> Path:
 
 def build(requirements: Sequence[str], active: Path | None, environ: Mapping[str, str]) -> Path:
     """Install into a new directory, with the packages that the operator has added to `active`. Raises Failure."""
-    release = RELEASES / str(max(map(_release_number, _release_directories()), default=0) + 1)
+    release = RELEASES_DIR / str(max(map(_release_number, _release_directories()), default=0) + 1)
     python = Path(sys.executable).resolve()  # python3.N, which stays the same when the system's default changes
     pip = [str(release / "bin" / "python"), "-I", "-m", "pip", "install", "--quiet", "--disable-pip-version-check"]
     try:
@@ -116,7 +116,7 @@ def _added_packages(active: Path | None, release: Path) -> list[str]:
     """
     if active is None:
         return []
-    present = {*TOOLS, *_distributions(release)}
+    present = {*PACKAGING_TOOLS, *_distributions(release)}
     return [
         f"{name}=={distribution.version}"
         for name, distribution in sorted(_distributions(active).items())
@@ -140,7 +140,7 @@ def _environment_contents(environment: Path) -> set[str]:
     contents = {str((environment / "bin" / "python").resolve())}
     contents.update(path.name for path in environment.glob("lib/python*"))
     for name, distribution in _distributions(environment).items():
-        if name not in TOOLS:
+        if name not in PACKAGING_TOOLS:
             contents.add(f"{name}=={distribution.version}")
         if name == DISTRIBUTION:
             own_files = [file for file in distribution.files or () if file.parts[0] == "pyconsul_agent"]
@@ -161,26 +161,26 @@ def release_of(program: Sequence[str], environ: Mapping[str, str]) -> Release:
 def previous_program() -> list[str]:
     """Return the command that runs the release from before the last upgrade. It is empty if there was no upgrade."""
     try:
-        return [str(word) for word in json.loads((RELEASES / PREVIOUS_FILE).read_bytes())]
+        return [str(word) for word in json.loads((RELEASES_DIR / PREVIOUS_FILE).read_bytes())]
     except (OSError, ValueError, TypeError):
         return []
 
 
 def linked_environment() -> Path | None:
     """Return the environment that the `pyconsul` command links to, if it is a release managed by this module."""
-    for link in (COMMAND, OTHER_COMMANDS[0]):
-        if link.is_symlink() and link.resolve().is_relative_to(HOME.resolve()):
+    for link in (COMMAND_PATH, OPTIONAL_COMMAND_LINKS[0]):
+        if link.is_symlink() and link.resolve().is_relative_to(INSTALL_DIR.resolve()):
             return environment_directory([str(link.resolve())])
     return None
 
 
 def link_commands(environment: Path, earlier: Path | None) -> None:
     """Point the command symlinks at a release, leaving links to other programs unchanged. Raises OSError."""
-    ours = [HOME.resolve(), *([earlier / "bin"] if earlier else [])]
-    for link in (COMMAND, *OTHER_COMMANDS):
+    ours = [INSTALL_DIR.resolve(), *([earlier / "bin"] if earlier else [])]
+    for link in (COMMAND_PATH, *OPTIONAL_COMMAND_LINKS):
         target = environment / "bin" / link.name
         is_ours = link.is_symlink() and any(link.resolve().is_relative_to(directory) for directory in ours)
-        is_missing = link == COMMAND and not os.path.lexists(link)
+        is_missing = link == COMMAND_PATH and not os.path.lexists(link)
         if (is_ours or is_missing) and target.exists():
             temporary = link.with_name(f".{link.name}.new")
             temporary.unlink(missing_ok=True)
@@ -207,7 +207,7 @@ def prune(active: Path) -> None:
 
 
 def _release_directories() -> list[Path]:
-    return [path for path in RELEASES.iterdir() if path.name.isdecimal()]
+    return [path for path in RELEASES_DIR.iterdir() if path.name.isdecimal()]
 
 
 def _release_number(release: Path) -> int:
@@ -216,8 +216,8 @@ def _release_number(release: Path) -> int:
 
 def make_readable(environment: Path) -> None:
     """Undo the effect of a strict umask on an installation below HOME. Raises OSError."""
-    if environment.is_relative_to(HOME):
-        parents = [parent for parent in environment.parents if parent.is_relative_to(HOME)]
+    if environment.is_relative_to(INSTALL_DIR):
+        parents = [parent for parent in environment.parents if parent.is_relative_to(INSTALL_DIR)]
         for path in (*parents, environment, *environment.rglob("*")):
             _let_all_read(path)
 

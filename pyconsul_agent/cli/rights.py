@@ -8,15 +8,15 @@ from pyconsul_agent.api import command_calls
 from pyconsul_agent.cli.http_api import API, APIError
 from pyconsul_agent.error_codes import ErrorCode, has_code
 
-QUESTIONS_MAX = 64
+PERMISSION_QUERIES_MAX = 64
 """The maximum number of permission queries in one request."""
 
 
 def check_permissions(api: API, questions: Sequence[tuple[str, str, str]]) -> list[bool]:
     """Return whether the token has each (resource, name, access) permission. Raises APIError."""
     found: list[bool] = []
-    for start in range(0, len(questions), QUESTIONS_MAX):
-        replies = api.json(command_calls.authorize(questions[start : start + QUESTIONS_MAX]), absent=401)
+    for start in range(0, len(questions), PERMISSION_QUERIES_MAX):
+        replies = api.json(command_calls.authorize(questions[start : start + PERMISSION_QUERIES_MAX]), absent=401)
         if replies is None:  # ACLs are disabled
             return [True] * len(questions)
         found += (reply["Allow"] for reply in replies)

@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from typing import IO, TextIO
 
 RED, GREEN, YELLOW = "31", "32", "33"
-STEP_BYTES = 256 * 1024
+PROGRESS_STEP_BYTES = 256 * 1024
 """The number of bytes between progress updates when the total is unknown."""
 
 
@@ -56,7 +56,10 @@ class Progress:
             text = f"{min(self._done_count * 100 // self._total, 100)} % of {_format_amount(self._total, self._unit)}"
         else:
             text = _format_amount(
-                self._done_count // STEP_BYTES * STEP_BYTES if self._unit == "bytes" else self._done_count, self._unit
+                self._done_count // PROGRESS_STEP_BYTES * PROGRESS_STEP_BYTES
+                if self._unit == "bytes"
+                else self._done_count,
+                self._unit,
             )
         if text != self._last_line:
             self._last_line = text

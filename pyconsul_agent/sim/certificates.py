@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 
-from pyconsul_agent.cli.certificates import Pair, make_authority, sign
+from pyconsul_agent.cli.certificates import CertificateAndKey, make_authority, sign
 from pyconsul_agent.sim.cluster import Cluster
 from pyconsul_agent.sim.env import make_env
 
@@ -14,7 +14,7 @@ SETTINGS = {**NAMES, "verify_incoming": True, "verify_server_hostname": True}
 
 
 @functools.cache
-def _ca_and_key_pairs() -> tuple[bytes, dict[str, Pair]]:
+def _ca_and_key_pairs() -> tuple[bytes, dict[str, CertificateAndKey]]:
     """Return the CA certificate, and a certificate and key for each kind of agent."""
     ca, ca_key = make_authority(days=3650, domain="consul")
     kinds = ("server", "client")

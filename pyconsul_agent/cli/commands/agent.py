@@ -147,7 +147,7 @@ _CONFIG_KEY_FLAGS: tuple[tuple[str, Kind | Literal["duration-text"], str, str], 
     ("ui-dir", "string", "ui_config.dir", "Directory of a custom web UI."),
 )
 
-GONE = (
+OBSOLETE_FLAGS = (
     "atlas",
     "atlas-token",
     "atlas-endpoint",
@@ -199,7 +199,7 @@ FLAGS = (
     ),
     Flag("dc", "string", "", hidden=True, store="datacenter"),
     Flag("atlas-join", "bool", "", hidden=True),
-    *(Flag(name, "string", "", hidden=True) for name in GONE),
+    *(Flag(name, "string", "", hidden=True) for name in OBSOLETE_FLAGS),
 )
 
 _IGNORED_KEYS = ("read_replica", "primary_gateways", "segment")
@@ -211,7 +211,7 @@ def sources_from_flags(given: Mapping[str, Value], environ: Mapping[str, str]) -
     list_flags: dict[str, Any] = {}
     warnings = [
         f"-{name} has no effect: the service that it used no longer exists"
-        for name in (*GONE, "atlas-join")
+        for name in (*OBSOLETE_FLAGS, "atlas-join")
         if name in given
     ]
     for name, kind, key, _ in _CONFIG_KEY_FLAGS:

@@ -9,21 +9,21 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from pyconsul_agent.cli.command import CONNECTION, FORMAT, SERVER_FLAGS, Command, Context
+from pyconsul_agent.cli.command import CONNECTION, FORMAT_FLAG, SERVER_FLAGS, Command, Context
 from pyconsul_agent.cli.diffs import diff_lines, printable
 from pyconsul_agent.cli.failures import Failure, check_max_arguments, fail_on_os_error
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError
 from pyconsul_agent.cli.settings import access, entries, history, keys
 from pyconsul_agent.cli.settings.contents import Contents
-from pyconsul_agent.cli.settings.directory import INCOMPLETE, SECTIONS, Directory, read_directory
+from pyconsul_agent.cli.settings.directory import INCOMPLETE_MARKER_FILE, SECTIONS, Directory, read_directory
 from pyconsul_agent.cli.settings.scope import MANIFEST, Scope
 from pyconsul_agent.cli.settings.steps import CREATE, DELETE, UPDATE, Change, Conflict, Plan, Step, format_names
 from pyconsul_agent.cli.terminal import Progress
 
 ERRORS_SHOWN = 50
-NO_TOKEN = "No token was given. Pass -token-file, or set CONSUL_HTTP_TOKEN_FILE."  # noqa: S105  (a message)
-OUTSIDE = f"this setting is outside the scope in {MANIFEST}. Add it to the manifest, or remove the file"
+NO_TOKEN_ADVICE = "No token was given. Pass -token-file, or set CONSUL_HTTP_TOKEN_FILE."  # noqa: S105  (a message)
+OUT_OF_SCOPE_ERROR = f"this setting is outside the scope in {MANIFEST}. Add it to the manifest, or remove the file"
 OUT_OF_MEMORY = (
     "Error! There is not enough memory for these settings, so the command did not finish. "
     "Raise the memory limit, or narrow the scope with `export -prefix` or `export -exclude`."
@@ -39,7 +39,7 @@ UNDO_FLAGS = (
     "tls-server-name",
 )
 """The flags that an undo command repeats. -token is left out, because it is a secret."""
-DIFFERS = 2
+EXIT_DIFFERS = 2
 """The exit code of a dry run that found a difference."""
 _PAST_TENSE = {CREATE: "Created", UPDATE: "Updated", DELETE: "Deleted"}
 
@@ -68,7 +68,7 @@ def _apply(context: Context, root: Path) -> int:
     if plan.errors or (plan.denials and not context.on("dry-run")):
         errors = plan.errors + plan.denials
         lacks_token = plan.lacks_permission and not context.api().connection.token
-        return report_errors(context, [NO_TOKEN, *errors] if lacks_token else errors)
+        return report_errors(context, [NO_TOKEN_ADVICE, *errors] if lacks_token else errors)
     context.err.writelines(f"Warning: {printable(denial)}\n" for denial in plan.denials[:ERRORS_SHOWN])
     changes = [change for step in plan.steps for change in step.changes]
     if not context.on("dry-run"):
@@ -77,7 +77,7 @@ def _apply(context: Context, root: Path) -> int:
         context.print_json(_json_summary(changes, plan, applied=0))
     else:
         _show_diff(context, changes, plan)
-    return DIFFERS if changes else 0
+    return EXIT_DIFFERS if changes else 0
 
 
 def report_errors(context: Context, errors: Sequence[str]) -> int:
@@ -95,7 +95,7 @@ def reading_cluster(api: API) -> Iterator[None]:
     try:
         yield
     except APIError as error:
-        hint = f"\n{NO_TOKEN}" if error.status == 403 and not api.connection.token else ""
+        hint = f"\n{NO_TOKEN_ADVICE}" if error.status == 403 and not api.connection.token else ""
         raise Failure(
             f"Error! Nothing was written, because the cluster's settings cannot be read: {error}{hint}"
         ) from None
@@ -108,11 +108,13 @@ def _build_plan(context: Context, directory: Directory) -> tuple[Plan, Scope]:
     if not (plan.errors or is_stated or any((directory.root / section).is_dir() for section in SECTIONS)):
         raise Failure(f"Error! {directory.root} contains none of the directories {', '.join(SECTIONS)}")
     if prune and directory.is_incomplete:
-        plan.errors.append(f"Cannot prune: {directory.root / INCOMPLETE} marks the directory as an incomplete export")
+        plan.errors.append(
+            f"Cannot prune: {directory.root / INCOMPLETE_MARKER_FILE} marks the directory as an incomplete export"
+        )
     contents = Contents.from_directory(directory, plan.errors)
     scope = directory.manifest or contents.inferred_scope()
     if is_stated and not plan.errors:
-        plan.errors += (f"{file.shown}: {OUTSIDE}" for file in contents.files_out_of_scope(scope))
+        plan.errors += (f"{file.shown}: {OUT_OF_SCOPE_ERROR}" for file in contents.files_out_of_scope(scope))
         plan.notes += contents.exclusion_notes(scope)
     if plan.errors:  # the invalid files' settings are missing, so a comparison would report spurious errors
         return plan, scope
@@ -226,7 +228,7 @@ APPLY = Command(
         Flag(
             "force", "bool", "Allow a policy without rules, and pruning or emptying a policy or role that tokens use."
         ),
-        FORMAT,
+        FORMAT_FLAG,
         Flag(
             "prune",
             "bool",

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from pyconsul_agent.api.operator import Operator
-from pyconsul_agent.cli.command import CONNECTION, FORMAT, SERVERS, Command, Context
+from pyconsul_agent.cli.command import CONNECTION, FORMAT_FLAG, SERVERS, Command, Context
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import call
 from pyconsul_agent.wire.go.gotypes import parse_bool, parse_duration, parse_uint
@@ -147,7 +147,7 @@ GET = Command(
     "consul operator autopilot get-config [options]",
     "Shows autopilot's settings.",
     run_get,
-    (FORMAT,),
+    (FORMAT_FLAG,),
     shared_flags=(CONNECTION, SERVERS),
 )
 SET = Command(
@@ -162,6 +162,6 @@ STATE = Command(
     "consul operator autopilot get-config [options]",
     "Shows autopilot's view of the servers: which are voters, and which are healthy.",
     run_state,
-    (FORMAT,),
+    (FORMAT_FLAG,),
     shared_flags=(CONNECTION, SERVERS),
 )

@@ -7,15 +7,15 @@ from typing import Any
 
 from pyconsul_agent.api import command_calls
 from pyconsul_agent.api.catalog import Catalog
-from pyconsul_agent.cli.command import CONNECTION, FORMAT, NAMESPACE, SERVERS, Command, Context
+from pyconsul_agent.cli.command import CONNECTION, FORMAT_FLAG, NAMESPACE, SERVERS, Command, Context
 from pyconsul_agent.cli.failures import check_max_arguments
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import call
 from pyconsul_agent.cli.listings import read_listing
 from pyconsul_agent.cli.tables import align_to_tab_stops, columnize
 
-SHORT_ID = 8
-NODE_META = Flag("node-meta", "pairs", "List only nodes with this metadata pair. May be given several times.")
+SHORT_ID_LENGTH = 8
+NODE_META_FLAG = Flag("node-meta", "pairs", "List only nodes with this metadata pair. May be given several times.")
 
 
 def run_datacenters(context: Context, arguments: Sequence[str]) -> int:
@@ -58,7 +58,12 @@ def _node_meta(context: Context) -> dict[str, str]:
 
 def _node_row(node: Mapping[str, Any], detailed: bool) -> list[str]:
     identity = str(node.get("ID", ""))
-    row = [node["Node"], identity if detailed else identity[:SHORT_ID], node["Address"], node.get("Datacenter", "")]
+    row = [
+        node["Node"],
+        identity if detailed else identity[:SHORT_ID_LENGTH],
+        node["Address"],
+        node.get("Datacenter", ""),
+    ]
     if detailed:
         row += [_format_pairs(node.get("TaggedAddresses")), _format_pairs(node.get("Meta", node.get("NodeMeta")))]
     return row
@@ -102,7 +107,7 @@ DATACENTERS = Command(
     "consul catalog datacenters [options]",
     "Lists the known datacenters.",
     run_datacenters,
-    (FORMAT,),
+    (FORMAT_FLAG,),
     shared_flags=(CONNECTION, SERVERS),
 )
 NODES = Command(
@@ -112,9 +117,9 @@ NODES = Command(
     (
         Flag("detailed", "bool", "Show full IDs, tagged addresses and metadata."),
         Flag("filter", "string", "Filter expression to apply to the results."),
-        FORMAT,
+        FORMAT_FLAG,
         Flag("near", "string", "Sort by round-trip time from this node; `_agent` means the agent's own node."),
-        NODE_META,
+        NODE_META_FLAG,
         Flag("service", "string", "List only nodes with an instance of this service."),
     ),
     shared_flags=(CONNECTION, SERVERS),
@@ -124,9 +129,9 @@ SERVICES = Command(
     "Lists the services of a datacenter.",
     run_services,
     (
-        FORMAT,
+        FORMAT_FLAG,
         Flag("node", "string", "List only the services on this node, specified by name or ID."),
-        NODE_META,
+        NODE_META_FLAG,
         Flag("tags", "bool", "Also show each service's tags."),
     ),
     shared_flags=(CONNECTION, SERVERS, NAMESPACE),

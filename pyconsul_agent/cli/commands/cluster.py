@@ -10,11 +10,11 @@ from functools import partial
 from typing import Any
 
 from pyconsul_agent.api import command_calls
-from pyconsul_agent.cli.command import CONNECTION, FORMAT, Command, Context
+from pyconsul_agent.cli.command import CONNECTION, FORMAT_FLAG, Command, Context
 from pyconsul_agent.cli.failures import Failure, check_max_arguments, fail_on_error
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import APIError, decode_body
-from pyconsul_agent.cli.recovery_token import DEFAULT_FOLDERS, candidate_clients
+from pyconsul_agent.cli.recovery_token import DEFAULT_DATA_DIRS, candidate_clients
 from pyconsul_agent.cli.tables import columnize
 from pyconsul_agent.error_codes import ErrorCode, find_code, has_code
 from pyconsul_agent.errors import DecodeError
@@ -28,24 +28,24 @@ FAILED_POLLS_MAX = 120
 """The maximum number of consecutive failed polls. Some fail during an election or while admin.token is replaced."""
 QUIET_POLLS = 20
 """The number of polls in a stage before the command lists the machines it is waiting for."""
-SLOW_S = 15.0
+SLOW_NOTICE_AFTER_S = 15.0
 REMOVAL_REPEATS_MAX = 6
 ADMIN_POLLS_MAX = 40
-OLDER_RELEASE = "this agent or a server runs release 0.3.0, which does not support this command: upgrade it"
+OLDER_RELEASE_ERROR = "this agent or a server runs release 0.3.0, which does not support this command: upgrade it"
 START_S_MAX = 15.0
 REFUSED_POLLS_MAX = 16
 NEWER_ROUTES = ("removal-plan", "retirement")
-STAGES = {
+STAGE_LABELS = {
     "shut": "Revoking the machine's access",
     "spread": "Distributing the new secrets",
     "switch": "Switching to the new secrets",
     "drop": "Dropping the old secrets",
 }
-DATA_DIR = Flag(
+DATA_DIR_FLAG = Flag(
     "data-dir",
     "string",
     f"A server's data directory, whose {ADMIN_FILE} is used. If neither this flag nor a token is given and the agent "
-    f"is on loopback, the command tries {', '.join(DEFAULT_FOLDERS)}.",
+    f"is on loopback, the command tries {', '.join(DEFAULT_DATA_DIRS)}.",
     shown="path",
 )
 
@@ -68,7 +68,7 @@ def enrollment_request(context: Context, method: str, name: str, body: Mapping[s
     if answer.status == 403:
         cause = "; ".join([cause, *problems, "run this on a server with -data-dir, or provide a token with acl:write"])
     elif answer.status == 404 and name in NEWER_ROUTES:
-        cause = f"either {OLDER_RELEASE}, or the cluster was not created with `agent -init`"
+        cause = f"either {OLDER_RELEASE_ERROR}, or the cluster was not created with `agent -init`"
     elif answer.status == 404:
         cause = "this agent is not enrolled: its cluster was not created with `agent -init`"
     elif find_code(cause, ErrorCode.NO_LEADER):
@@ -82,11 +82,12 @@ def enrollment_request(context: Context, method: str, name: str, body: Mapping[s
 def _notice_if_slow(context: Context, *, changes: bool) -> Iterator[None]:
     """Print a notice if the block takes a long time, for example because a server's disk is unresponsive."""
     notice = (
-        f"No response after {SLOW_S:g}s, still waiting. `troubleshoot` shows whether a server's disk is unresponsive."
+        f"No response after {SLOW_NOTICE_AFTER_S:g}s, still waiting. `troubleshoot` shows whether a "
+        "server's disk is unresponsive."
     )
     if changes:
         notice += " The change may take effect later, even if you interrupt this command."
-    timer = threading.Timer(SLOW_S, context.err.write, [f"{notice}\n"])
+    timer = threading.Timer(SLOW_NOTICE_AFTER_S, context.err.write, [f"{notice}\n"])
     timer.start()
     try:
         yield
@@ -124,7 +125,7 @@ def run_token(context: Context, arguments: Sequence[str]) -> int:
             made = _new_token(context, wanted)
             if retire_after_s and not made.get("RetireAfter"):  # a 0.3.0 agent created a non-ephemeral token
                 enrollment_request(context, "DELETE", "tokens", {"Subject": made["ID"]})
-                raise Failure(f"Error: {OLDER_RELEASE}")
+                raise Failure(f"Error: {OLDER_RELEASE_ERROR}")
             context.print_line(made["Token"])
     return 0
 
@@ -174,7 +175,7 @@ def _new_token(context: Context, wanted: Mapping[str, object]) -> Any:
             return enrollment_request(context, "POST", "tokens", wanted)
         except APIError as error:
             if has_code(error, ErrorCode.UNKNOWN_TO_0_3_0):
-                raise Failure(f"Error: {OLDER_RELEASE}") from None
+                raise Failure(f"Error: {OLDER_RELEASE_ERROR}") from None
             if error.status == 403 and not context.api().connection.token:
                 refusals += 1
             elif error.status and not has_code(error, ErrorCode.NO_LEADER):
@@ -340,7 +341,7 @@ def run_rotate_admin(context: Context, arguments: Sequence[str]) -> int:
             progress = enrollment_request(context, "POST", "rotation", {"Subject": "admin"})
         except APIError as error:
             if has_code(error, ErrorCode.UNKNOWN_TO_0_3_0):
-                raise Failure(f"Error: {OLDER_RELEASE}") from None
+                raise Failure(f"Error: {OLDER_RELEASE_ERROR}") from None
             raise
     generation = progress["Generation"]
     with suppress(TokenReplaced):  # this command was given the old token, not the file that the server rewrites
@@ -377,7 +378,7 @@ def _follow_rotation(context: Context, progress: Any) -> None:
 
 def _follow_stage(context: Context, progress: Any) -> Any:
     """Report progress until the current stage ends, and return the first progress report after it."""
-    context.print_line(f"==> {STAGES.get(progress['Stage'], progress['Stage'])}")
+    context.print_line(f"==> {STAGE_LABELS.get(progress['Stage'], progress['Stage'])}")
     generation, shown, polls = progress["Generation"], set[str](), 0
     while progress["Stage"] and progress["Generation"] == generation:
         agents = [machine for machine in progress["Machines"] if not machine.get("Ends")]
@@ -423,7 +424,7 @@ REMOVE = Command(
     "command asks for confirmation. " + _SAFE_TO_INTERRUPT,
     run_remove,
     (
-        DATA_DIR,
+        DATA_DIR_FLAG,
         Flag("dry-run", "bool", "Show what the removal would do, and change nothing."),
         Flag("yes", "bool", "Do not ask for confirmation."),
     ),
@@ -434,21 +435,21 @@ ROTATE_ADMIN = Command(
     "consul cluster rotate admin [options]",
     f"Replaces {ADMIN_FILE} on all servers. The old token stops working immediately. Other tokens are not affected.",
     run_rotate_admin,
-    (DATA_DIR,),
+    (DATA_DIR_FLAG,),
     shared_flags=(CONNECTION,),
 )
 ROTATE_CA = Command(
     "consul cluster rotate ca [options]",
     f"Replaces the agents' certificate authority and all their certificates. {_SAFE_TO_INTERRUPT}",
     partial(run_rotate, "ca"),
-    (DATA_DIR,),
+    (DATA_DIR_FLAG,),
     shared_flags=(CONNECTION,),
 )
 ROTATE_GOSSIP = Command(
     "consul cluster rotate gossip [options]",
     f"Replaces the key that encrypts gossip. {_SAFE_TO_INTERRUPT}",
     partial(run_rotate, "gossip"),
-    (DATA_DIR,),
+    (DATA_DIR_FLAG,),
     shared_flags=(CONNECTION,),
 )
 TOKEN = Command(
@@ -456,13 +457,13 @@ TOKEN = Command(
     "Creates a join token for `agent -join-token`, and prints only the token on standard output.",
     run_token,
     (
-        DATA_DIR,
+        DATA_DIR_FLAG,
         Flag(
             "ephemeral",
             "bool",
             "Create a token for machine images and autoscaling. Clients that use it are retired automatically.",
         ),
-        FORMAT,
+        FORMAT_FLAG,
         Flag("list", "bool", "List the join tokens that have not expired."),
         Flag(
             "retire-after", "duration", "With -ephemeral: how long a machine can be offline before it is retired.", "1h"

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 
 from pyconsul_agent.cli.archives import BACKUP_KEY_FILE, create_private_file, read_backup_keys
 from pyconsul_agent.cli.command import CONNECTION, Command, Context
-from pyconsul_agent.cli.commands.cluster import DATA_DIR, enrollment_request
+from pyconsul_agent.cli.commands.cluster import DATA_DIR_FLAG, enrollment_request
 from pyconsul_agent.cli.failures import Failure, check_max_arguments, fail_on_error, fail_on_os_error
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import APIError
@@ -57,7 +57,7 @@ ROTATE_BACKUP = Command(
     run_rotate_backup,
     (
         BACKUP_KEY_FILE,
-        DATA_DIR,
+        DATA_DIR_FLAG,
         Flag("out", "string", "Path of the new key file. The file must not already exist.", shown="path"),
     ),
     shared_flags=(CONNECTION,),

@@ -8,9 +8,9 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from pyconsul_agent.cli.command import CONNECTION, FORMAT, Command, Context
+from pyconsul_agent.cli.command import CONNECTION, FORMAT_FLAG, Command, Context
 from pyconsul_agent.cli.commands.cluster import (
-    DATA_DIR,
+    DATA_DIR_FLAG,
     describe_credentials,
     enrollment_request,
     format_utc,
@@ -143,8 +143,8 @@ CREDENTIALS = Command(
     "Rotations do not update these files.",
     run_credentials,
     (
-        DATA_DIR,
-        FORMAT,
+        DATA_DIR_FLAG,
+        FORMAT_FLAG,
         Flag("https", "bool", "Create credentials for a remote HTTPS client, without the gossip key and tokens."),
         Flag(
             "installed",

@@ -6,8 +6,8 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from pyconsul_agent.cli.command import CONNECTION, FORMAT, Command, Context
-from pyconsul_agent.cli.commands.cluster import DATA_DIR, enrollment_request, format_short_duration, format_utc
+from pyconsul_agent.cli.command import CONNECTION, FORMAT_FLAG, Command, Context
+from pyconsul_agent.cli.commands.cluster import DATA_DIR_FLAG, enrollment_request, format_short_duration, format_utc
 from pyconsul_agent.cli.failures import check_max_arguments, fail_on_error
 from pyconsul_agent.cli.http_api import APIError
 from pyconsul_agent.cli.tables import columnize
@@ -96,7 +96,7 @@ MACHINES = Command(
     "Lists every enrolled machine, including offline machines and holders of credentials issued by `cluster "
     "credentials`.",
     run_machines,
-    (DATA_DIR, FORMAT),
+    (DATA_DIR_FLAG, FORMAT_FLAG),
     shared_flags=(CONNECTION,),
 )
 RETIRE = Command(
@@ -105,7 +105,7 @@ RETIRE = Command(
     "working, and their names can be reused. Join tokens, the CA and admin.token are not affected. A running machine "
     "cannot be retired. For a stolen machine, use `cluster remove`.",
     run_retire,
-    (DATA_DIR,),
+    (DATA_DIR_FLAG,),
     shared_flags=(CONNECTION,),
     flags_follow=True,
 )

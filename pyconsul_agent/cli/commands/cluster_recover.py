@@ -11,7 +11,7 @@ from pyconsul_agent.cli.command import Command, Context
 from pyconsul_agent.cli.commands.recover import ask_confirmation, become_directory_owner, warnings_log
 from pyconsul_agent.cli.failures import Failure, check_max_arguments, fail_on_error
 from pyconsul_agent.cli.flags import Flag
-from pyconsul_agent.cli.recovery_token import DEFAULT_FOLDERS
+from pyconsul_agent.cli.recovery_token import DEFAULT_DATA_DIRS
 from pyconsul_agent.cli.tables import columnize
 from pyconsul_agent.config.known_address import stored_address
 from pyconsul_agent.config.options import IDENTITY_FILE, Ports
@@ -48,7 +48,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
 def _data_dir(context: Context) -> str:
     """Return the data directory of this machine's server. Raises Failure."""
     named = context.text("data-dir")
-    candidates = (named,) if named else DEFAULT_FOLDERS
+    candidates = (named,) if named else DEFAULT_DATA_DIRS
     for directory in candidates:
         if os.path.exists(os.path.join(directory, IDENTITY_FILE)):
             return directory.rstrip("/") or "/"
@@ -196,7 +196,7 @@ RECOVER = Command(
         Flag(
             "data-dir",
             "string",
-            f"This server's data directory. By default, the command tries {', '.join(DEFAULT_FOLDERS)}.",
+            f"This server's data directory. By default, the command tries {', '.join(DEFAULT_DATA_DIRS)}.",
             shown="path",
         ),
         Flag("dry-run", "bool", "Show the plan without changing anything."),

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from pyconsul_agent.cli.command import CONNECTION, Command, Context
-from pyconsul_agent.cli.commands.cluster import DATA_DIR, enrollment_request
+from pyconsul_agent.cli.commands.cluster import DATA_DIR_FLAG, enrollment_request
 from pyconsul_agent.cli.failures import check_max_arguments, fail_on_error
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import APIError
@@ -15,7 +15,7 @@ from pyconsul_agent.structs.base import seconds
 from pyconsul_agent.wire.go.gotypes import parse_duration
 
 POLL_S = 0.5
-SPREAD_S = 2.0
+PROPAGATION_WAIT_S = 2.0
 """How long to wait for already connected machines to report the new generation of the cluster's trust record."""
 
 
@@ -26,7 +26,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         enrollment_request(context, "POST", "takeover")
         context.print_line("The previous servers are now considered lost. Waiting for the surviving machines to join.")
         context.out.flush()
-        time.sleep(SPREAD_S)
+        time.sleep(PROPAGATION_WAIT_S)
         progress = enrollment_request(context, "GET", "machines")
         deadline = time.monotonic() + seconds(parse_duration(context.text("wait")))
         while _absent_machines(progress, "client") and time.monotonic() < deadline:
@@ -61,6 +61,6 @@ TAKEOVER = Command(
     "cluster. Run it only when you know that those servers are down, and not just unreachable. A machine that still "
     "has a leader stays in its current cluster.",
     run,
-    (DATA_DIR, Flag("wait", "duration", "How long to wait for the clients to rejoin.", "1m")),
+    (DATA_DIR_FLAG, Flag("wait", "duration", "How long to wait for the clients to rejoin.", "1m")),
     shared_flags=(CONNECTION,),
 )

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from pyconsul_agent.api.mesh import ConfigEntries
-from pyconsul_agent.cli.command import CONNECTION, FORMAT, NAMESPACE, SERVERS, Command, Context
+from pyconsul_agent.cli.command import CONNECTION, FORMAT_FLAG, NAMESPACE, SERVERS, Command, Context
 from pyconsul_agent.cli.failures import Failure, fail_on_error, fail_on_os_error
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import call
@@ -23,7 +23,7 @@ KINDS = tuple(
     if row.written_by_users
 )
 """The config entry kinds that users can write, starting with the kinds in Consul 1.10."""
-LISTS = {
+LIST_KEYS = {
     "additionalheaders",
     "cidrblocks",
     "destinations",
@@ -113,7 +113,7 @@ def _unwrap_block(value: Any) -> Any:
 
 def _unwrap_value(key: str, value: Any) -> Any:
     alone = isinstance(value, list) and len(value) == 1 and isinstance(value[0], Mapping)
-    return value[0] if alone and key.lower().replace("_", "") not in LISTS else value
+    return value[0] if alone and key.lower().replace("_", "") not in LIST_KEYS else value
 
 
 # --- read, list, delete --------------------------------------------------------------------------------------------
@@ -155,8 +155,8 @@ def _required_flag(context: Context, flag: str) -> str:
     return context.text(flag)
 
 
-KIND = Flag("kind", "string", "Kind of the config entry.")
-NAME = Flag("name", "string", "Name of the config entry.")
+KIND_FLAG = Flag("kind", "string", "Kind of the config entry.")
+NAME_FLAG = Flag("name", "string", "Name of the config entry.")
 WRITE = Command(
     "consul config write [options] <configuration>",
     "Creates or replaces a central configuration entry. The argument is a file in HCL or JSON, or - for standard "
@@ -177,20 +177,20 @@ READ = Command(
     "consul config read [options] -kind <config kind> -name <config name>",
     "Shows a central configuration entry.",
     run_read,
-    (ADMIN_DATA_DIR, FORMAT, KIND, NAME),
+    (ADMIN_DATA_DIR, FORMAT_FLAG, KIND_FLAG, NAME_FLAG),
     shared_flags=(CONNECTION, SERVERS, NAMESPACE),
 )
 LIST = Command(
     "consul config list [options] -kind <config kind>",
     "Lists the names of the central configuration entries of a kind.",
     run_list,
-    (ADMIN_DATA_DIR, FORMAT, KIND),
+    (ADMIN_DATA_DIR, FORMAT_FLAG, KIND_FLAG),
     shared_flags=(CONNECTION, SERVERS, NAMESPACE),
 )
 DELETE = Command(
     "consul config delete [options] -kind <config kind> -name <config name>",
     "Deletes a central configuration entry.",
     run_delete,
-    (ADMIN_DATA_DIR, KIND, NAME),
+    (ADMIN_DATA_DIR, KIND_FLAG, NAME_FLAG),
     shared_flags=(CONNECTION, SERVERS, NAMESPACE),
 )

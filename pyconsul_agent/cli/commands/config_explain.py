@@ -9,13 +9,13 @@ from collections.abc import Sequence
 from fnmatch import fnmatchcase
 from importlib.resources import files
 
-from pyconsul_agent.cli.command import FORMAT, Command, Context
+from pyconsul_agent.cli.command import FORMAT_FLAG, Command, Context
 from pyconsul_agent.config import build
 from pyconsul_agent.config.definitions import SINGULAR_KEYS
 from pyconsul_agent.config.keys import Key, all_keys, similar_keys
 from pyconsul_agent.wire.go.gotypes import quote
 
-OTHER_NAMES = {
+KEY_ALIASES = {
     **build.MOVED_KEYS,
     **SINGULAR_KEYS,
     **{f"acl.tokens.{old}": f"acl.tokens.{new}" for old, new in build.RENAMED_KEYS.items()},
@@ -78,7 +78,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     if len(arguments) != 1:
         return context.print_error("Must specify one key, such as retry_join, or one block, such as dns_config")
     asked = arguments[0].lower()
-    name, as_json = OTHER_NAMES.get(asked, asked), context.wants_json()
+    name, as_json = KEY_ALIASES.get(asked, asked), context.wants_json()
     if found := [key for key in all_keys() if f"{key.name}.".startswith(f"{name}.")]:
         if as_json:
             context.print_json([_as_document(key) for key in found])
@@ -101,5 +101,5 @@ EXPLAIN = Command(
     "consul config explain [options] KEY",
     "Describes an agent configuration key, or every key in a block. Does not need a running agent.",
     run,
-    (FORMAT,),
+    (FORMAT_FLAG,),
 )

@@ -6,7 +6,7 @@ import json
 from collections.abc import Iterable, Sequence
 
 from pyconsul_agent.api.mesh import CA
-from pyconsul_agent.cli.command import CONNECTION, FORMAT, SERVERS, Command, Context
+from pyconsul_agent.cli.command import CONNECTION, FORMAT_FLAG, SERVERS, Command, Context
 from pyconsul_agent.cli.failures import fail_on_error, fail_on_os_error
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import call
@@ -63,7 +63,7 @@ GET_CONFIG = Command(
     "consul connect ca get-config [options]",
     "Shows the configuration of the Connect CA.",
     run_get,
-    (FORMAT,),
+    (FORMAT_FLAG,),
     shared_flags=(CONNECTION, SERVERS),
 )
 SET_CONFIG = Command(

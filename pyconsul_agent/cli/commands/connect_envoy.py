@@ -25,7 +25,7 @@ from pyconsul_agent.xds import access_logs
 from pyconsul_agent.xds.bootstrap import Bootstrap, build_bootstrap
 from pyconsul_agent.xds.settings import Settings
 
-HOT_RESTART = ("--restart-epoch", "--hot-restart-version", "--parent-shutdown-time-s", "--disable-hot-restart")
+HOT_RESTART_FLAGS = ("--restart-epoch", "--hot-restart-version", "--parent-shutdown-time-s", "--disable-hot-restart")
 """The Envoy flags that indicate that the user has configured hot restarts explicitly."""
 MESH_GATEWAY_DRAIN_S = 30
 """How long a peer's connections outlive their export or peering. Envoy's default is ten minutes."""
@@ -159,7 +159,7 @@ def _exec_envoy(context: Context, bootstrap: str, arguments: Sequence[str]) -> i
         return context.print_error(
             f'Couldn\'t find envoy binary: no executable "{name}"; install it or set -envoy-binary'
         )
-    if not any(word.startswith(HOT_RESTART) for word in arguments):
+    if not any(word.startswith(HOT_RESTART_FLAGS) for word in arguments):
         arguments = ["--disable-hot-restart", *arguments]
     try:
         with tempfile.TemporaryFile() as file:

@@ -23,7 +23,11 @@ from pyconsul_agent.wire.go.gotypes import format_duration, parse_duration
 from pyconsul_agent.wire.redaction import redacted
 
 TARGETS = ("metrics", "logs", "pprof", "host", "agent", "cluster")
-STATIC = {"host": call(LocalAgent.host), "agent": call(LocalAgent.info), "cluster": call(LocalAgent.members, wan=True)}
+STATIC_TARGETS = {
+    "host": call(LocalAgent.host),
+    "agent": call(LocalAgent.info),
+    "cluster": call(LocalAgent.members, wan=True),
+}
 SECOND_NS = 1_000_000_000
 DURATION_NS_MIN = 10 * SECOND_NS
 INTERVAL_NS_MIN = 5 * SECOND_NS
@@ -147,7 +151,7 @@ class _Capture:
         return 0
 
     def _capture_static(self) -> None:
-        for target, read in STATIC.items():
+        for target, read in STATIC_TARGETS.items():
             if target not in self._targets:
                 continue
             value = None

@@ -31,10 +31,10 @@ from pyconsul_agent.cli.http_api import API, APIError, call, decode_body, expect
 from pyconsul_agent.record import Record
 from pyconsul_agent.wire.go.gotypes import parse_duration
 
-EVENT = "_rexec"
+EVENT_NAME = "_rexec"
 SESSION_TTL = "15s"
 RENEW_S = 5.0
-SOMETHING_FAILED = 2
+EXIT_JOB_FAILED = 2
 SCRIPT_BYTES_MAX = 384 * 1024
 """The maximum size of a script, which must fit in one KV value after base64 encoding."""
 
@@ -173,7 +173,7 @@ class _Job:
 
     def _fire_event(self) -> str:
         payload = json.dumps({"Prefix": self._prefix, "Session": self._session}, separators=(",", ":")).encode()
-        firing = call(Events.fire, EVENT, payload).with_query(recipient_filters(self._context))
+        firing = call(Events.fire, EVENT_NAME, payload).with_query(recipient_filters(self._context))
         return str(self._api.json(firing)["ID"])
 
     # --- what the nodes say ----------------------------------------------------------------------------------------
@@ -248,7 +248,7 @@ class _Job:
             self._context.out.flush()
         say(f"{finished} / {acknowledged} node(s) completed / acknowledged")
         self._print_verbose(f"Completed in {time.monotonic() - started_at:.2f} seconds")
-        return SOMETHING_FAILED if bad or finished < acknowledged else 0
+        return EXIT_JOB_FAILED if bad or finished < acknowledged else 0
 
 
 EXEC = Command(

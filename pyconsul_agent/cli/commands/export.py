@@ -9,8 +9,8 @@ from urllib.parse import quote
 
 from pyconsul_agent.cli.command import CONNECTION, SERVER_FLAGS, Command, Context
 from pyconsul_agent.cli.commands.apply import (
-    NO_TOKEN,
-    OUTSIDE,
+    NO_TOKEN_ADVICE,
+    OUT_OF_SCOPE_ERROR,
     reading_cluster,
     report,
     report_errors,
@@ -26,7 +26,7 @@ from pyconsul_agent.cli.settings import access, cluster, entries, history
 from pyconsul_agent.cli.settings.contents import Contents
 from pyconsul_agent.cli.settings.directory import (
     CONFIG,
-    INCOMPLETE,
+    INCOMPLETE_MARKER_FILE,
     KV,
     POLICIES,
     ROLES,
@@ -38,8 +38,8 @@ from pyconsul_agent.cli.settings.directory import (
 )
 from pyconsul_agent.cli.settings.keys import ProgramStateFilter, read_with_expiries, value_of
 from pyconsul_agent.cli.settings.paths import unwritable_paths
-from pyconsul_agent.cli.settings.scope import EVERYTHING, MANIFEST, Scope, manifest_file, normalize_scope
-from pyconsul_agent.cli.settings.steps import json_file
+from pyconsul_agent.cli.settings.scope import FULL_SCOPE, MANIFEST, Scope, encode_manifest, normalize_scope
+from pyconsul_agent.cli.settings.steps import encode_json_file
 from pyconsul_agent.cli.terminal import Progress
 from pyconsul_agent.errors import format_os_error
 
@@ -88,9 +88,9 @@ def _export(context: Context, root: Path) -> int:
     if errors:
         return report_errors(context, errors)
     manifest = _scope_with_flags(context, directory.manifest)
-    api, export, scope = context.api(), Export(), manifest or EVERYTHING
+    api, export, scope = context.api(), Export(), manifest or FULL_SCOPE
     for file in contents.files_out_of_scope(scope):
-        export.notes.append(f"Warning: {file.shown}: {OUTSIDE}")
+        export.notes.append(f"Warning: {file.shown}: {OUT_OF_SCOPE_ERROR}")
     export.notes += contents.exclusion_notes(scope)
     export.spared |= contents.paths_outside(scope)
     with reading_cluster(api):
@@ -99,7 +99,7 @@ def _export(context: Context, root: Path) -> int:
         if hidden and not context.on("partial"):
             narrow = f"narrow the scope in the flags or in {MANIFEST}" if manifest else "state a scope with -prefix"
             advice = f"Use another token, {narrow}, or pass -partial to export what this token can read"
-            return report_errors(context, [*gaps, advice if api.connection.token else NO_TOKEN])
+            return report_errors(context, [*gaps, advice if api.connection.token else NO_TOKEN_ADVICE])
         _add_keys(api, directory, manifest, export)
         if scope.kinds:
             _add_entries(api, contents.entries, scope, export)
@@ -129,7 +129,7 @@ def _scope_with_flags(context: Context, existing: Scope | None) -> Scope | None:
     with fail_on_error("Error! Invalid scope", ValueError):
         given = normalize_scope(given)
     if existing is None and given == Scope(exclusions=given.exclusions):
-        existing = EVERYTHING
+        existing = FULL_SCOPE
     return given.union(existing or Scope())
 
 
@@ -144,7 +144,7 @@ def _unreadable_parts(api: API, scope: Scope) -> list[str]:
 
 
 def _add_keys(api: API, directory: Directory, manifest: Scope | None, export: Export) -> None:
-    scope, values = manifest or EVERYTHING, {}
+    scope, values = manifest or FULL_SCOPE, {}
     stored, expiring = read_with_expiries(api, scope.roots, scope)
     programs = ProgramStateFilter(api, stored, directory, manifest)
     owned_files = (file.name for file in directory.files[KV] if scope.owns_key(file.name))
@@ -152,7 +152,7 @@ def _add_keys(api: API, directory: Directory, manifest: Scope | None, export: Ex
     for key, pair in stored.items():
         if programs.is_excluded(key):
             export.skipped += 1
-        elif reason := cluster.runtime_use(pair, expiring):
+        elif reason := cluster.runtime_state_reason(pair, expiring):
             export.skip(f"key {key}", reason)
             export.spared.add(f"{KV}/{key}")
         else:
@@ -180,7 +180,7 @@ def _add_entries(api: API, existing: entries.ParsedEntries, scope: Scope, export
                 export.spared.add(f"{CONFIG}/{file.name}")
         else:
             name = f"{stored['Kind']}/{quote(stored['Name'], safe='', errors='replace')}.json"
-            files[name] = json_file(entries.to_exported_form(stored))
+            files[name] = encode_json_file(entries.to_exported_form(stored))
     export.add(CONFIG, "config entry", files)
 
 
@@ -199,7 +199,7 @@ def _add_policies_and_roles(api: API, existing: access.AccessFiles, scope: Scope
         else:
             files[f"{policy['Name']}.hcl"] = policy["Rules"].encode(errors="replace")
         if meta := access.policy_meta(policy):
-            files[policy["Name"] + access.META_SUFFIX] = json_file(meta)
+            files[policy["Name"] + access.META_SUFFIX] = encode_json_file(meta)
     export.add(POLICIES, "policy", files)
     files = {}
     for role in (access.stored_role(stored) for stored in cluster.read_roles(api) if scope.owns_role(stored["Name"])):
@@ -209,7 +209,7 @@ def _add_policies_and_roles(api: API, existing: access.AccessFiles, scope: Scope
         if file is not None and written == role:
             files[file.name] = file.data
         else:
-            files[f"{role['Name']}.json"] = json_file(role)
+            files[f"{role['Name']}.json"] = encode_json_file(role)
     export.add(ROLES, "role", files)
 
 
@@ -253,9 +253,9 @@ def _write(
     """Write the manifest and the files that differ, and remove the outdated files. Raises OSError."""
     root, present = directory.root, directory.paths()
     root.mkdir(mode=0o700, parents=True, exist_ok=True)
-    write_file(root, INCOMPLETE, INCOMPLETE_TEXT)
+    write_file(root, INCOMPLETE_MARKER_FILE, INCOMPLETE_TEXT)
     if manifest is not None and manifest != directory.manifest:
-        write_file(root, MANIFEST, manifest_file(manifest))
+        write_file(root, MANIFEST, encode_manifest(manifest))
     for name in outdated:
         remove_file(root, name)
         report(context, [f"Removed {printable(str(root / name))}"])
@@ -268,7 +268,7 @@ def _write(
             progress.add(1)
     (root / KV).mkdir(exist_ok=True)  # so that `apply` accepts the export of an empty cluster
     if not is_partial:
-        (root / INCOMPLETE).unlink()
+        (root / INCOMPLETE_MARKER_FILE).unlink()
 
 
 EXPORT = Command(

@@ -21,7 +21,7 @@ REQUEST = b"GET / HTTP/1.0\r\nHost: localhost\r\n\r\n"
 """The probe request. It needs neither a leader nor a token, so probes are not logged or counted as denials."""
 
 
-def first_line(address: str, timeout_s: float) -> str:
+def fetch_status_line(address: str, timeout_s: float) -> str:
     """Return the first response line from the agent at `host:port`, a URL or `unix://path`.
 
     Raises OSError, ValueError.
@@ -75,7 +75,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
 
         require_one_address(address, is_flag=bool(context.text("http-addr")))
     with fail_on_error(address, OSError, ValueError):
-        context.print_line(first_line(address, TIMEOUT_S))
+        context.print_line(fetch_status_line(address, TIMEOUT_S))
     return 0
 
 

@@ -32,12 +32,14 @@ from pyconsul_agent.error_codes import ErrorCode, has_code
 from pyconsul_agent.errors import ConsulError
 from pyconsul_agent.wire.go.gotypes import parse_duration
 
-CATALOG = ("node", "service", "check")
-ALL_KINDS = ("kv", *CATALOG, "config", "acl")
-HEAD = ("Index", "Time", "Kind", "Node", "Name", "Change")
+CATALOG_KINDS = ("node", "service", "check")
+ALL_KINDS = ("kv", *CATALOG_KINDS, "config", "acl")
+TABLE_HEADER = ("Index", "Time", "Kind", "Node", "Name", "Change")
 NAMES_SHOWN = 20
 TEXT_CHARACTERS = 100
-UNATTRIBUTED = "The list is incomplete, because some changes have no known actor. Use -actor=unknown to show them\n"
+UNATTRIBUTED_NOTICE = (
+    "The list is incomplete, because some changes have no known actor. Use -actor=unknown to show them\n"
+)
 OUTCOME_UNKNOWN = "\nThe change may have been applied anyway"
 _KEY_OPERATION_LABELS = {"lock": "locked", "release": "released", "delete": "deleted"}
 _OPERATION_LABELS = {
@@ -95,7 +97,10 @@ def show_changes(context: Context, arguments: Sequence[str], consul: BlockingCli
     with_actors = any(change.actor not in (UNKNOWN, "hidden") and ":" not in change.actor for change in found)
     with_actors |= context.on("actors")
     actors = names if with_actors and not as_json else None
-    rows = [(*HEAD[:5], *("Actor",) * with_actors, HEAD[5]), *(_fields(change, actors) for change in found)]
+    rows = [
+        (*TABLE_HEADER[:5], *("Actor",) * with_actors, TABLE_HEADER[5]),
+        *(_fields(change, actors) for change in found),
+    ]
     if as_json:
         context.out.writelines(f"{_to_json(change)}\n" for change in found)
     elif found:
@@ -135,7 +140,7 @@ def _selectors(context: Context) -> ChangeOptions:
     times = {name: _parse_time(name, context.text(name)) for name in ("since", "until") if context.text(name)}
     if context.on("follow") and "until" in times:
         raise ValueError("-follow and -until are mutually exclusive")
-    usual: Sequence[str] = ALL_KINDS if times or texts["actor"] or texts["type"] or texts["name"] else CATALOG
+    usual: Sequence[str] = ALL_KINDS if times or texts["actor"] or texts["type"] or texts["name"] else CATALOG_KINDS
     kinds = context.flag_values("kind") or (() if texts["prefix"] else usual)
     options = {**texts, **times, "kind": kinds, "node_checks": bool(texts["service"]), "stale": context.on("stale")}
     return cast("ChangeOptions", options)
@@ -161,7 +166,7 @@ def _parse_time(flag: str, text: str) -> datetime:
 
 def _omission_notes(found: Changes, options: ChangeOptions) -> list[str]:
     """Return notes about what the search results leave out."""
-    lines = [UNATTRIBUTED] * found.unattributed
+    lines = [UNATTRIBUTED_NOTICE] * found.unattributed
     if not (options.get("actor") or "since" in options or "until" in options):
         return lines
     since = options.get("since")

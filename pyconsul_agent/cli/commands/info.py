@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from pyconsul_agent.api.agent import LocalAgent
-from pyconsul_agent.cli.command import CONNECTION, FORMAT, LEGACY, Command, Context
+from pyconsul_agent.cli.command import CONNECTION, FORMAT_FLAG, LEGACY, Command, Context
 from pyconsul_agent.cli.http_api import call
 
 
@@ -34,6 +34,6 @@ INFO = Command(
     "consul info [options]",
     "Shows debugging information about the agent.",
     run,
-    (FORMAT,),
+    (FORMAT_FLAG,),
     shared_flags=(CONNECTION, LEGACY),
 )

@@ -35,14 +35,14 @@ from pyconsul_agent.structs.base import seconds
 from pyconsul_agent.structs.enrollment import NEXT_KEY_FILE
 from pyconsul_agent.wire.go.gotypes import parse_duration
 
-DATA = Path("/var/lib/pyconsul")
-CONFIG = Path("/etc/pyconsul.d")
+DATA_DIR = Path("/var/lib/pyconsul")
+CONFIG_DIR = Path("/etc/pyconsul.d")
 DROP_IN = systemd.SYSTEMD_RUN_DIR / f"{UNIT}.d" / "first-start.conf"
-HANDED = Path("/run/pyconsul-install")
-FIRST_FILES = ("init-file", "restore", "backup-key-file")
-FIRST_FLAGS = ("init", "trial", "join-token", "join-token-file", *FIRST_FILES)
+FIRST_START_DIR = Path("/run/pyconsul-install")
+FIRST_START_FILE_FLAGS = ("init-file", "restore", "backup-key-file")
+FIRST_START_FLAGS = ("init", "trial", "join-token", "join-token-file", *FIRST_START_FILE_FLAGS)
 PATH_FLAGS = ("log-file", "pid-file", "ui-dir")
-QUIET_S = 8.0
+WAIT_NOTICE_AFTER_S = 8.0
 """The delay after which the command reports what it is waiting for."""
 OWN_FLAGS = (
     Flag("dry-run", "bool", "Print what would be done, and change nothing."),
@@ -74,12 +74,12 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     options = _options(context, given)
     if "AssertPathExists=" in earlier and not options.enrolled:
         raise Failure(
-            f"Error: {DATA} has lost its enrollment: provide a new join token, or run `install -remove` first"
+            f"Error: {DATA_DIR} has lost its enrollment: provide a new join token, or run `install -remove` first"
         )
     unit = systemd.Unit(
         program=tuple(_program()),
-        flags=(f"-config-dir={CONFIG}", f"-data-dir={DATA}", *_permanent_flags(given)),
-        identity_file=str(DATA / IDENTITY_FILE) if options.enrolled else "",
+        flags=(f"-config-dir={CONFIG_DIR}", f"-data-dir={DATA_DIR}", *_permanent_flags(given)),
+        identity_file=str(DATA_DIR / IDENTITY_FILE) if options.enrolled else "",
         docker_group=docker_group(options, context.make_env().files),
     )
     if unit.docker_group:
@@ -89,18 +89,19 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         )
     if context.on("dry-run"):
         context.print_line(
-            f"Would create the user {NAME} and the directories {DATA} and {CONFIG} if they are missing, "
+            f"Would create the user {NAME} and the directories {DATA_DIR} and {CONFIG_DIR} if they are missing, "
             "and start this unit."
         )
         if options.enrolled:
             context.print_line(
-                f"The flags and secrets for the first start would be passed in {HANDED}, which is then deleted."
+                f"The flags and secrets for the first start would be passed in {FIRST_START_DIR}, which "
+                "is then deleted."
             )
         context.out.write(f"\n# {systemd.UNIT_FILE}\n{unit.text()}")
         return 0
     _make_account()
     require_runnable(unit.program)
-    founds = context.on("init") and not (DATA / IDENTITY_FILE).exists()
+    founds = context.on("init") and not (DATA_DIR / IDENTITY_FILE).exists()
     with interruptible(), _first_start_drop_in(unit.command, given, options):
         outcome = _activate_unit(context, options, unit, earlier)
     return report(context, options, outcome, has_founded=founds)
@@ -108,24 +109,28 @@ def run(context: Context, arguments: Sequence[str]) -> int:
 
 def _options(context: Context, given: Mapping[str, Value]) -> Options:
     """Return the options that the service will have, so that mistakes surface before any change. Raises Failure."""
-    paths = [*([str(CONFIG)] if CONFIG.is_dir() else []), *context.flag_values("paths")]
+    paths = [*([str(CONFIG_DIR)] if CONFIG_DIR.is_dir() else []), *context.flag_values("paths")]
     environ = {name: value for name, value in context.environ.items() if name.startswith("PYCONSUL_JOIN_TOKEN")}
-    is_enrolled = (DATA / IDENTITY_FILE).exists()
+    is_enrolled = (DATA_DIR / IDENTITY_FILE).exists()
     as_handed = {
-        name: str(_service_copy_path(name, given[name])) for name in FIRST_FILES if is_enrolled and name in given
+        name: str(_service_copy_path(name, given[name]))
+        for name in FIRST_START_FILE_FLAGS
+        if is_enrolled and name in given
     }
     if is_enrolled:
         given = _with_piped_token(given)
-    sources = agent.sources_from_flags({"data-dir": str(DATA), **given, **as_handed, "paths": paths}, environ)
+    sources = agent.sources_from_flags({"data-dir": str(DATA_DIR), **given, **as_handed, "paths": paths}, environ)
     with fail_on_error("Error", ConfigError):
         options = agent.build_options(sources, context.make_env())
-    if Path(options.data_dir) != DATA:
+    if Path(options.data_dir) != DATA_DIR:
         raise Failure(
-            f"Error: the service keeps its data in {DATA}: omit -data-dir, and mount the data disk there instead"
+            f"Error: the service keeps its data in {DATA_DIR}: omit -data-dir, and mount the data disk there instead"
         )
     is_offered = environ or given.keys() & {"join-token", "join-token-file"}
     if is_offered and is_enrolled and options.enrolled and not _needed_token(options):
-        context.err.write(f"The join token is ignored: {DATA} already belongs to an enrolled {options.enrolled.role}\n")
+        context.err.write(
+            f"The join token is ignored: {DATA_DIR} already belongs to an enrolled {options.enrolled.role}\n"
+        )
     return options
 
 
@@ -147,7 +152,7 @@ def _needed_token(options: Options) -> str:
     """Return the join token if the next start uses it: to enroll, for a promotion, or after a retirement."""
     if options.enrolled is None:
         return ""
-    if (DATA / NEXT_KEY_FILE).exists() and options.enrolled.unused_token:
+    if (DATA_DIR / NEXT_KEY_FILE).exists() and options.enrolled.unused_token:
         return options.enrolled.unused_token
     return options.enrolled.join_token
 
@@ -161,14 +166,14 @@ def _program() -> list[str]:
 def _permanent_flags(given: Mapping[str, Value]) -> Iterator[str]:
     """Yield the unit's permanent flags. Paths are made absolute, since a service starts in `/`."""
     for name, value in given.items():
-        if name in (*FIRST_FLAGS, "data-dir"):
+        if name in (*FIRST_START_FLAGS, "data-dir"):
             continue
         if isinstance(value, bool):
             yield f"-{name}" if value else f"-{name}=false"
         elif isinstance(value, dict):
             yield from (f"-{name}={key}:{item}" for key, item in value.items())
         elif isinstance(value, list) and name == "paths":
-            paths = [path for item in value if (path := Path(item).absolute()) != CONFIG]
+            paths = [path for item in value if (path := Path(item).absolute()) != CONFIG_DIR]
             yield from (f"-config-{'dir' if path.is_dir() else 'file'}={path}" for path in paths)
         elif isinstance(value, list):
             yield from (f"-{name}={item}" for item in value)
@@ -182,11 +187,11 @@ def _make_account() -> None:
         pwd.getpwnam(NAME)
     except KeyError:
         run_program(
-            "useradd", "--system", "--user-group", "--home-dir", str(DATA), "--shell", "/usr/sbin/nologin", NAME
+            "useradd", "--system", "--user-group", "--home-dir", str(DATA_DIR), "--shell", "/usr/sbin/nologin", NAME
         )
-    if not CONFIG.exists():
-        CONFIG.mkdir()
-        _make_group_readable(CONFIG)
+    if not CONFIG_DIR.exists():
+        CONFIG_DIR.mkdir()
+        _make_group_readable(CONFIG_DIR)
 
 
 def require_runnable(program: Sequence[str]) -> None:
@@ -254,7 +259,7 @@ def _first_start_drop_in(command: Sequence[str], given: Mapping[str, Value], opt
     """Give the unit the flags for the first start, for the duration of the block."""
     try:
         _forget_first_start()
-        is_enrolled = (DATA / IDENTITY_FILE).exists()
+        is_enrolled = (DATA_DIR / IDENTITY_FILE).exists()
         if _needed_token(options) or (options.enrolled and not is_enrolled):
             words = list(_first_start_flags({} if is_enrolled else given, _needed_token(options)))
             DROP_IN.parent.mkdir(exist_ok=True)
@@ -269,17 +274,17 @@ def _first_start_drop_in(command: Sequence[str], given: Mapping[str, Value], opt
 
 def _first_start_flags(given: Mapping[str, Value], join_token: str) -> Iterator[str]:
     """Yield the flags for the first start, and create the file copies that they refer to."""
-    HANDED.mkdir(mode=0o700)
-    _make_group_readable(HANDED)
+    FIRST_START_DIR.mkdir(mode=0o700)
+    _make_group_readable(FIRST_START_DIR)
     if given.get("init"):
         yield "-init"
     if given.get("trial"):
         yield "-trial"
     if join_token:
-        (HANDED / "join-token").write_text(join_token)
-        _make_group_readable(HANDED / "join-token")
-        yield f"-join-token-file={HANDED / 'join-token'}"
-    for name in FIRST_FILES:
+        (FIRST_START_DIR / "join-token").write_text(join_token)
+        _make_group_readable(FIRST_START_DIR / "join-token")
+        yield f"-join-token-file={FIRST_START_DIR / 'join-token'}"
+    for name in FIRST_START_FILE_FLAGS:
         if name in given:
             copy = _service_copy_path(name, given[name])
             with fail_on_os_error(f"Error: -{name}: "):
@@ -293,12 +298,12 @@ def _service_copy_path(flag: str, path: Value) -> Path:
 
     The file name is preserved, because the agent uses it to detect a finished restore.
     """
-    return HANDED / f"{flag}.{Path(str(path)).name}"
+    return FIRST_START_DIR / f"{flag}.{Path(str(path)).name}"
 
 
 def _forget_first_start() -> None:
     with suppress(FileNotFoundError):
-        shutil.rmtree(HANDED)
+        shutil.rmtree(FIRST_START_DIR)
     DROP_IN.unlink(missing_ok=True)
 
 
@@ -378,7 +383,7 @@ def _wait_until_healthy(context: Context, options: Options, replaced: str | None
         if is_over:
             cause = systemd.last_error_line(invocation) or f"see `journalctl -u {NAME}`"
             raise Failure(f"Error: the agent is not ready after {context.text('wait')} (-wait): {cause}")
-        if waited_s >= QUIET_S and not has_spoken:
+        if waited_s >= WAIT_NOTICE_AFTER_S and not has_spoken:
             cause = "`troubleshoot` still reports a problem" if outcome else systemd.last_error_line(invocation)
             context.err.write(f"Waiting up to {context.text('wait')}: {cause or 'the agent is starting'}\n")
             has_spoken = True
@@ -413,12 +418,12 @@ def _uninstall(context: Context, *, is_installed: bool) -> int:
     if not is_installed:
         context.print_line(f"Nothing to remove: there is no {systemd.UNIT_FILE}")
     elif context.on("dry-run"):
-        kept = f"{DATA}, {CONFIG} and the user {NAME}"
+        kept = f"{DATA_DIR}, {CONFIG_DIR} and the user {NAME}"
         context.print_line(f"Would stop the agent and delete {systemd.UNIT_FILE}. {kept} would be kept.")
     else:
         _delete_unit()
-        context.print_line(f"Removed the service. {DATA}, {CONFIG} and the user {NAME} were kept.")
-        if (DATA / IDENTITY_FILE).exists():
+        context.print_line(f"Removed the service. {DATA_DIR}, {CONFIG_DIR} and the user {NAME} were kept.")
+        if (DATA_DIR / IDENTITY_FILE).exists():
             context.print_line(
                 "The machine stays enrolled until `pyconsul cluster retire NODE` is run on another server."
             )
@@ -429,7 +434,8 @@ INSTALL = Command(
     "consul install [options] [agent options]",
     "Installs the agent as a systemd service, starts it, and waits until `troubleshoot` reports no problems. It "
     "accepts the flags of `agent`, such as -init, or -retry-join with -join-token. The service runs as the user "
-    f"{NAME}, stores its data in {DATA}, and reads its configuration from {CONFIG}. It is safe to run again; if the "
+    f"{NAME}, stores its data in {DATA_DIR}, and reads its configuration from {CONFIG_DIR}. It is safe "
+    "to run again; if the "
     "flags changed, it restarts the agent. It requires root.",
     run,
     (*OWN_FLAGS, *(replace(flag, hidden=True) for flag in agent.FLAGS)),

@@ -13,8 +13,8 @@ from pyconsul_agent.config.options import Options
 from pyconsul_agent.env.base import Files
 from pyconsul_agent.errors import ConfigError
 
-SOCKET = Path("/var/run/docker.sock")
-REFUSAL = "Error: -register-containers would register nothing"
+DOCKER_SOCKET = Path("/var/run/docker.sock")
+ERROR_PREFIX = "Error: -register-containers would register nothing"
 
 
 def docker_group(options: Options, files: Files) -> str:
@@ -28,14 +28,14 @@ def docker_group(options: Options, files: Files) -> str:
     if "DOCKER_HOST=" in systemd.unit_property("Environment"):
         return ""
     try:
-        status = SOCKET.stat()
+        status = DOCKER_SOCKET.stat()
     except OSError as error:
         advice = f"start Docker, or set DOCKER_HOST with `systemctl edit {systemd.NAME}`"
-        raise Failure(f"{REFUSAL}: {SOCKET}: {error.strerror}; {advice}") from None
+        raise Failure(f"{ERROR_PREFIX}: {DOCKER_SOCKET}: {error.strerror}; {advice}") from None
     if status.st_mode & stat.S_IWOTH:
         return ""
     if status.st_gid == 0 or not status.st_mode & stat.S_IWGRP:
-        raise Failure(f"{REFUSAL}: only root may use {SOCKET}; create the group docker, and restart Docker")
+        raise Failure(f"{ERROR_PREFIX}: only root may use {DOCKER_SOCKET}; create the group docker, and restart Docker")
     try:
         return grp.getgrgid(status.st_gid).gr_name
     except KeyError:
@@ -53,6 +53,7 @@ def _require_token(options: Options, files: Files) -> None:
     if "registration" in persisted or "default" in persisted:
         return
     raise Failure(
-        f"{REFUSAL}: ACLs deny the registrations. In /etc/pyconsul.d, set acl.tokens.config_file_service_registration "
+        f"{ERROR_PREFIX}: ACLs deny the registrations. In /etc/pyconsul.d, set "
+        "acl.tokens.config_file_service_registration "
         "to a token with service:write. For a new cluster, install without this flag first"
     )

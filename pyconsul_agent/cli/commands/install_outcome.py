@@ -11,7 +11,7 @@ from pyconsul_agent.cli.command import Context
 from pyconsul_agent.cli.commands.cluster import ADMIN_FILE
 from pyconsul_agent.cli.commands.troubleshoot import (
     ALIVE,
-    ANSWER_S,
+    RESPONSE_TIMEOUT_S,
     Outcome,
     diagnose_agent,
     dial_member,
@@ -44,7 +44,7 @@ def _clients(context: Context, options: Options, token_file: str, *, keeps_token
         environ["CONSUL_HTTP_ADDR"] = address
     values: dict[str, Value] = {"data-dir": options.data_dir, "token": "", "token-file": ""}
     own = dataclasses.replace(context, environ=environ, values=values)
-    return (dataclasses.replace(api, timeout_s=ANSWER_S) for api in candidate_clients(own, [], token_file))
+    return (dataclasses.replace(api, timeout_s=RESPONSE_TIMEOUT_S) for api in candidate_clients(own, [], token_file))
 
 
 def operator_client(context: Context, options: Options) -> API:

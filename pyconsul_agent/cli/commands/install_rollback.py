@@ -18,7 +18,7 @@ from pyconsul_agent.errors import ConfigError
 from pyconsul_agent.structs.history import FROM_CONFIGURATION
 
 NOT_FOUND = 404
-HARMS = {
+RISK_BY_CAPABILITY = {
     Capability.ADMIN_ROTATION: "restore the admin.token from before `cluster rotate admin`",
     Capability.TRIMMED_REMOVALS: "accept the keys of machines that were retired or removed long ago",
     Capability.EPHEMERAL_MACHINES: "stop retiring ephemeral machines",
@@ -36,13 +36,13 @@ def refuse_losing_features(context: Context, options: Options, release: Release)
         raise Failure(_refusal_message(f"release {version} cannot share a cluster with this one"))
     if options.server and is_older_release(release) and not release_supports(release, Capability.PROBLEMS):
         context.err.write(f"While a {version} server leads, missing services and machines are not reported.\n")
-    lacking = {capability for capability in HARMS if not release_supports(release, capability)}
+    lacking = {capability for capability in RISK_BY_CAPABILITY if not release_supports(release, capability)}
     if not (options.server and lacking):
         return
     with fail_on_error("Error: nothing was changed", ConfigError):
         in_use = enrollment_features_in_use(context.make_env().files, options.data_dir)
     in_use |= _state_features_in_use(context, options, lacking)
-    if harms := [harm for capability, harm in HARMS.items() if capability in lacking & in_use]:
+    if harms := [harm for capability, harm in RISK_BY_CAPABILITY.items() if capability in lacking & in_use]:
         raise Failure(_refusal_message(f"a {version} server would {', and '.join(harms)}"))
 
 
@@ -67,7 +67,9 @@ def _state_features_in_use(context: Context, options: Options, lacking: set[Capa
                 in_use.add(capability)
         except APIError as error:
             if not (has_code(error, ErrorCode.UNSUPPORTED) or has_code(error, ErrorCode.PEERING_DISABLED)):
-                context.err.write(f"Cannot check whether the older release would {HARMS[capability]}: {error}\n")
+                context.err.write(
+                    f"Cannot check whether the older release would {RISK_BY_CAPABILITY[capability]}: {error}\n"
+                )
     return in_use
 
 

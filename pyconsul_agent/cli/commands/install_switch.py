@@ -99,7 +99,7 @@ def _remembered_flags(context: Context, options: Options) -> Iterator[str]:
 
 
 def _save_previous_program(context: Context, program: Sequence[str]) -> None:
-    path = str(releases.RELEASES / releases.PREVIOUS_FILE)
+    path = str(releases.RELEASES_DIR / releases.PREVIOUS_FILE)
     context.make_env().files.write_atomic(path, json.dumps(list(program)).encode(), mode=0o644)
 
 

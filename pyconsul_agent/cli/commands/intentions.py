@@ -12,7 +12,7 @@ from typing import Any
 
 from pyconsul_agent.api import command_calls
 from pyconsul_agent.api.mesh import Intentions
-from pyconsul_agent.cli.command import CONNECTION, FORMAT, NAMESPACE, SERVERS, Command, Context
+from pyconsul_agent.cli.command import CONNECTION, FORMAT_FLAG, NAMESPACE, SERVERS, Command, Context
 from pyconsul_agent.cli.failures import fail_on_error
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError, call, decode_body
@@ -23,11 +23,20 @@ from pyconsul_agent.wire.go.gotypes import quote
 Row = dict[str, Any]
 
 DEFAULT_NAMESPACE = "default"
-TEXTS = ("ID", "Description", "SourceNS", "SourceName", "DestinationNS", "DestinationName", "SourceType", "Action")
-FIELDS = {name.lower(): name for name in (*TEXTS, "Permissions", "Meta")}
+STRING_FIELDS = (
+    "ID",
+    "Description",
+    "SourceNS",
+    "SourceName",
+    "DestinationNS",
+    "DestinationName",
+    "SourceType",
+    "Action",
+)
+FIELDS = {name.lower(): name for name in (*STRING_FIELDS, "Permissions", "Meta")}
 """The keys that a file may set, in any letter case. Other keys are ignored."""
 FILE_BYTES_MAX = 1024 * 1024
-CHECK_FAILED = 2
+EXIT_CHECK_FAILED = 2
 """The exit code of `check` when the result is unknown. 1 means denied."""
 
 
@@ -81,7 +90,7 @@ def _from_file(path: str) -> Row:
     if not isinstance(value, dict):
         raise ValueError(f"{path} does not contain a JSON object")
     row = {FIELDS[key.lower()]: item for key, item in value.items() if key.lower() in FIELDS and item is not None}
-    for name in TEXTS:
+    for name in STRING_FIELDS:
         if not isinstance(row.get(name, ""), str):
             raise ValueError(f"{name} in {path} is not a string")
     return row
@@ -202,13 +211,13 @@ def run_check(context: Context, arguments: Sequence[str]) -> int:
     """Report whether a source may connect to a destination. The exit code is 0 for yes, 1 for no and 2 for unknown."""
     if len(arguments) != 2:
         context.print_error("Error: command requires exactly two arguments: src and dst")
-        return CHECK_FAILED
+        return EXIT_CHECK_FAILED
     check = call(Intentions.allows, *arguments).with_query({"source-type": "consul"})
     try:
         allowed = _require_object(context.api().json(check)).get("Allowed") is True
     except APIError as error:
         context.print_error(f"Error checking the connection: {error}")
-        return CHECK_FAILED
+        return EXIT_CHECK_FAILED
     if context.wants_json():
         context.print_json({"Allowed": allowed})
     else:
@@ -270,14 +279,14 @@ GET = Command(
     "consul intention get [options] SRC DST",
     "Shows the intention from SRC to DST, or the one with the given ID.",
     run_get,
-    (FORMAT,),
+    (FORMAT_FLAG,),
     shared_flags=(CONNECTION, SERVERS, NAMESPACE),
 )
 LIST = Command(
     "consul intention list",
     "Shows every intention.",
     run_list,
-    (FORMAT,),
+    (FORMAT_FLAG,),
     shared_flags=(CONNECTION, SERVERS, NAMESPACE),
 )
 MATCH = Command(
@@ -286,7 +295,7 @@ MATCH = Command(
     run_match,
     (
         Flag("destination", "bool", "Treat the argument as a destination. This is the default."),
-        FORMAT,
+        FORMAT_FLAG,
         Flag("source", "bool", "Treat the argument as a source."),
     ),
     shared_flags=(CONNECTION, SERVERS, NAMESPACE),
@@ -295,6 +304,6 @@ CHECK = Command(
     "consul intention check [options] SRC DST",
     "Checks whether SRC may connect to DST. The exit code is 0 if it is allowed, 1 if it is denied, and 2 on an error.",
     run_check,
-    (FORMAT,),
+    (FORMAT_FLAG,),
     shared_flags=(CONNECTION, SERVERS, NAMESPACE),
 )

@@ -7,19 +7,19 @@ from typing import Any
 
 from pyconsul_agent.api.calls import Query
 from pyconsul_agent.api.operator import Operator
-from pyconsul_agent.cli.command import CONNECTION, FORMAT, LEGACY, Command, Context
+from pyconsul_agent.cli.command import CONNECTION, FORMAT_FLAG, LEGACY, Command, Context
 from pyconsul_agent.cli.failures import fail_on_error
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import APIError, call
 
 RELAY_FACTOR_MAX = 5
 
-CHANGES = {
+CHANGE_ACTIONS = {
     "install": (Operator.install_key, "Installing new gossip encryption key..."),
     "use": (Operator.use_key, "Changing primary gossip encryption key..."),
     "remove": (Operator.remove_key, "Removing gossip encryption key..."),
 }
-LISTS = {
+LIST_ACTIONS = {
     "list": ("Keys", "Gathering installed encryption keys..."),
     "list-primary": ("PrimaryKeys", "Gathering installed primary encryption keys..."),
 }
@@ -27,7 +27,9 @@ LISTS = {
 
 def run(context: Context, arguments: Sequence[str]) -> int:
     """Perform the single operation that the flags select."""
-    wanted = [name for name in LISTS if context.on(name)] + [name for name in CHANGES if context.text(name)]
+    wanted = [name for name in LIST_ACTIONS if context.on(name)] + [
+        name for name in CHANGE_ACTIONS if context.text(name)
+    ]
     if not wanted:
         return context.print_error(context.usage.removesuffix("\n"))
     if len(wanted) > 1:
@@ -37,15 +39,15 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         return context.print_error(
             f"Error parsing relay factor: Relay factor must be in range: [0, {RELAY_FACTOR_MAX}]"
         )
-    if context.on("local-only") and action not in LISTS:
+    if context.on("local-only") and action not in LIST_ACTIONS:
         return context.print_error("Error validating local-only: local-only can only be set for list requests")
     if address := context.rpc_address():
         return _run_legacy(context, address, action)
     query = {"relay-factor": context.number("relay-factor") or None, "local-only": context.on("local-only")}
     with fail_on_error("error", APIError):
-        if action in LISTS:
+        if action in LIST_ACTIONS:
             return _list(context, action, query)
-        change, text = CHANGES[action]
+        change, text = CHANGE_ACTIONS[action]
         context.print_line(f"==> {text}")
         context.api().body(call(change, context.text(action)).with_query(query))
     return 0
@@ -56,11 +58,13 @@ def _run_legacy(context: Context, address: str, action: str) -> int:
 
     if action == "list-primary" or context.on("local-only"):
         return context.print_error("The legacy RPC interface does not support -list-primary or -local-only")
-    return legacy.keyring(context, address, action, LISTS["list"][1] if action == "list" else CHANGES[action][1])
+    return legacy.keyring(
+        context, address, action, LIST_ACTIONS["list"][1] if action == "list" else CHANGE_ACTIONS[action][1]
+    )
 
 
 def _list(context: Context, action: str, query: Query) -> int:
-    field, text = LISTS[action]
+    field, text = LIST_ACTIONS[action]
     if context.wants_json():
         context.print_json(context.api().json(call(Operator.keyrings).with_query(query)))
         return 0
@@ -83,7 +87,7 @@ KEYRING = Command(
     "Manages the gossip encryption keys. To rotate a key, install the new one, use it, and then remove the old one.",
     run,
     (
-        FORMAT,
+        FORMAT_FLAG,
         Flag("install", "string", "Install a key on every member, without using it yet."),
         Flag("list", "bool", "List the keys, and how many members have each."),
         Flag("list-primary", "bool", "List the primary keys, and how many members use each."),

@@ -21,7 +21,7 @@ from pyconsul_agent.api.kv_calls import (
     write_key,
 )
 from pyconsul_agent.api.transport import Reply
-from pyconsul_agent.cli.command import CONNECTION, FORMAT, NAMESPACE, SERVERS, Command, Context
+from pyconsul_agent.cli.command import CONNECTION, FORMAT_FLAG, NAMESPACE, SERVERS, Command, Context
 from pyconsul_agent.cli.diffs import printable
 from pyconsul_agent.cli.failures import Failure, check_max_arguments, fail_on_error, fail_on_os_error
 from pyconsul_agent.cli.flags import Flag
@@ -309,7 +309,7 @@ GET = Command(
     (
         Flag("base64", "bool", "Show values in base64."),
         Flag("detailed", "bool", "Also show each key's indexes, flags and session."),
-        replace(FORMAT, help="Output format: pretty, or json with values in base64."),
+        replace(FORMAT_FLAG, help="Output format: pretty, or json with values in base64."),
         Flag("expiry", "bool", "Show when the key expires, instead of its value."),
         Flag("keys", "bool", "Show only key names, without values."),
         Flag("recurse", "bool", "Include all keys under the prefix."),
@@ -357,7 +357,7 @@ EXPORT = Command(
     (
         Flag("backup", "string", "Read the keys from this backup or snapshot, without an agent.", shown="path"),
         Flag("backup-key-file", "string", "The backup.key that decrypts the -backup file.", shown="path"),
-        FORMAT,
+        FORMAT_FLAG,
     ),
     shared_flags=(CONNECTION, SERVERS, NAMESPACE),
 )

@@ -29,9 +29,9 @@ from pyconsul_agent.wire.runtime_keys import ProgramFinder
 
 VALUE_BYTES_USUAL = 512 * 1024
 
-Sizes = Sequence[tuple[str, int]]
+KeySizes = Sequence[tuple[str, int]]
 """Pairs of a key and a size in bytes."""
-EXPORTED = {"key", "flags", "session", "lockindex", "createindex", "modifyindex", "namespace", "partition"}
+EXPORTED_FIELDS = {"key", "flags", "session", "lockindex", "createindex", "modifyindex", "namespace", "partition"}
 """The lowercase names of the fields that an entry may have in addition to its value."""
 
 
@@ -157,7 +157,7 @@ def _parse_entry(item: object, number: int) -> Entry:
     try:
         entry = decode(Entry, item, lenient=True)
         names = {name.lower() for name in item} if isinstance(item, dict) else set()
-        if "value" not in names and (unknown := names - EXPORTED):  # compat: Consul writes an empty value
+        if "value" not in names and (unknown := names - EXPORTED_FIELDS):  # compat: Consul writes an empty value
             raise ValueError(f'an entry has no "value" field, but has the unknown field "{min(unknown)}"')
         for name, place in item.items() if isinstance(item, dict) else ():
             if name.lower() in ("namespace", "partition") and place not in (None, "", "default"):
@@ -180,7 +180,7 @@ def _key_problem(key: str, entry: Entry) -> str | None:
     return None if key else "Error! An entry has no key"
 
 
-def oversized_keys(api: API, values: Sizes, transactions: Sizes) -> Iterator[tuple[str, str]]:
+def oversized_keys(api: API, values: KeySizes, transactions: KeySizes) -> Iterator[tuple[str, str]]:
     """Yield the keys that exceed a size limit, with the reason. Raises APIError."""
     answer = api.reply(call(LocalAgent.info))
     shown = (decode_body(answer.body).get("DebugConfig") or {}) if answer.status == 200 else {}

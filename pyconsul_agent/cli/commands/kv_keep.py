@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from pyconsul_agent.api import command_calls
-from pyconsul_agent.cli.command import CONNECTION, FORMAT, SERVERS, Command, Context
+from pyconsul_agent.cli.command import CONNECTION, FORMAT_FLAG, SERVERS, Command, Context
 from pyconsul_agent.cli.diffs import printable
 from pyconsul_agent.cli.failures import Failure
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import decode_body, expect_ok
 from pyconsul_agent.cli.listings import fail_on_api_error
 
-SOURCES = {
+SOURCE_LABELS = {
     "command": "set by `kv keep`",
     "default": "the default for an enrolled cluster",
     "configuration": "from the leader's history.kv_prefixes; each server uses its own",
@@ -38,7 +38,7 @@ def run_keep(context: Context, arguments: Sequence[str]) -> int:
         context.print_json(kept)
     else:
         context.print_line(
-            f"Earlier values are kept for {_keys(kept['Prefixes'])} ({SOURCES.get(kept['Source'], 'unknown')})."
+            f"Earlier values are kept for {_keys(kept['Prefixes'])} ({SOURCE_LABELS.get(kept['Source'], 'unknown')})."
         )
     if kept["Pending"]:
         context.err.write(
@@ -76,7 +76,7 @@ KEEP = Command(
     (
         Flag("all", "bool", "Keep the earlier values of all keys."),
         Flag("erase", "bool", "Confirm that earlier values outside the new prefixes should be erased."),
-        FORMAT,
+        FORMAT_FLAG,
         Flag("none", "bool", "Do not keep any earlier values."),
         Flag("reset", "bool", "Let each server use its history.kv_prefixes again."),
     ),

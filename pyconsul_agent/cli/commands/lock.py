@@ -15,7 +15,7 @@ from pyconsul_agent.api.kv_calls import KV_PATH
 from pyconsul_agent.api.semaphores import SEMAPHORE_KEY, SemaphoreHold
 from pyconsul_agent.api.sessions import SESSION
 from pyconsul_agent.cli import children
-from pyconsul_agent.cli.command import CONNECTION, FORMAT, SERVERS, Command, Context
+from pyconsul_agent.cli.command import CONNECTION, FORMAT_FLAG, SERVERS, Command, Context
 from pyconsul_agent.cli.commands.lock_holders import run_holders
 from pyconsul_agent.cli.failures import fail_on_error
 from pyconsul_agent.cli.flags import Flag
@@ -27,12 +27,12 @@ from pyconsul_agent.wire.go.gotypes import parse_duration
 
 SESSION_TTL_S = 15.0
 KILL_GRACE_S = 5.0
-KILL_S = 0.5
+KILL_MARGIN_S = 0.5
 """How long before the session's earliest possible expiry the program is killed."""
-CHILD_FAILED = 2
-LOCK_LOST = 3
+EXIT_CHILD_FAILED = 2
+EXIT_LOCK_LOST = 3
 HELD_VARIABLE = "CONSUL_LOCK_HELD"
-FAILED_STEPS = (
+ERROR_PREFIXES = (
     ("PUT", f"{SESSION}/create", "failed to create session: "),
     ("PUT", "acquire=", "failed to acquire lock: "),
     ("PUT", "release=", "failed to release lock: "),
@@ -63,7 +63,9 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     api = context.api()
     api.perform("Error querying Consul agent", call(LocalAgent.info))
     name = context.text("name") or f"Consul lock for '{' '.join(words)}' at '{prefix}'"
-    terms = LockSettings(name, SESSION_TTL_S, timeout_s or None, KILL_GRACE_S + KILL_S, context.number("monitor-retry"))
+    terms = LockSettings(
+        name, SESSION_TTL_S, timeout_s or None, KILL_GRACE_S + KILL_MARGIN_S, context.number("monitor-retry")
+    )
     with fail_on_error("Lock setup failed", ValueError):
         one_run = _LockRun(context, api, prefix, limit, terms)
     return one_run.run(words)
@@ -122,7 +124,7 @@ class _LockRun:
         finally:
             keeper.stop()
         failed = self._release()
-        return code if code == LOCK_LOST else failed or code
+        return code if code == EXIT_LOCK_LOST else failed or code
 
     def _acquire(self) -> None:
         self._is_waiting = True
@@ -149,7 +151,7 @@ class _LockRun:
         if isinstance(error, WrongKeyFlags):
             return f"Existing key does not match {'lock' if isinstance(self._hold, LockHold) else 'semaphore'} use"
         method, target = (error.method, error.target) if isinstance(error, RequestFailed) else ("", "")
-        step = next((text for verb, part, text in FAILED_STEPS if verb == method and part in target), "")
+        step = next((text for verb, part, text in ERROR_PREFIXES if verb == method and part in target), "")
         return step + self._api.explain(error)
 
     # --- the child -------------------------------------------------------------------------------------------------
@@ -170,16 +172,16 @@ class _LockRun:
         except OSError as error:
             context.print_error(f"Error starting handler: {children.could_not_start(arguments[0], error)}")
             self._print_verbose("Child terminated, releasing lock")
-            return CHILD_FAILED if context.on("child-exit-code") else 0
+            return EXIT_CHILD_FAILED if context.on("child-exit-code") else 0
         code = self._supervise(child)  # if this raises, the guard kills the program when we exit
         child.dismiss()
         return code
 
     def _supervise(self, child: ProcessGroup) -> int:
-        child.kill_at(self._hold.deadline - KILL_S)
+        child.kill_at(self._hold.deadline - KILL_MARGIN_S)
         child.forward_signals()
         while child.poll() is None and not (self._hold.lost or self._is_stopped):
-            child.kill_at(self._hold.deadline - KILL_S)
+            child.kill_at(self._hold.deadline - KILL_MARGIN_S)
             time.sleep(TICK_S)
         if self._hold.lost:
             self._terminate_child(child, "Lock lost, killing child")
@@ -189,7 +191,7 @@ class _LockRun:
             return 0 if child.poll() == 0 else self._signal_exit_code()
         failed = self._report_child_failure(child)
         self._print_verbose("Child terminated, releasing lock")
-        return CHILD_FAILED if failed and self._context.on("child-exit-code") else 0
+        return EXIT_CHILD_FAILED if failed and self._context.on("child-exit-code") else 0
 
     def _signal_exit_code(self) -> int:
         """Return the exit code for a program that was stopped by a signal. SIGTERM counts as an orderly stop.
@@ -197,11 +199,11 @@ class _LockRun:
         compat: after Ctrl-C, Consul returns 0 or 2, depending on whether it notices the signal or the program's exit
         first.
         """
-        return CHILD_FAILED if self._is_interrupted and self._context.on("child-exit-code") else 0
+        return EXIT_CHILD_FAILED if self._is_interrupted and self._context.on("child-exit-code") else 0
 
     def _report_lost_lock(self) -> int:
         self._context.print_error(f"Lock lost: {self._hold.lost}")
-        return LOCK_LOST
+        return EXIT_LOCK_LOST
 
     def _report_child_failure(self, child: ProcessGroup) -> bool:
         problem = children.describe_exit(child.poll() or 0)
@@ -215,7 +217,7 @@ class _LockRun:
         child.signal(signal.SIGCONT)
         self._print_verbose(why)
         self._print_verbose(f"Terminating child pid {child.pid}")
-        if not child.wait(min(boot_clock.now() + KILL_GRACE_S, self._hold.deadline - KILL_S)):
+        if not child.wait(min(boot_clock.now() + KILL_GRACE_S, self._hold.deadline - KILL_MARGIN_S)):
             has_exited = child.poll() is not None
             child.kill()
             if not has_exited:
@@ -234,7 +236,7 @@ LOCK = Command(
     run,
     (
         Flag("break", "bool", "Destroy the sessions that hold the lock, instead of running a program."),
-        FORMAT,
+        FORMAT_FLAG,
         Flag("child-exit-code", "bool", "Exit with 2 when the program fails."),
         Flag(
             "monitor-retry",

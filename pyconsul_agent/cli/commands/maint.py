@@ -8,13 +8,13 @@ from pyconsul_agent.api import command_calls
 from pyconsul_agent.api.agent import LocalAgent
 from pyconsul_agent.api.catalog import Catalog
 from pyconsul_agent.api.health import Health
-from pyconsul_agent.cli.command import CONNECTION, FORMAT, Command, Context
+from pyconsul_agent.cli.command import CONNECTION, FORMAT_FLAG, Command, Context
 from pyconsul_agent.cli.diffs import printable
 from pyconsul_agent.cli.failures import Failure
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import APIError, call
 from pyconsul_agent.cli.listings import read_listing
-from pyconsul_agent.cli.node_operations import NODE, submit_node_operation, target_node
+from pyconsul_agent.cli.node_operations import NODE_FLAG, submit_node_operation, target_node
 from pyconsul_agent.wire.go.gotypes import quote
 
 NODE_CHECK = "_node_maintenance"
@@ -104,8 +104,8 @@ MAINT = Command(
     (
         Flag("disable", "bool", "Disable maintenance mode."),
         Flag("enable", "bool", "Enable maintenance mode."),
-        FORMAT,
-        NODE,
+        FORMAT_FLAG,
+        NODE_FLAG,
         Flag("reason", "string", "Reason for the maintenance, shown in the notes of the maintenance check."),
         Flag("service", "string", "ID of a service on the node. By default, the whole node is affected."),
     ),

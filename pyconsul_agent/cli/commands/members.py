@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from pyconsul_agent.api.agent import MEMBER_STATUSES, LocalAgent
-from pyconsul_agent.cli.command import CONNECTION, FORMAT, LEGACY, PARTITION, Command, Context
+from pyconsul_agent.cli.command import CONNECTION, FORMAT_FLAG, LEGACY, PARTITION, Command, Context
 from pyconsul_agent.cli.failures import NOT_AN_AGENT, fail_on_error
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import call
@@ -116,7 +116,7 @@ MEMBERS = Command(
     (
         Flag("detailed", "bool", "Show all tags of each member."),
         Flag("filter", "string", "Show only members that match this filter expression."),
-        FORMAT,
+        FORMAT_FLAG,
         Flag("segment", "string", "Show only members of this segment (Consul Enterprise).", "_all"),
         Flag("status", "string", "Show only members whose status matches this regular expression.", ".*"),
         Flag("wan", "bool", "Show the WAN pool (servers only)."),

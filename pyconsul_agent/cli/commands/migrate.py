@@ -10,7 +10,7 @@ from collections.abc import Iterable, Sequence
 from functools import partial
 
 from pyconsul_agent.api.operator import Snapshots
-from pyconsul_agent.cli.command import CONNECTION, FORMAT, SERVERS, Command, Context
+from pyconsul_agent.cli.command import CONNECTION, FORMAT_FLAG, SERVERS, Command, Context
 from pyconsul_agent.cli.commands.validate import validate_options
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import APIError, call
@@ -21,12 +21,12 @@ from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.system import VIRTUAL_IPS, enabled_at
 from pyconsul_agent.wire.snapshot import ArchiveReader
 
-PIECE_BYTES = 64 * 1024
+CHUNK_BYTES = 64 * 1024
 NAMES_SHOWN = 8
 ASSUMED_FLAGS = {"data_dir": "/opt/consul"}
 """Assumed values for required keys that are often passed as agent flags, which this check cannot see."""
-UNKNOWN = "A snapshot does not show the following, so check them yourself:"
-STOPS = 2
+MANUAL_CHECKS_NOTICE = "A snapshot does not show the following, so check them yourself:"
+EXIT_INCOMPATIBLE = 2
 """The exit code when something would stop working; 1 means that the check could not be made."""
 
 
@@ -56,20 +56,24 @@ def run_check(context: Context, paths: Sequence[str]) -> int:
         )
     if context.wants_json():
         context.print_json({"WouldStop": stops, "Unknown": list(uncertain_features(store)), "Notes": notes})
-        return STOPS if stops else 0
-    for title, lines in (("Would stop working:", stops), (UNKNOWN, uncertain_features(store)), ("Notes:", notes)):
+        return EXIT_INCOMPATIBLE if stops else 0
+    for title, lines in (
+        ("Would stop working:", stops),
+        (MANUAL_CHECKS_NOTICE, uncertain_features(store)),
+        ("Notes:", notes),
+    ):
         if lines:
             context.print_line("\n".join([title, *(f"  - {_printable(line)}" for line in lines)]))
     context.print_line(
         f"Things that would stop working: {len(stops)}" if stops else "Nothing found that would stop working."
     )
-    return STOPS if stops else 0
+    return EXIT_INCOMPATIBLE if stops else 0
 
 
 def _read(context: Context) -> Store:
     if path := context.text("snapshot"):
         with open(path, "rb") as file:
-            return _restore_state(iter(partial(file.read, PIECE_BYTES), b""))
+            return _restore_state(iter(partial(file.read, CHUNK_BYTES), b""))
     with context.api().download(call(Snapshots.save)) as (_, pieces):
         return _restore_state(pieces)
 
@@ -82,7 +86,7 @@ def _restore_state(archive: Iterable[bytes]) -> Store:
             reader.feed(piece)
         reader.finish()
         state.seek(0)
-        return snapshot.read(iter(partial(state.read, PIECE_BYTES), b""))[0]
+        return snapshot.read(iter(partial(state.read, CHUNK_BYTES), b""))[0]
 
 
 def _format_finding(what: str, names: list[str]) -> str:
@@ -103,7 +107,7 @@ CHECK = Command(
     run_check,
     (
         Flag("config-format", "string", "Format of all files: hcl or json. Default: detected from each file name."),
-        FORMAT,
+        FORMAT_FLAG,
         Flag("snapshot", "string", "Read this snapshot file instead of fetching one from the cluster.", shown="path"),
     ),
     shared_flags=(CONNECTION, SERVERS),

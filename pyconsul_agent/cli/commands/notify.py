@@ -7,7 +7,7 @@ from typing import Any
 
 from pyconsul_agent.api import command_calls
 from pyconsul_agent.api.calls import Call
-from pyconsul_agent.cli.command import CONNECTION, FORMAT, Command, Context
+from pyconsul_agent.cli.command import CONNECTION, FORMAT_FLAG, Command, Context
 from pyconsul_agent.cli.diffs import printable
 from pyconsul_agent.cli.failures import Failure, check_max_arguments
 from pyconsul_agent.cli.flags import Flag
@@ -77,6 +77,6 @@ TEST = Command(
     "consul notify test [options]",
     "Makes the leader send a test message to each receiver in its `notifications`.",
     run,
-    (ADMIN_DATA_DIR, FORMAT),
+    (ADMIN_DATA_DIR, FORMAT_FLAG),
     shared_flags=(CONNECTION,),
 )

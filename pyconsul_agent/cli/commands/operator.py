@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from pyconsul_agent.api.operator import Operator
-from pyconsul_agent.cli.command import CONNECTION, FORMAT, SERVERS, Command, Context
+from pyconsul_agent.cli.command import CONNECTION, FORMAT_FLAG, SERVERS, Command, Context
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import call
 from pyconsul_agent.cli.tables import columnize
@@ -63,7 +63,7 @@ LIST_PEERS = Command(
     "consul operator raft list-peers [options]",
     "Lists the servers in the Raft configuration.",
     run_list_peers,
-    (FORMAT,),
+    (FORMAT_FLAG,),
     shared_flags=(CONNECTION, SERVERS),
 )
 REMOVE_PEER = Command(

@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import Any
 
 from pyconsul_agent.api import command_calls
-from pyconsul_agent.cli.command import CONNECTION, FORMAT, NAMESPACE, PARTITION, Command, Context
+from pyconsul_agent.cli.command import CONNECTION, FORMAT_FLAG, NAMESPACE, PARTITION, Command, Context
 from pyconsul_agent.cli.diffs import printable
-from pyconsul_agent.cli.exports import add_exports, names_in
+from pyconsul_agent.cli.exports import add_exports, split_names
 from pyconsul_agent.cli.failures import Failure, check_max_arguments, fail_on_error, fail_on_os_error
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError
@@ -25,20 +25,20 @@ from pyconsul_agent.wire.peering import TOKEN_CHARACTERS_MAX, decode_token
 
 Row = Mapping[str, Any]
 REACH_NOTICE = "The other cluster's servers must be able to reach"
-WRONG_CLUSTER = (
+SAME_CLUSTER_ERROR = (
     "cannot create a peering within the same cluster. This cluster generated the token, "
     "so run `peering establish` with it in the other cluster."
 )
 NAMES_SHOWN = 10
-TOKEN_START = "eyJ"  # noqa: S105  (the base64 of the start of a JSON object)
+TOKEN_PREFIX = "eyJ"  # noqa: S105  (the base64 of the start of a JSON object)
 FILE_NAME_CHARACTERS_MAX = 255
 
 
 def run_generate(context: Context, arguments: Sequence[str]) -> int:
     """Generate a peering token, and print only the token to standard output."""
-    name, exported = _peer_name(context, arguments), names_in(context.text("export"), "export")
+    name, exported = _peer_name(context, arguments), split_names(context.text("export"), "export")
     api, as_json = admin_client(context), context.wants_json()
-    external = names_in(context.text("server-external-addresses"), "server-external-addresses")
+    external = split_names(context.text("server-external-addresses"), "server-external-addresses")
     body = {"PeerName": name, "Meta": context.flag_pairs("meta"), "ServerExternalAddresses": external}
     reply = api.read(f"Error generating peering token for {name}", command_calls.peering_write("token", body))
     if as_json:
@@ -55,13 +55,13 @@ def run_generate(context: Context, arguments: Sequence[str]) -> int:
 
 def run_establish(context: Context, arguments: Sequence[str]) -> int:
     """Peer with the cluster that generated a token, and print the services that it exports."""
-    name, exported = _peer_name(context, arguments), names_in(context.text("export"), "export")
+    name, exported = _peer_name(context, arguments), split_names(context.text("export"), "export")
     api, as_json = admin_client(context), context.wants_json()
     body = {"PeerName": name, "PeeringToken": _read_peering_token(context), "Meta": context.flag_pairs("meta")}
     try:
         reply = api.json(command_calls.peering_write("establish", body))
     except APIError as error:
-        reason = WRONG_CLUSTER if has_code(error, ErrorCode.PEERING_WITH_ITSELF) else error
+        reason = SAME_CLUSTER_ERROR if has_code(error, ErrorCode.PEERING_WITH_ITSELF) else error
         raise Failure(f"Error establishing peering for {name}: {reason}") from None
     if as_json:
         context.print_json(reply)
@@ -77,7 +77,7 @@ def _read_peering_token(context: Context) -> str:
     token, path = context.text("peering-token"), context.text("peering-token-file")
     if token and path:
         raise Failure("Specify either -peering-token or -peering-token-file")
-    if path.startswith(TOKEN_START) and len(path) > FILE_NAME_CHARACTERS_MAX:  # an error would repeat the secret
+    if path.startswith(TOKEN_PREFIX) and len(path) > FILE_NAME_CHARACTERS_MAX:  # an error would repeat the secret
         raise Failure("-peering-token-file takes a file name. To pass the token itself, use -peering-token")
     if path:
         with fail_on_os_error("Error reading the peering token: "), Path(path).open("rb") as file:
@@ -217,7 +217,7 @@ def run_delete(context: Context, arguments: Sequence[str]) -> int:
 
 def run_export(context: Context, arguments: Sequence[str]) -> int:
     """Export a service to peers."""
-    name, peers = _peer_name(context, arguments), names_in(context.text("consumer-peers"), "consumer-peers")
+    name, peers = _peer_name(context, arguments), split_names(context.text("consumer-peers"), "consumer-peers")
     if context.text("consumer-partitions"):
         raise Failure("Partitions are a Consul Enterprise feature")
     if not peers:
@@ -259,8 +259,8 @@ def _peer_name(context: Context, arguments: Sequence[str]) -> str:
     return context.text("name")
 
 
-NAME = Flag("name", "string", "Local name for the peer cluster. Required.")
-META = Flag("meta", "pairs", "Metadata, as key=value. May be given several times.")
+NAME_FLAG = Flag("name", "string", "Local name for the peer cluster. Required.")
+META_FLAG = Flag("meta", "pairs", "Metadata, as key=value. May be given several times.")
 EXPORT_FLAG = Flag("export", "string", "Services to export to the peer, separated by commas, or * for all.")
 
 GENERATE_TOKEN = Command(
@@ -271,9 +271,9 @@ GENERATE_TOKEN = Command(
     (
         ADMIN_DATA_DIR,
         EXPORT_FLAG,
-        FORMAT,
-        META,
-        NAME,
+        FORMAT_FLAG,
+        META_FLAG,
+        NAME_FLAG,
         Flag(
             "server-external-addresses",
             "string",
@@ -291,9 +291,9 @@ ESTABLISH = Command(
     (
         ADMIN_DATA_DIR,
         EXPORT_FLAG,
-        FORMAT,
-        META,
-        NAME,
+        FORMAT_FLAG,
+        META_FLAG,
+        NAME_FLAG,
         Flag(
             "peering-token",
             "string",
@@ -308,21 +308,21 @@ LIST = Command(
     "consul peering list [options]",
     "Lists each peering with its state, how long the leader has observed that state, and the reason for it.",
     run_list,
-    (ADMIN_DATA_DIR, FORMAT),
+    (ADMIN_DATA_DIR, FORMAT_FLAG),
     shared_flags=(CONNECTION, PARTITION),
 )
 READ = Command(
     "consul peering read [options] -name <peer name>",
     "Shows a peering.",
     run_read,
-    (ADMIN_DATA_DIR, FORMAT, NAME),
+    (ADMIN_DATA_DIR, FORMAT_FLAG, NAME_FLAG),
     shared_flags=(CONNECTION, PARTITION),
 )
 DELETE = Command(
     "consul peering delete [options] -name <peer name>",
     "Deletes a peering. Both clusters then remove the data that they imported through it.",
     run_delete,
-    (ADMIN_DATA_DIR, NAME),
+    (ADMIN_DATA_DIR, NAME_FLAG),
     shared_flags=(CONNECTION, PARTITION),
 )
 EXPORT = Command(
@@ -341,6 +341,6 @@ EXPORTS = Command(
     "consul services exported-services [options]",
     "Lists the exported services with their peers.",
     run_exports,
-    (ADMIN_DATA_DIR, FORMAT),
+    (ADMIN_DATA_DIR, FORMAT_FLAG),
     shared_flags=(CONNECTION, PARTITION),
 )

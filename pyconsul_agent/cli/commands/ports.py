@@ -7,14 +7,14 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from urllib.parse import urlsplit
 
-from pyconsul_agent.cli.command import FORMAT, Command, Context
+from pyconsul_agent.cli.command import FORMAT_FLAG, Command, Context
 from pyconsul_agent.cli.commands.troubleshoot import dial_member
 from pyconsul_agent.cli.flags import Flag
 
 CONSUL_PORTS = "8300,8301,8302,8500,8501,8502,8503,8600"
 PORT_MAX = 65535
 DIALS_MAX = 16
-CLOSED = "closed, unreachable, or the connection timed out"
+CLOSED_MESSAGE = "closed, unreachable, or the connection timed out"
 
 
 def run(context: Context, arguments: Sequence[str]) -> int:
@@ -36,7 +36,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
             context.print_json([{"Host": host, "Port": port, "Open": not problem} for port, problem in results])
             return 0
         for port, problem in results:
-            context.print_line(f"TCP: Port {port} on {host} is {CLOSED if problem else 'open'}.")
+            context.print_line(f"TCP: Port {port} on {host} is {CLOSED_MESSAGE if problem else 'open'}.")
     return 0
 
 
@@ -56,7 +56,7 @@ PORTS = Command(
     "Connects to TCP ports of a host and reports which are open. Gossip and DNS also need UDP, which is not tested.",
     run,
     (
-        FORMAT,
+        FORMAT_FLAG,
         Flag("host", "string", "Host to check. Defaults to the host of CONSUL_HTTP_ADDR."),
         Flag("ports", "string", "Comma-separated list of ports to check.", CONSUL_PORTS),
     ),

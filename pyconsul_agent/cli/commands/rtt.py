@@ -7,7 +7,7 @@ from typing import Any
 
 from pyconsul_agent.api.agent import LocalAgent
 from pyconsul_agent.api.operator import Operator
-from pyconsul_agent.cli.command import CONNECTION, FORMAT, Command, Context
+from pyconsul_agent.cli.command import CONNECTION, FORMAT_FLAG, Command, Context
 from pyconsul_agent.cli.failures import fail_on_error
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError, call
@@ -15,7 +15,7 @@ from pyconsul_agent.query.near import distance_s
 from pyconsul_agent.structs.coordinate import VivaldiCoordinate
 from pyconsul_agent.wire.go.gotypes import quote
 
-Found = Mapping[str, Any] | None
+OptionalCoordinate = Mapping[str, Any] | None
 
 
 def run(context: Context, arguments: Sequence[str]) -> int:
@@ -48,7 +48,7 @@ def _own_name(api: API, wan: bool) -> str:
     return f"{config['NodeName']}.{config['Datacenter']}" if wan else str(config["NodeName"])
 
 
-def _lan_coordinates(api: API, names: Sequence[str]) -> list[Found]:
+def _lan_coordinates(api: API, names: Sequence[str]) -> list[OptionalCoordinate]:
     """Return the nodes' coordinates in a segment that both belong to."""
     rows = api.json(call(Operator.coordinates)) or []
     sets = [{row["Segment"]: row["Coord"] for row in rows if row["Node"].lower() == name.lower()} for name in names]
@@ -59,10 +59,10 @@ def _lan_coordinates(api: API, names: Sequence[str]) -> list[Found]:
     return [next(iter(sets[0].values()), None), None]
 
 
-def _wan_coordinates(api: API, names: Sequence[str]) -> list[Found]:
+def _wan_coordinates(api: API, names: Sequence[str]) -> list[OptionalCoordinate]:
     """Return the servers' coordinates in an area that both belong to."""
     maps = api.json(call(Operator.wan_coordinates)) or []
-    areas: list[dict[str, Found]] = []
+    areas: list[dict[str, OptionalCoordinate]] = []
     for name in names:
         node, _, datacenter = name.partition(".")
         areas.append(
@@ -93,7 +93,7 @@ RTT = Command(
     "The second node defaults to this agent. With -wan, names have the form <node>.<datacenter>.",
     run,
     (
-        FORMAT,
+        FORMAT_FLAG,
         Flag("wan", "bool", "Use WAN coordinates, to compare servers in different datacenters."),
     ),
     shared_flags=(CONNECTION,),

@@ -12,7 +12,7 @@ from pyconsul_agent.cli.command import CONNECTION, NAMESPACE, SERVERS, Command, 
 from pyconsul_agent.cli.failures import fail_on_error
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError, call
-from pyconsul_agent.cli.node_operations import NODE, submit_node_operation, target_node
+from pyconsul_agent.cli.node_operations import NODE_FLAG, submit_node_operation, target_node
 from pyconsul_agent.errors import ConfigError
 from pyconsul_agent.record import fields, is_record
 from pyconsul_agent.structs.catalog import ServiceDefinition
@@ -167,6 +167,6 @@ DEREGISTER = Command(
     "Deregisters services from the agent. Specify a service with -id, or pass the configuration files that define the "
     "services.",
     run_deregister,
-    (Flag("id", "string", "ID of the service."), NODE),
+    (Flag("id", "string", "ID of the service."), NODE_FLAG),
     shared_flags=(CONNECTION, SERVERS, NAMESPACE),
 )

@@ -36,7 +36,7 @@ from pyconsul_agent.wire.go.gojson import Ordered, encode
 from pyconsul_agent.wire.snapshot import encode_meta
 from pyconsul_agent.wire.snapshot_records import Count, RecordStats, count_records, documents
 
-NAME_PARTS = ("version", "dc", "node", "status")
+FILENAME_PARTS = ("version", "dc", "node", "status")
 CA_KEY_FILE = Flag(
     "ca-key-file",
     "string",
@@ -54,9 +54,9 @@ def run_save(context: Context, arguments: Sequence[str]) -> int:
     if context.on("ca-in-clear") and context.text("ca-key-file"):
         return context.print_error(CA_FLAGS_CONFLICT)
     if parts := [part.strip() for part in context.text("append-filename").split(",") if part.strip()]:
-        if unknown := [part for part in parts if part not in NAME_PARTS]:
+        if unknown := [part for part in parts if part not in FILENAME_PARTS]:
             return context.print_error(
-                f"-append-filename cannot contain {unknown[0]!r}: valid values are {', '.join(NAME_PARTS)}"
+                f"-append-filename cannot contain {unknown[0]!r}: valid values are {', '.join(FILENAME_PARTS)}"
             )
         with fail_on_error("Error querying Consul agent for -append-filename", APIError):
             path = _append_to_filename(context.api(), path, parts, context.text("datacenter"))
@@ -97,7 +97,7 @@ def _append_to_filename(api: API, path: str, parts: Sequence[str], datacenter: s
         if leader := (state["Servers"] or {}).get(state["Leader"]):  # a new leader has not evaluated the servers yet
             facts["version"] = leader["Version"]
     stem, extension = os.path.splitext(path)
-    return "-".join([stem, *(quote(facts[part], safe="+") for part in NAME_PARTS if part in parts)]) + extension
+    return "-".join([stem, *(quote(facts[part], safe="+") for part in FILENAME_PARTS if part in parts)]) + extension
 
 
 def _verify_saved(context: Context, unverified: str, path: str, index: str, *, hints: bool) -> int:

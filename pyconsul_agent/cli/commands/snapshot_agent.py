@@ -33,7 +33,7 @@ from pyconsul_agent.structs.acl_builtin import MANAGEMENT_POLICY
 from pyconsul_agent.structs.base import seconds
 from pyconsul_agent.wire.go.gotypes import parse_duration
 
-NAME = re.compile(r"consul-\d{8}T\d{6}Z\.snap")
+ARCHIVE_NAME_PATTERN = re.compile(r"consul-\d{8}T\d{6}Z\.snap")
 """The pattern of archive names. Only matching files are ever removed."""
 NAME_FORMAT = "consul-%Y%m%dT%H%M%SZ.snap"
 RETRY_S = 10.0
@@ -61,7 +61,7 @@ def archive_time(name: str) -> float | None:
         moment = datetime.datetime.strptime(name, NAME_FORMAT).replace(tzinfo=datetime.UTC)
     except ValueError:
         return None
-    return moment.timestamp() if NAME.fullmatch(name) else None
+    return moment.timestamp() if ARCHIVE_NAME_PATTERN.fullmatch(name) else None
 
 
 def save(context: Context, folder: str, retain: int, now: float) -> bool:

@@ -8,13 +8,13 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from datetime import datetime
 
-from pyconsul_agent.cli.command import CONNECTION, FORMAT, Command, Context
+from pyconsul_agent.cli.command import CONNECTION, FORMAT_FLAG, Command, Context
 from pyconsul_agent.cli.diffs import printable
 from pyconsul_agent.cli.failures import Failure, check_max_arguments
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError
 from pyconsul_agent.cli.listings import denial_advice
-from pyconsul_agent.cli.overview import ORDER, Row, is_critical, overview, problem_lines
+from pyconsul_agent.cli.overview import STATUS_ORDER, Row, is_critical, overview, problem_lines
 from pyconsul_agent.cli.recovery_token import ADMIN_DATA_DIR, admin_client
 from pyconsul_agent.cli.tables import columnize
 from pyconsul_agent.hostport import endpoint
@@ -102,7 +102,7 @@ def _overview_lines(shown: Row) -> Iterator[str]:
 
 def _format_counts(shown: Row) -> str:
     states = Counter(row["Status"] for row in shown["Failing"] if row["Service"])
-    parts = [f"{shown['Instances'] - states.total()} passing", *(f"{states[s]} {s}" for s in ORDER if states[s])]
+    parts = [f"{shown['Instances'] - states.total()} passing", *(f"{states[s]} {s}" for s in STATUS_ORDER if states[s])]
     return f"Nodes: {shown['Nodes']}  Services: {shown['Services']}  Instances: {', '.join(parts)}"
 
 
@@ -127,7 +127,7 @@ STATUS = Command(
     "and start time. With SERVICE, it lists all instances of that service. The exit code is 1 if anything is critical. "
     "An instance in maintenance is listed, but does not count as critical.",
     run,
-    (ADMIN_DATA_DIR, FORMAT, Flag("watch", "bool", "Keep running, and print the overview again when it changes.")),
+    (ADMIN_DATA_DIR, FORMAT_FLAG, Flag("watch", "bool", "Keep running, and print the overview again when it changes.")),
     shared_flags=(CONNECTION,),
     flags_follow=True,
 )

@@ -30,7 +30,7 @@ from pyconsul_agent.cli.failures import NOT_AN_AGENT
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError, call
 from pyconsul_agent.cli.overview import Row, problem_lines, read_problems
-from pyconsul_agent.cli.recovery_token import DATA_DIR, candidate_clients
+from pyconsul_agent.cli.recovery_token import DATA_DIR_FLAG, candidate_clients
 from pyconsul_agent.error_codes import ErrorCode, has_code
 from pyconsul_agent.hostport import split
 from pyconsul_agent.record import Record, field, replace
@@ -40,24 +40,24 @@ from pyconsul_agent.structs.member import MemberStatus
 from pyconsul_agent.wire.go.gotypes import parse_duration
 
 ALIVE = 1
-DIAL_S = 2.0
-ANSWER_S = 20.0
+DIAL_TIMEOUT_S = 2.0
+RESPONSE_TIMEOUT_S = 20.0
 """The timeout of each request. It is longer than an agent waits for a leader and for a server connection."""
-LIMITED_S = 3.0
+RATE_LIMIT_RETRY_S = 3.0
 """How long a request is repeated while the agent returns 429."""
 PAUSE_S = 0.25
 SETTLE_S = 6.0
 PROMOTION_S = 25.0
 """The time within which new servers become voters by default, and the leader reports it."""
-PASSING_KINDS = ("agent-silent", "not-observed")
-NO_CALLS = ("certificate-refused", "servers-unreachable")
+TRANSIENT_KINDS = ("agent-silent", "not-observed")
+RPC_BLOCKING_KINDS = ("certificate-refused", "servers-unreachable")
 """The finding kinds which indicate that the agent would block each further request for several seconds."""
-UDP = "udp://"
-ASK_ELSEWHERE = (
+UDP_SCHEME = "udp://"
+OTHER_AGENT_ADVICE = (
     "Applications at this address are refused too. Run `troubleshoot` on another machine to see this agent's findings"
 )
 ID_CONFLICT = "has conflicting node ID"
-OTHER_PORTS = {"8300": "RPC", "8500": "HTTP", "8501": "HTTPS", "8600": "DNS"}
+NON_GOSSIP_PORTS = {"8300": "RPC", "8500": "HTTP", "8501": "HTTPS", "8600": "DNS"}
 ACL_ADVICE = (
     "use a token with agent:read and node:read (-token-file, CONSUL_HTTP_TOKEN); "
     "or pass this agent's own -data-dir on its machine, which needs no token and works without servers"
@@ -172,7 +172,7 @@ def _isolation_reasons(seen: AgentObservations) -> list[str]:
     faults += [
         f"{address} uses the usual port for {use}, but members join on port 8301 (ports.serf_lan)"
         for address in seen.dialled
-        if (use := OTHER_PORTS.get(address.rpartition(":")[2]))
+        if (use := NON_GOSSIP_PORTS.get(address.rpartition(":")[2]))
     ]
     return faults
 
@@ -208,7 +208,7 @@ def query_agent(api: API, dial: Callable[[str, int], str | None]) -> AgentObserv
     diagnosis = _read_or_none(api, command_calls.diagnosis()) or {}
     living = [member for member in listed if member["Status"] == ALIVE and "Release" in diagnosis]
     is_cut_off = any(
-        finding["Kind"] in NO_CALLS and finding["Node"] == name for finding in diagnosis.get("Findings") or ()
+        finding["Kind"] in RPC_BLOCKING_KINDS and finding["Node"] == name for finding in diagnosis.get("Findings") or ()
     )
     leader, rate_limited = ("", "") if is_cut_off else _leader(api)
     rows, unread = _fetch_nodes(api) if leader else ([], None)
@@ -230,7 +230,7 @@ def query_agent(api: API, dial: Callable[[str, int], str | None]) -> AgentObserv
         join_error=told["Stats"]["agent"].get("join_error", ""),
         name_taken_by=told["Stats"]["agent"].get("name_taken_by", ""),
         dialled={address: dial(address, port) or "" for address in join},
-        dns=next((url[len(UDP) :] for url in debug.get("DNSAddrs") or [] if url.startswith(UDP)), ""),
+        dns=next((url[len(UDP_SCHEME) :] for url in debug.get("DNSAddrs") or [] if url.startswith(UDP_SCHEME)), ""),
         domain=(debug.get("DNSDomain") or "consul").strip("."),
         has_acls=debug.get("ACLsEnabled") is True,
         is_refused=is_refused,
@@ -278,7 +278,7 @@ def dial_member(address: str, port: int) -> str | None:
     """Connect to `host` or `host:port`, and return the problem, or None on success."""
     host, given = split(address, port)
     try:
-        socket.create_connection((host, int(given)), DIAL_S).close()
+        socket.create_connection((host, int(given)), DIAL_TIMEOUT_S).close()
     except socket.gaierror:
         return "no such host"
     except TimeoutError:
@@ -400,7 +400,7 @@ def _settling_time_s(outcome: Outcome) -> float:
     kinds = {finding["Kind"] for finding in outcome.findings}
     if "no-failure-tolerance" in kinds and outcome.seen and outcome.seen.live_servers >= 3:
         return PROMOTION_S
-    return SETTLE_S if kinds.intersection(PASSING_KINDS) else 0.0
+    return SETTLE_S if kinds.intersection(TRANSIENT_KINDS) else 0.0
 
 
 def _wait_until_healthy(apis: Callable[[], Iterable[API]], wait_s: float) -> Outcome:
@@ -429,7 +429,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     problems: list[str] = []
     outcome = _wait_until_healthy(
         lambda: (
-            dataclasses.replace(api, timeout_s=ANSWER_S, limited_s=LIMITED_S)
+            dataclasses.replace(api, timeout_s=RESPONSE_TIMEOUT_S, limited_s=RATE_LIMIT_RETRY_S)
             for api in candidate_clients(context, problems)
         ),
         seconds(parse_duration(context.text("wait"))),
@@ -447,7 +447,8 @@ def run(context: Context, arguments: Sequence[str]) -> int:
 def _no_agent_message(error: APIError) -> str:
     if error.status == HTTPStatus.TOO_MANY_REQUESTS:
         return (
-            f"the agent is running, but refuses further connections from this address: {error}. {ASK_ELSEWHERE}. Find "
+            f"the agent is running, but refuses further connections from this address: {error}. "
+            f"{OTHER_AGENT_ADVICE}. Find "
             "the program that holds the connections, or raise limits.http_max_conns_per_client"
         )
     if error.status:
@@ -478,7 +479,7 @@ TROUBLESHOOT = Command(
     "Run it on the agent's host.",
     run,
     (
-        DATA_DIR,
+        DATA_DIR_FLAG,
         Flag("format", "string", "Output format: pretty or json.", "pretty"),
         Flag("wait", "duration", "How long to wait for all critical problems to clear.", "0"),
     ),

@@ -6,18 +6,18 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 
-from pyconsul_agent.cli.command import CONNECTION, FORMAT, SERVERS, Command, Context
+from pyconsul_agent.cli.command import CONNECTION, FORMAT_FLAG, SERVERS, Command, Context
 from pyconsul_agent.cli.envoy_admin import EnvoyAdmin, EnvoyConfig, Json, TrafficPath
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.tables import columnize
 
-DEFAULT_ADMIN = "localhost:19000"
+DEFAULT_ADMIN_ADDRESS = "localhost:19000"
 ERROR_CHARACTERS_MAX = 400
-STATS = "/stats?format=json&filter=update_rejected|cds.update_success|upstream_cx_connect_fail|connected_state"
-ASK_AGENT = (
+STATS_PATH = "/stats?format=json&filter=update_rejected|cds.update_success|upstream_cx_connect_fail|connected_state"
+CHECK_AGENT_ADVICE = (
     "Run `troubleshoot` on this machine to see which configuration the agent cannot serve or Envoy currently rejects"
 )
-FAILED_FLAGS = ("failed_outlier_check", "failed_active_health_check")
+UNHEALTHY_HOST_FLAGS = ("failed_outlier_check", "failed_active_health_check")
 
 
 @dataclass(frozen=True)
@@ -35,7 +35,7 @@ def check_certificates(listed: Json, config: EnvoyConfig, now: datetime) -> Iter
         if config.listeners and not config.uses_tls():
             yield Result("This proxy needs no certificates")
         else:
-            yield Result("No certificates found", ASK_AGENT)
+            yield Result("No certificates found", CHECK_AGENT_ADVICE)
         return
     serials = _active_serial_numbers(config)
     contexts = [context for context in contexts if not _is_draining_certificate(context, serials)] or contexts
@@ -83,11 +83,11 @@ def check_statistics(stats: Json, config: EnvoyConfig) -> Iterator[Result]:
         action = "Check that -grpc-addr points to the agent where the proxy is registered, and run `troubleshoot` there"
         yield Result("Envoy is connected to an agent, but has received no configuration", action)
     rejected = total("update_rejected")
-    action = f"This is the total since Envoy started. {ASK_AGENT}" if rejected else ""
+    action = f"This is the total since Envoy started. {CHECK_AGENT_ADVICE}" if rejected else ""
     yield Result(f"Envoy has {rejected} rejected configurations", action)
     for name, error in config.listener_errors.items():
         reason = " ".join(error.partition("-----BEGIN")[0].split())[:ERROR_CHARACTERS_MAX]
-        yield Result(f'Listener "{name}" was rejected: {reason}', ASK_AGENT)
+        yield Result(f'Listener "{name}" was rejected: {reason}', CHECK_AGENT_ADVICE)
     yield Result(f"Envoy has detected {total('upstream_cx_connect_fail')} connection failure(s)")
 
 
@@ -103,12 +103,12 @@ def check_upstream(name: str, paths: Sequence[TrafficPath], config: EnvoyConfig,
         return
     results = [Result(f"Listener {of_upstream} found")]
     if any(path.missing_routes for path in paths):
-        results.append(Result(f"No route {of_upstream}", ASK_AGENT))
+        results.append(Result(f"No route {of_upstream}", CHECK_AGENT_ADVICE))
     elif any(path.is_http for path in paths):
         results.append(Result(f"Route {of_upstream} found"))
     clusters = sorted({cluster for path in paths for cluster in path.clusters})
     if not clusters:
-        results.append(Result("No clusters found on route or listener", ASK_AGENT))
+        results.append(Result("No clusters found on route or listener", CHECK_AGENT_ADVICE))
     hosts = {status["name"]: status.get("host_statuses", ()) for status in statuses.get("cluster_statuses", ())}
     for cluster in clusters:
         results += _check_cluster(cluster, of_upstream, config, hosts)
@@ -122,7 +122,7 @@ def _check_cluster(
 ) -> Iterator[Result]:
     cluster = config.clusters.get(name)
     if cluster is None:
-        yield Result(f'No cluster "{name}" {of_upstream}', ASK_AGENT)
+        yield Result(f'No cluster "{name}" {of_upstream}', CHECK_AGENT_ADVICE)
         return
     yield Result(f'Cluster "{name}" {of_upstream} found')
     if cluster.get("type") == "ORIGINAL_DST":
@@ -147,11 +147,13 @@ def _check_cluster(
 def _is_healthy(host: Json) -> bool:
     status = host.get("health_status", {})
     is_listed_healthy = status.get("eds_health_status", "UNKNOWN") in ("HEALTHY", "UNKNOWN", "DEGRADED")
-    return is_listed_healthy and not any(status.get(flag) for flag in FAILED_FLAGS)
+    return is_listed_healthy and not any(status.get(flag) for flag in UNHEALTHY_HOST_FLAGS)
 
 
 def _admin_client(context: Context) -> EnvoyAdmin:
-    address = context.text("envoy-admin-endpoint") or context.environ.get("ENVOY_ADMIN_ENDPOINT") or DEFAULT_ADMIN
+    address = (
+        context.text("envoy-admin-endpoint") or context.environ.get("ENVOY_ADMIN_ENDPOINT") or DEFAULT_ADMIN_ADDRESS
+    )
     return EnvoyAdmin.from_address(address)
 
 
@@ -173,7 +175,7 @@ def run_proxy(context: Context, arguments: Sequence[str]) -> int:
         paths = [path for path in config.transparent_paths() if address in path.addresses]
     results = [
         *check_certificates(admin.get("/certs"), config, datetime.now(UTC)),
-        *check_statistics(admin.get(STATS), config),
+        *check_statistics(admin.get(STATS_PATH), config),
         *check_upstream(identifier or address, paths, config, admin.get("/clusters?format=json")),
     ]
     if as_json:
@@ -224,10 +226,11 @@ def _has_virtual_ips(path: TrafficPath) -> bool:
     )
 
 
-ADMIN = Flag(
+ADMIN_FLAG = Flag(
     "envoy-admin-endpoint",
     "string",
-    f"Host and port of Envoy's admin API. Can also be set with ENVOY_ADMIN_ENDPOINT. The default is {DEFAULT_ADMIN}.",
+    "Host and port of Envoy's admin API. Can also be set with ENVOY_ADMIN_ENDPOINT. The default is "
+    f"{DEFAULT_ADMIN_ADDRESS}.",
 )
 PROXY = Command(
     "consul troubleshoot proxy [options]",
@@ -235,8 +238,8 @@ PROXY = Command(
     "one upstream. The exit code is 1 only if the checks cannot run. The command does not need a running agent.",
     run_proxy,
     (
-        ADMIN,
-        FORMAT,
+        ADMIN_FLAG,
+        FORMAT_FLAG,
         Flag(
             "upstream-envoy-id",
             "string",
@@ -254,6 +257,6 @@ UPSTREAMS = Command(
     "consul troubleshoot upstreams [options]",
     "Lists an Envoy proxy's upstreams, with the IDs and addresses to pass to `troubleshoot proxy`.",
     run_upstreams,
-    (ADMIN, FORMAT),
+    (ADMIN_FLAG, FORMAT_FLAG),
     shared_flags=(CONNECTION, SERVERS),
 )

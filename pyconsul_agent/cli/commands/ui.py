@@ -11,7 +11,7 @@ from pyconsul_agent.api import command_calls
 from pyconsul_agent.api.agent import LocalAgent
 from pyconsul_agent.api.calls import Call
 from pyconsul_agent.cli.command import CONNECTION, Command, Context
-from pyconsul_agent.cli.commands.cluster import ADMIN_FILE, DATA_DIR
+from pyconsul_agent.cli.commands.cluster import ADMIN_FILE, DATA_DIR_FLAG
 from pyconsul_agent.cli.failures import Failure, check_max_arguments, fail_on_error
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError, call, decode_body, expect_ok
@@ -79,6 +79,9 @@ UI = Command(
     "Prints a URL that logs one browser in to the web interface. The URL contains a single-use code that is valid "
     "for a few minutes. The page exchanges the code for a management token that expires.",
     run,
-    (DATA_DIR, Flag("user", "string", "The name that the history shows for this login. Default: your login name.")),
+    (
+        DATA_DIR_FLAG,
+        Flag("user", "string", "The name that the history shows for this login. Default: your login name."),
+    ),
     shared_flags=(CONNECTION,),
 )

@@ -18,7 +18,7 @@ from pyconsul_agent.cli.command import Command, Context
 from pyconsul_agent.cli.failures import Failure, fail_on_error
 from pyconsul_agent.cli.flags import Flag
 
-FOREIGN_VARIABLES = ("PYTHONPATH", "PYTHONHOME", "VIRTUAL_ENV")
+STRIPPED_ENV_VARS = ("PYTHONPATH", "PYTHONHOME", "VIRTUAL_ENV")
 """The variables that would make a new release run code other than its own."""
 
 
@@ -58,7 +58,7 @@ def _active_environment() -> Path | None:
 
 
 def _clean_environ(context: Context) -> Mapping[str, str]:
-    return {name: value for name, value in context.environ.items() if name not in FOREIGN_VARIABLES}
+    return {name: value for name, value in context.environ.items() if name not in STRIPPED_ENV_VARS}
 
 
 def _upgrade(context: Context, requirements: Sequence[str]) -> int:
@@ -86,7 +86,8 @@ def _activate_release(context: Context, release: Path, active: Path | None) -> i
         releases.link_commands(release, active)
         if releases.linked_environment() != release:
             raise Failure(
-                f"Error: {releases.COMMAND} belongs to another installation: remove that installation and try again"
+                f"Error: {releases.COMMAND_PATH} belongs to another installation: remove that "
+                "installation and try again"
             )
         context.print_line(
             f"Installed {releases.version_of(program)}. Run `sudo pyconsul install` to set it up as a service."
@@ -119,7 +120,7 @@ def _switch_to_program(context: Context, program: Sequence[str]) -> int:
 
 UPGRADE = Command(
     "consul upgrade [options] SOURCE",
-    f"Installs a checkout, wheel or source archive under {releases.RELEASES}, and restarts the service created by "
+    f"Installs a checkout, wheel or source archive under {releases.RELEASES_DIR}, and restarts the service created by "
     "`install`. The agent does not leave its cluster, and a server waits until the others have a quorum without it. "
     "If the new release does not start, the previous one is restored. It requires root.",
     run,

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from pyconsul_agent.api.operator import Operator
-from pyconsul_agent.cli.command import CONNECTION, FORMAT, SERVERS, Command, Context
+from pyconsul_agent.cli.command import CONNECTION, FORMAT_FLAG, SERVERS, Command, Context
 from pyconsul_agent.cli.failures import fail_on_error
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import APIError, call
@@ -86,7 +86,7 @@ INSTANCES = Command(
         Flag("all-datacenters", "bool", "Show counts for all known datacenters."),
         Flag("billable", "bool", "Show only billable services, without the service mesh counts."),
         Flag("connect", "bool", "Show only the service mesh counts."),
-        FORMAT,
+        FORMAT_FLAG,
     ),
     shared_flags=(CONNECTION, SERVERS),
 )

@@ -22,7 +22,7 @@ from pyconsul_agent.watch.handler import environment
 from pyconsul_agent.watch.plan import BadWatch, Failure, Plan, WatchUpdate, parse
 from pyconsul_agent.wire.go.gotypes import format_duration, parse_bool, quote
 
-TEXTS = ("key", "prefix", "service", "state", "name", "datacenter", "filter")
+STRING_FLAGS = ("key", "prefix", "service", "state", "name", "datacenter", "filter")
 
 
 class _Stopped(Exception):
@@ -34,7 +34,10 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     kind = context.text("type")
     if not kind:
         return context.usage_error("Watch type must be specified")
-    definition: dict[str, Any] = {"type": kind, **{name: context.text(name) for name in TEXTS if context.text(name)}}
+    definition: dict[str, Any] = {
+        "type": kind,
+        **{name: context.text(name) for name in STRING_FLAGS if context.text(name)},
+    }
     if context.text("passingonly"):
         with fail_on_error("Failed to parse passingonly flag", ValueError):
             definition["passingonly"] = parse_bool(context.text("passingonly"))
@@ -130,7 +133,7 @@ def _run_handler(context: Context, words: Sequence[str], news: WatchUpdate) -> s
         process = children.start(arguments, surroundings, stdin=subprocess.PIPE, out=context.out, err=context.err)
     except OSError as error:
         return f"Error starting handler: {children.could_not_start(arguments[0], error)}"
-    children.forward(process)
+    children.forward_signals(process)
     try:
         process.communicate(news.compact())
     except BaseException:

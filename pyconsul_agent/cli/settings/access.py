@@ -26,8 +26,8 @@ from pyconsul_agent.cli.settings.steps import (
     Conflict,
     Plan,
     Step,
+    encode_json_file,
     format_names,
-    json_file,
 )
 from pyconsul_agent.error_codes import ErrorCode, has_code
 from pyconsul_agent.errors import DecodeError, RPCError
@@ -40,7 +40,7 @@ META_SUFFIX = ".meta.json"
 META_FIELDS = ("Description", "Datacenters")
 ROLE_GRANTS = ("Policies", "ServiceIdentities", "NodeIdentities", "TemplatedPolicies")
 ROLE_FIELDS = ("Name", "Description", *ROLE_GRANTS)
-BAD_FILE = (DecodeError, ValueError, RPCError)
+PARSE_ERRORS = (DecodeError, ValueError, RPCError)
 
 ParsedFiles = dict[str, tuple[File, Document]]
 """Files and their documents, keyed by lowercase name because servers ignore case."""
@@ -66,7 +66,7 @@ def read_files(directory: Directory, errors: list[str]) -> AccessFiles:
             if name.lower() not in found.policies:
                 raise ValueError(f"there is no valid file with the rules of the policy {name}")
             found.policies[name.lower()][1].update(_parse_policy_meta(file))
-        except BAD_FILE as error:
+        except PARSE_ERRORS as error:
             errors.append(file.error(error))
     return found
 
@@ -78,7 +78,7 @@ def _read_each(files: list[File], parse: Callable[[File, str], Document], into: 
             if name.lower() in into:
                 raise ValueError(f"{name} is also defined in {into[name.lower()][0].shown}")
             into[name.lower()] = file, parse(file, name)
-        except BAD_FILE as error:
+        except PARSE_ERRORS as error:
             errors.append(file.error(error))
 
 
@@ -146,7 +146,7 @@ def stored_role(role: Document) -> Document:
     """Normalize a role read from the cluster with `canonical_role`. Raises APIError."""
     try:
         return canonical_role({name: role.get(name) for name in ROLE_FIELDS})
-    except BAD_FILE as error:
+    except PARSE_ERRORS as error:
         raise APIError(f"the role {role['Name']} cannot be read by this version: {error}") from None
 
 
@@ -237,8 +237,8 @@ class _Planner:
         if stored is not None and stored_role(stored) == role:
             plan.unchanged += 1
             return
-        old = b"" if stored is None else json_file(stored_role(stored))
-        change = Change(CREATE if stored is None else UPDATE, "role", role["Name"], old, json_file(role))
+        old = b"" if stored is None else encode_json_file(stored_role(stored))
+        change = Change(CREATE if stored is None else UPDATE, "role", role["Name"], old, encode_json_file(role))
         if stored is not None and any(map(stored.get, ROLE_GRANTS)) and not any(map(role.get, ROLE_GRANTS)):
             self._require_force_if_used("empty", change, stored)
         body = {**role, "Policies": [{"Name": name} for name in role.get("Policies", ())]}
@@ -256,7 +256,7 @@ class _Planner:
             self._plan.leave_alone("policies", (name for name in names if not scope.owns_policy(name)))
         for role in roles:
             if scope.owns_role(role["Name"]):
-                self._plan_deletion(Change(DELETE, "role", role["Name"], json_file(stored_role(role))), role)
+                self._plan_deletion(Change(DELETE, "role", role["Name"], encode_json_file(stored_role(role))), role)
         policies = [policy for policy in policies if scope.owns_policy(policy["Name"])]
         for policy in policies:
             change = Change(DELETE, "policy", policy["Name"], _policy_text(policy))

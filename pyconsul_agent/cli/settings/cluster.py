@@ -21,7 +21,7 @@ from pyconsul_agent.wire import runtime_keys
 
 Document = dict[str, Any]
 
-BUILTIN_IDS = (RESERVED_IDS, "7079636f-6e73-456c-8000-")
+BUILTIN_ID_PREFIXES = (RESERVED_IDS, "7079636f-6e73-456c-8000-")
 """The ID prefixes of the built-in policies, both Consul's and those created by enrollment."""
 SEPARATE_READS_MAX = 256
 """The maximum number of names in one directory to read separately. Above this, one read of the directory is faster."""
@@ -64,7 +64,7 @@ def expiring_keys(api: API, prefixes: Sequence[str]) -> set[str]:
         raise
 
 
-def runtime_use(pair: Document, expiring: set[str]) -> str | None:
+def runtime_state_reason(pair: Document, expiring: set[str]) -> str | None:
     """Return why a stored key is runtime state, or None if it is a setting."""
     key = pair["Key"]
     return runtime_keys.runtime_use(key, pair["Flags"], is_held=bool(pair.get("Session")), expires=key in expiring)
@@ -112,4 +112,4 @@ def read_roles(api: API) -> list[Document]:
 
 def is_builtin(policy: Document) -> bool:
     """Return whether a policy is built in, and therefore maintained by the servers."""
-    return str(policy["ID"]).startswith(BUILTIN_IDS)
+    return str(policy["ID"]).startswith(BUILTIN_ID_PREFIXES)

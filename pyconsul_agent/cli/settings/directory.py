@@ -15,13 +15,13 @@ from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.wire.go.documents import decode_text
 
 KV, CONFIG, POLICIES, ROLES = SECTIONS = ("kv", "config", "policies", "roles")
-INCOMPLETE = "INCOMPLETE"
+INCOMPLETE_MARKER_FILE = "INCOMPLETE"
 """The file that marks an export as partial or interrupted. `apply -prune` refuses a directory that has it."""
-TEMPORARY = ".pyconsul-export~"
+TEMP_FILE_NAME = ".pyconsul-export~"
 FILE_BYTES_MAX = 64 * 1024 * 1024
 DEPTH_MAX = 400
 DOCUMENT_SUFFIXES = (".hcl", ".json")
-KEEP_FILES = frozenset({".gitkeep", ".keep", ".gitignore"})
+PLACEHOLDER_FILES = frozenset({".gitkeep", ".keep", ".gitignore"})
 """The placeholder files that are commonly used to keep an empty directory in version control."""
 
 
@@ -84,7 +84,7 @@ class Directory:
     @property
     def is_incomplete(self) -> bool:
         """Whether the directory is the result of a partial or interrupted export."""
-        return os.path.lexists(self.root / INCOMPLETE)
+        return os.path.lexists(self.root / INCOMPLETE_MARKER_FILE)
 
 
 def read_directory(root: Path) -> Directory:
@@ -162,7 +162,7 @@ def _is_key_prefix(found: Directory, entry: os.DirEntry[str], prefix: str, keys:
     if keys:
         return any("/" not in file.name.removeprefix(prefix) for file in keys)
     names = [name for _, _, files in os.walk(entry.path) for name in files]
-    if names and not KEEP_FILES.intersection(names):
+    if names and not PLACEHOLDER_FILES.intersection(names):
         found.notes.append(f"Ignored {_display_path(entry)}: it contains only ignored files")
         return False
     return not any(item.is_dir() for item in _list_directory(Path(entry.path)))
@@ -174,7 +174,7 @@ def write_file(root: Path, name: str, data: bytes) -> None:
         if (root / parent).is_symlink():
             raise NotADirectoryError(f"{root / parent} is a symbolic link")
         (root / parent).mkdir(exist_ok=True)
-    temporary = (root / name).with_name(TEMPORARY)
+    temporary = (root / name).with_name(TEMP_FILE_NAME)
     temporary.unlink(missing_ok=True)
     with open(temporary, "xb", opener=lambda path, flags: os.open(path, flags, 0o600)) as file:
         file.write(data)

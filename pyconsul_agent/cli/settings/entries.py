@@ -24,7 +24,17 @@ from pyconsul_agent.cli.settings import cluster
 from pyconsul_agent.cli.settings.cluster import Document
 from pyconsul_agent.cli.settings.directory import CONFIG, Directory, File
 from pyconsul_agent.cli.settings.scope import Scope
-from pyconsul_agent.cli.settings.steps import CREATE, DELETE, ENTRY, UPDATE, Change, Conflict, Plan, Step, json_file
+from pyconsul_agent.cli.settings.steps import (
+    CREATE,
+    DELETE,
+    ENTRY,
+    UPDATE,
+    Change,
+    Conflict,
+    Plan,
+    Step,
+    encode_json_file,
+)
 from pyconsul_agent.errors import DecodeError, PermissionDenied, RPCError
 from pyconsul_agent.interfaces.http.config import decode_entry, entry_json
 from pyconsul_agent.state import config_entry
@@ -37,9 +47,16 @@ from pyconsul_agent.structs.methods import CONFIG_ENTRY_APPLY, CONFIG_ENTRY_DELE
 from pyconsul_agent.wire.go import gojson
 
 DERIVED_FIELDS = ("CreateIndex", "ModifyIndex", "Hash", "Status")
-LEGACY = ("LegacyID", "LegacyMeta", "LegacyCreateTime", "LegacyUpdateTime")
+LEGACY_FIELDS = ("LegacyID", "LegacyMeta", "LegacyCreateTime", "LegacyUpdateTime")
 ATTEMPTS_MAX = 5
-FIRST_KINDS = ("mesh", "proxy-defaults", "service-defaults", "service-resolver", "service-splitter", "service-router")
+KIND_WRITE_ORDER = (
+    "mesh",
+    "proxy-defaults",
+    "service-defaults",
+    "service-resolver",
+    "service-splitter",
+    "service-router",
+)
 """The kinds to write first. Entries mostly depend on earlier kinds, so this order needs the fewest attempts."""
 
 Identity = tuple[str, str]
@@ -69,7 +86,7 @@ def to_exported_form(document: Document) -> Document:
     """Return an entry without the fields that the servers derive, or that only the older intention API can write."""
     plain = {name: value for name, value in document.items() if name not in DERIVED_FIELDS}
     if sources := _intention_sources(document):
-        plain["Sources"] = [{name: source[name] for name in source if name not in LEGACY} for source in sources]
+        plain["Sources"] = [{name: source[name] for name in source if name not in LEGACY_FIELDS} for source in sources]
     return plain
 
 
@@ -125,8 +142,8 @@ def _comparable(document: Document) -> bytes:
     try:
         entry = config_entry.without_local_fields(validate_entry(decode_entry(to_exported_form(document))))
     except (ValueError, RPCError):
-        return json_file(to_exported_form(document))
-    return json_file(to_exported_form(json.loads(gojson.encode(entry_json(entry)))))
+        return encode_json_file(to_exported_form(document))
+    return encode_json_file(to_exported_form(json.loads(gojson.encode(entry_json(entry)))))
 
 
 def plan_entries(api: API, written: ParsedEntries, scope: Scope, plan: Plan, *, prune: bool, is_stated: bool) -> None:
@@ -141,7 +158,7 @@ def plan_entries(api: API, written: ParsedEntries, scope: Scope, plan: Plan, *, 
     writes = [
         write for key, (file, document) in written.items() if (write := _write(file, document, stored.get(key), plan))
     ]
-    writes.sort(key=lambda write: (*FIRST_KINDS, write.document["Kind"]).index(write.document["Kind"]))
+    writes.sort(key=lambda write: (*KIND_WRITE_ORDER, write.document["Kind"]).index(write.document["Kind"]))
     if prune:
         surplus = [document for key, document in stored.items() if key not in written]
         writes += _plan_deletions(api, scope, surplus, plan)

@@ -20,7 +20,7 @@ from pyconsul_agent.errors import ConsulError
 ROLLBACKS_MAX = 20
 """The maximum number of `kv rollback` commands to offer. Each one is verified with a dry run."""
 
-Words = tuple[str, ...]
+CommandWords = tuple[str, ...]
 
 
 def was_deleted(api: API, setting: ChangeOptions) -> bool:
@@ -39,9 +39,11 @@ def current_index(api: API) -> int | None:
         return None
 
 
-def undo_commands(api: API, scope: Scope, changes: Sequence[Change], index: int) -> tuple[list[Words], list[Change]]:
+def undo_commands(
+    api: API, scope: Scope, changes: Sequence[Change], index: int
+) -> tuple[list[CommandWords], list[Change]]:
     """Return the commands that undo the changes that were applied after `index`, and the changes that they miss."""
-    commands: list[Words] = []
+    commands: list[CommandWords] = []
     covered: set[Change] = set()
     keys = {change.name: change for change in changes if change.kind == KEY}
     trees = list(_group_by_prefix(scope, sorted(keys), 0))
@@ -77,7 +79,7 @@ def _group_by_prefix(scope: Scope, keys: list[str], depth: int) -> Iterator[tupl
             yield from _group_by_prefix(scope, names, depth + 1)
 
 
-def _verified_rollback(api: API, prefix: str, keys: list[str], index: int) -> Words | None:
+def _verified_rollback(api: API, prefix: str, keys: list[str], index: int) -> CommandWords | None:
     """Return the command that rolls back exactly these keys, or None if it would do less or more."""
     try:
         plan = _client(api).kv.rollback_tree(prefix, index, dry_run=True)

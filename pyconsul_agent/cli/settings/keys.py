@@ -192,7 +192,7 @@ def _plan_deletions(scope: Scope, files: Tree, surplus: StoredKeys, expiring: se
     for key, pair in surplus.items():
         if not scope.owns_key(key):
             continue
-        if reason := cluster.runtime_use(pair, expiring) or files.problem(key):
+        if reason := cluster.runtime_state_reason(pair, expiring) or files.problem(key):
             plan.notes.append(f"Not pruning key {printable(key)}: {printable(reason)}")
         else:
             yield Change(DELETE, KEY, key, old=value_of(pair))

@@ -8,12 +8,12 @@ from fnmatch import fnmatchcase
 
 from pyconsul_agent.cli.commands.config_entries import KINDS
 from pyconsul_agent.cli.settings.paths import name_problem
-from pyconsul_agent.cli.settings.steps import json_file
+from pyconsul_agent.cli.settings.steps import encode_json_file
 from pyconsul_agent.patterns import pattern
 from pyconsul_agent.wire.go import documents
 
 MANIFEST = "pyconsul-manifest.json"
-FIELDS = ("Prefixes", "Exclude", "Kinds", "Policies", "Roles")
+MANIFEST_FIELDS = ("Prefixes", "Exclude", "Kinds", "Policies", "Roles")
 """The manifest's fields, in the order of the fields of `Scope`."""
 ALL = "*"
 _ACL_NAME = pattern(r"[A-Za-z0-9_/*-]+")
@@ -64,7 +64,7 @@ class Scope:
         return Scope(*(tuple(sorted({*mine, *theirs})) for mine, theirs in pairs))
 
 
-EVERYTHING = Scope(prefixes=("",), kinds=(ALL,), policies=(ALL,), roles=(ALL,))
+FULL_SCOPE = Scope(prefixes=("",), kinds=(ALL,), policies=(ALL,), roles=(ALL,))
 
 
 def _matches(name: str, patterns: Iterable[str]) -> bool:
@@ -107,13 +107,13 @@ def parse_manifest(text: str) -> Scope:
     if doubts or not isinstance(document, dict):
         raise ValueError(doubts[0] if doubts else "the file must contain an object")
     for field, names in document.items():
-        if field not in FIELDS:
-            raise ValueError(f'unknown key "{field}"; the keys are {", ".join(FIELDS)}')
+        if field not in MANIFEST_FIELDS:
+            raise ValueError(f'unknown key "{field}"; the keys are {", ".join(MANIFEST_FIELDS)}')
         if not isinstance(names, list) or not all(isinstance(name, str) for name in names):
             raise ValueError(f'"{field}" must be a list of strings')
-    return normalize_scope(Scope(*(tuple(document.get(field, ())) for field in FIELDS)))
+    return normalize_scope(Scope(*(tuple(document.get(field, ())) for field in MANIFEST_FIELDS)))
 
 
-def manifest_file(scope: Scope) -> bytes:
+def encode_manifest(scope: Scope) -> bytes:
     """Serialize a scope as a manifest."""
-    return json_file(dict(zip(FIELDS, astuple(scope), strict=True)))
+    return encode_json_file(dict(zip(MANIFEST_FIELDS, astuple(scope), strict=True)))

@@ -81,6 +81,6 @@ def format_names(names: Sequence[str]) -> str:
     return ", ".join(names[:NAMES_SHOWN]) + more
 
 
-def json_file(document: Any) -> bytes:
+def encode_json_file(document: Any) -> bytes:
     """Serialize a document as JSON in the form used for export and comparison."""
     return f"{json.dumps(document, indent=2, ensure_ascii=False)}\n".encode(errors="backslashreplace")

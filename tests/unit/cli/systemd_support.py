@@ -44,7 +44,7 @@ class System:
 
 
 def handed():
-    return list(install.HANDED.glob("*"))
+    return list(install.FIRST_START_DIR.glob("*"))
 
 
 def fake_system(tmp_path, monkeypatch):
@@ -56,8 +56,8 @@ def fake_system(tmp_path, monkeypatch):
             path = tmp_path / name / getattr(module, name).name
             path.parent.mkdir()
             monkeypatch.setattr(module, name, path)
-    monkeypatch.setattr(releases, "RELEASES", releases.HOME / "releases")
-    monkeypatch.setattr(releases, "OTHER_COMMANDS", (tmp_path / "pyconsul",))
+    monkeypatch.setattr(releases, "RELEASES_DIR", releases.INSTALL_DIR / "releases")
+    monkeypatch.setattr(releases, "OPTIONAL_COMMAND_LINKS", (tmp_path / "pyconsul",))
     monkeypatch.setattr(systemd, "SYSTEMD_RUN_DIR", tmp_path)
     monkeypatch.setattr(install, "run_program", made)
     monkeypatch.setattr(systemd, "run_program", made)
@@ -74,8 +74,8 @@ def fake_system(tmp_path, monkeypatch):
 def enroll(role):
     """Give the data directory the enrollment of a machine n1."""
     trust = Trust(datacenter="dc1", domain="consul", authorities=(Authority(),), gossip_keys=("00" * 32,))
-    install.DATA.mkdir(exist_ok=True)
-    (install.DATA / "enrollment.json").write_bytes(
+    install.DATA_DIR.mkdir(exist_ok=True)
+    (install.DATA_DIR / "enrollment.json").write_bytes(
         encode_identity(Identity(name="n1", grant=Grant(role=role, trust=trust)))[0]
     )
 

@@ -72,7 +72,7 @@ def test_removal_succeeds_when_own_token_is_rotated(run):
 
 
 def test_takeover_waits_for_clients_and_lists_lost_servers(run, monkeypatch):
-    monkeypatch.setattr(cluster_takeover, "SPREAD_S", 0)
+    monkeypatch.setattr(cluster_takeover, "PROPAGATION_WAIT_S", 0)
 
     def machines(*current):
         roles = {"c1": "client", "s1": "server", "s4": "server"}
@@ -85,7 +85,7 @@ def test_takeover_waits_for_clients_and_lists_lost_servers(run, monkeypatch):
 
 
 def test_takeover_reports_remaining_client_with_advice(run, monkeypatch):
-    monkeypatch.setattr(cluster_takeover, "SPREAD_S", 0)
+    monkeypatch.setattr(cluster_takeover, "PROPAGATION_WAIT_S", 0)
     listed = {"Machines": [{"Name": "c1", "Role": "client", "Alive": True, "Current": False}]}
     out = run("takeover", ["-wait=0s"], listed, listed)[1]
     assert "Clients that have not returned yet: c1\n" in out and "enroll it again" in out
@@ -305,7 +305,7 @@ def test_misplaced_token_is_not_echoed(line):
 
 
 def test_timeout_or_leader_loss_reports_unknown_outcome(run, monkeypatch):
-    monkeypatch.setattr(cluster, "SLOW_S", 0)
+    monkeypatch.setattr(cluster, "SLOW_NOTICE_AFTER_S", 0)
 
     def late_failure():
         time.sleep(0.5)

@@ -16,7 +16,7 @@ from cryptography import x509
 from pyconsul_agent.cli import children
 from pyconsul_agent.cli.commands.config_entries import parse_entry
 from pyconsul_agent.cli.commands.services import to_request_body
-from pyconsul_agent.cli.main import COMMANDS, TASKS, main
+from pyconsul_agent.cli.main import COMMANDS, HELP_SECTIONS, main
 from pyconsul_agent.env.real import real_env
 from pyconsul_agent.errors import add_path_to_errors, format_os_error
 from pyconsul_agent.structs.base import duration
@@ -237,7 +237,7 @@ def test_error_is_printed_before_and_after_short_usage(words, code, first, last,
     lines = err.rstrip("\n").split("\n")
     assert (ended, out) == (code, "")
     assert lines[0].startswith(first) and lines[-1].startswith(last), err
-    assert len(lines) < len({name.split()[0] for name in COMMANDS}) + 2 * len(TASKS) + 10
+    assert len(lines) < len({name.split()[0] for name in COMMANDS}) + 2 * len(HELP_SECTIONS) + 10
 
 
 FULL = "/dev/full"

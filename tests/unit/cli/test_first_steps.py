@@ -46,7 +46,7 @@ def test_address_list_is_rejected(addresses):
     "command", ["write -", "list -kind=mesh", "read -kind=mesh -name=m", "delete -kind=mesh -name=m"]
 )
 def test_config_commands_find_the_admin_token_of_a_server(command, tmp_path, monkeypatch):
-    monkeypatch.setattr("pyconsul_agent.cli.recovery_token.DEFAULT_FOLDERS", (str(tmp_path),))
+    monkeypatch.setattr("pyconsul_agent.cli.recovery_token.DEFAULT_DATA_DIRS", (str(tmp_path),))
     (tmp_path / "admin.token").write_text("admin\n")
     tokens = []
 

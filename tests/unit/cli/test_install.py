@@ -38,7 +38,9 @@ def refusal(*words, **more):
 
 def test_example_unit_matches_generated_unit():
     example = (ROOT / "examples/systemd/pyconsul.service").read_text()
-    text = systemd.Unit(("/usr/bin/pyconsul",), (f"-config-dir={install.CONFIG}", f"-data-dir={install.DATA}")).text()
+    text = systemd.Unit(
+        ("/usr/bin/pyconsul",), (f"-config-dir={install.CONFIG_DIR}", f"-data-dir={install.DATA_DIR}")
+    ).text()
     assert example[example.index("[Unit]") :] == text.removeprefix(systemd.GENERATED_MARKER)
 
 
@@ -66,7 +68,7 @@ def test_first_server_prints_join_commands(system):
         "Cluster east is running, with TLS, ACLs and gossip encryption. To add machines within 24 hours:",
         f"  a server:  echo PYC1-server-x | sudo pyconsul install {flags}",
         f"  a client:  echo PYC1-client-x | sudo pyconsul install {flags}",
-        f"Keep a copy of {install.DATA}/backup.key: you need it to restore backups.",
+        f"Keep a copy of {install.DATA_DIR}/backup.key: you need it to restore backups.",
     ]
     assert " -init\n" in system.starts[0][0]
     assert " -init" not in systemd.UNIT_FILE.read_text()
@@ -80,18 +82,18 @@ def test_join_token_is_passed_in_temporary_file(system, tmp_path, way):
     assert said == (0, "n1 is running as a client of dc1, a cluster of 1.\n", "")
     ((drop_in, files),) = system.starts
     assert files == {"join-token": (TOKEN, 0o640)}
-    assert f"-join-token-file={install.HANDED}/join-token" in drop_in
+    assert f"-join-token-file={install.FIRST_START_DIR}/join-token" in drop_in
     assert TOKEN not in drop_in
     assert "join-token" not in systemd.UNIT_FILE.read_text()
-    assert f"AssertPathExists={install.DATA}/enrollment.json" in systemd.UNIT_FILE.read_text()
-    assert not install.HANDED.exists() and not install.DROP_IN.exists()
+    assert f"AssertPathExists={install.DATA_DIR}/enrollment.json" in systemd.UNIT_FILE.read_text()
+    assert not install.FIRST_START_DIR.exists() and not install.DROP_IN.exists()
 
 
-@pytest.mark.parametrize("flag", install.FIRST_FILES)
+@pytest.mark.parametrize("flag", install.FIRST_START_FILE_FLAGS)
 def test_first_start_file_is_passed_as_copy(system, tmp_path, flag):
     (tmp_path / "mine").write_text("content")
     words = list(install._first_start_flags({flag: str(tmp_path / "mine")}, ""))
-    assert words == [f"-{flag}={install.HANDED}/{flag}.mine"]
+    assert words == [f"-{flag}={install.FIRST_START_DIR}/{flag}.mine"]
     assert [(path.read_text(), stat.S_IMODE(path.stat().st_mode)) for path in handed()] == [("content", 0o640)]
     assert list(install._permanent_flags({flag: "mine"})) == []
 
@@ -126,7 +128,7 @@ def test_rejected_token_shows_agent_error_and_cleans_up(system):
     system.after_start, system.log = "activating auto-restart", "[WARN] a warning\n==> cannot enroll: it has expired\n"
     assert refusal(*JOIN) == "Error: cannot enroll: it has expired\n"
     assert system.state == "inactive dead"
-    assert not any(path.exists() for path in (systemd.UNIT_FILE, install.DROP_IN, install.HANDED))
+    assert not any(path.exists() for path in (systemd.UNIT_FILE, install.DROP_IN, install.FIRST_START_DIR))
 
 
 def test_unready_agent_restores_previous_unit(system):
@@ -155,7 +157,7 @@ def test_broken_cluster_is_not_reported_as_running(system):
 )
 def test_bad_flags_change_nothing(system, words, cause):
     assert cause in refusal(*words)
-    assert not install.CONFIG.exists()
+    assert not install.CONFIG_DIR.exists()
 
 
 def test_missing_systemd_is_reported(system, monkeypatch, tmp_path):
@@ -171,14 +173,19 @@ def test_executable_unusable_by_service_is_rejected(system, monkeypatch):
 def test_strict_umask_keeps_files_readable_by_service(system, monkeypatch):
     earlier_umask = os.umask(0o077)
     try:
-        (releases.HOME / "bin").mkdir(parents=True)
-        (releases.HOME / "bin" / "pyconsul").touch(0o777)
-        (releases.HOME / "module.py").touch()
-        monkeypatch.setattr(install, "_program", lambda: releases.release_program(releases.HOME))
+        (releases.INSTALL_DIR / "bin").mkdir(parents=True)
+        (releases.INSTALL_DIR / "bin" / "pyconsul").touch(0o777)
+        (releases.INSTALL_DIR / "module.py").touch()
+        monkeypatch.setattr(install, "_program", lambda: releases.release_program(releases.INSTALL_DIR))
         assert run(*JOIN)[0] == 0
     finally:
         os.umask(earlier_umask)
-    paths = (releases.HOME, releases.HOME / "bin/pyconsul", releases.HOME / "module.py", install.CONFIG)
+    paths = (
+        releases.INSTALL_DIR,
+        releases.INSTALL_DIR / "bin/pyconsul",
+        releases.INSTALL_DIR / "module.py",
+        install.CONFIG_DIR,
+    )
     assert [stat.S_IMODE(path.stat().st_mode) for path in paths] == [0o755, 0o755, 0o644, 0o750]
 
 
@@ -200,7 +207,7 @@ def test_server_token_restarts_client_for_promotion(system, way):
 def test_enrolled_client_gets_token_only_after_retirement(system):
     enroll("client")
     assert "The join token is ignored" in run(*JOIN)[2]
-    (install.DATA / "enrollment.next-key").touch()
+    (install.DATA_DIR / "enrollment.next-key").touch()
     assert run(*JOIN)[2] == ""
     assert [files for _, files in system.starts] == [{}, {"join-token": (TOKEN, 0o640)}]
 
@@ -217,7 +224,7 @@ def test_second_signal_does_not_interrupt_rollback(system, monkeypatch):
     with suppress(KeyboardInterrupt):
         run(*JOIN)
     assert (len(system.starts), system.state) == (1, "inactive dead")
-    assert not systemd.UNIT_FILE.exists() and not install.HANDED.exists()
+    assert not systemd.UNIT_FILE.exists() and not install.FIRST_START_DIR.exists()
 
 
 def test_repeated_init_creates_no_join_token(system):
@@ -229,10 +236,10 @@ def test_repeated_init_creates_no_join_token(system):
 
 def test_container_registration_gets_socket_group_and_token(system, tmp_path, monkeypatch):
     socket, flags = tmp_path / "docker.sock", (*JOIN, "-register-containers=published")
-    monkeypatch.setattr(install_containers, "SOCKET", socket)
+    monkeypatch.setattr(install_containers, "DOCKER_SOCKET", socket)
     assert "config_file_service_registration" in refusal(*flags)
-    install.CONFIG.mkdir()
-    (install.CONFIG / "token.hcl").write_text('acl { tokens { config_file_service_registration = "secret" } }')
+    install.CONFIG_DIR.mkdir()
+    (install.CONFIG_DIR / "token.hcl").write_text('acl { tokens { config_file_service_registration = "secret" } }')
     assert "start Docker" in refusal(*flags)
     socket.touch(0o600)
     assert "only root may use" in refusal(*flags)
@@ -255,8 +262,8 @@ def test_foreign_unit_is_not_replaced_or_removed(system, tmp_path):
 
 def test_uninstall_keeps_data_and_is_idempotent(system):
     run()
-    install.DATA.mkdir()
+    install.DATA_DIR.mkdir()
     assert run("-remove", "-dry-run", own=())[0] == 0
     assert systemd.UNIT_FILE.exists()
     assert [run("-remove", own=())[1].split()[0] for _ in range(2)] == ["Removed", "Nothing"]
-    assert (system.state, systemd.UNIT_FILE.exists(), install.DATA.exists()) == ("inactive dead", False, True)
+    assert (system.state, systemd.UNIT_FILE.exists(), install.DATA_DIR.exists()) == ("inactive dead", False, True)

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from pyconsul_agent.cli.process_group import GUARD
+from pyconsul_agent.cli.process_group import GUARD_SCRIPT
 from pyconsul_agent.env import boot_clock
 from tests.unit.cli.versioned_support import consul as command_line
 
@@ -64,7 +64,7 @@ def test_process_group_dies_when_child_kills_command_immediately(consul):
 def test_guard_kills_process_group_at_deadline():
     with (
         subprocess.Popen(["sleep", "600"], process_group=0) as program,
-        subprocess.Popen([sys.executable, "-I", "-S", GUARD], stdin=subprocess.PIPE, bufsize=0) as guard,
+        subprocess.Popen([sys.executable, "-I", "-S", GUARD_SCRIPT], stdin=subprocess.PIPE, bufsize=0) as guard,
     ):
         guard.stdin.write(f"{program.pid}\n{boot_clock.now()}\n".encode())
         assert program.wait(PATIENCE_S) == -signal.SIGKILL

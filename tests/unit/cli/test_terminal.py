@@ -6,7 +6,7 @@ import json
 import pytest
 
 from pyconsul_agent.cli.main import main
-from pyconsul_agent.cli.terminal import STEP_BYTES, Progress, ProgressReader
+from pyconsul_agent.cli.terminal import PROGRESS_STEP_BYTES, Progress, ProgressReader
 from tests.unit.cli.golden_support import CLOSED, server
 
 
@@ -59,7 +59,7 @@ def test_export_hides_progress_when_it_would_mix_with_output(out, err):
 
 def test_file_import_and_export_show_progress(tmp_path):
     pairs = [{"Key": f"k{n}", "Flags": 0, "Value": "eA=="} for n in range(4)]
-    big = [{"Key": "k", "Flags": 0, "Value": "eA==" * STEP_BYTES}]
+    big = [{"Key": "k", "Flags": 0, "Value": "eA==" * PROGRESS_STEP_BYTES}]
     with server(lambda *_: (200, big)) as address:
         _, out, err = shown("kv export", address, err=Terminal())
     assert json.loads(out)

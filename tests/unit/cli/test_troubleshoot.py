@@ -165,7 +165,7 @@ def test_recovery_token_is_used_explicitly_or_as_fallback(tmp_path, monkeypatch,
     (tmp_path / "data").mkdir()
     (tmp_path / "data" / "recovery.token").write_text("local\n")
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(recovery_token, "DEFAULT_FOLDERS", ("missing", "data"))
+    monkeypatch.setattr(recovery_token, "DEFAULT_DATA_DIRS", ("missing", "data"))
     flags = {"data-dir": "", "token": "", "token-file": "", **values}
     problems = []
     apis = recovery_token.candidate_clients(
@@ -236,7 +236,7 @@ def test_untrusted_certificate_is_not_reported_as_stopped_agent(tmp_path):
 
 
 def test_hung_agent_times_out(monkeypatch):
-    monkeypatch.setattr(troubleshoot, "ANSWER_S", 0.05)
+    monkeypatch.setattr(troubleshoot, "RESPONSE_TIMEOUT_S", 0.05)
     with socket.create_server(("127.0.0.1", 0)) as paused:
         code, _, err, _ = ask(["troubleshoot", f"-http-addr=127.0.0.1:{paused.getsockname()[1]}"])
     assert (code, '/v1/agent/self": no response in 0.05 s' in err) == (1, True)
@@ -252,16 +252,16 @@ def test_unreadable_catalog_is_not_reported_as_empty():
 
 
 def test_http_429_is_reported_immediately(monkeypatch):
-    monkeypatch.setattr(troubleshoot, "LIMITED_S", 0.5)
+    monkeypatch.setattr(troubleshoot, "RATE_LIMIT_RETRY_S", 0.5)
     refusal = 429, b"Your IP is issuing too many concurrent connections, please rate limit your calls\n"
     began = time.monotonic()
     code, _, err, _ = ask(["troubleshoot"], lambda *_: refusal)
-    assert time.monotonic() - began < troubleshoot.ANSWER_S / 2
+    assert time.monotonic() - began < troubleshoot.RESPONSE_TIMEOUT_S / 2
     assert (code, "limits.http_max_conns_per_client" in err, "token" in err) == (1, True, False)
 
 
 def test_rate_limit_is_not_reported_as_missing_leader(monkeypatch):
-    monkeypatch.setattr(troubleshoot, "LIMITED_S", 0.5)
+    monkeypatch.setattr(troubleshoot, "RATE_LIMIT_RETRY_S", 0.5)
     finding, unlimited = with_finding("warning")
 
     def answer(method, target, body, headers):

@@ -47,13 +47,13 @@ def system(tmp_path, monkeypatch):
     monkeypatch.setattr(releases, "_run", fake_pip)
     monkeypatch.setattr(releases, "release_of", lambda *_: (0, 3, 0))
     monkeypatch.setattr("os.sync", lambda: None)
-    monkeypatch.setattr(install, "_program", lambda: releases.release_program(releases.HOME))
+    monkeypatch.setattr(install, "_program", lambda: releases.release_program(releases.INSTALL_DIR))
     monkeypatch.chdir(tmp_path)
     for version in "234":
         Path(version).touch()
-    make_environment(releases.HOME)
-    add_package(releases.HOME, "pyconsul_agent", "1")
-    releases.OTHER_COMMANDS[0].symlink_to(releases.HOME / "bin/pyconsul")
+    make_environment(releases.INSTALL_DIR)
+    add_package(releases.INSTALL_DIR, "pyconsul_agent", "1")
+    releases.OPTIONAL_COMMAND_LINKS[0].symlink_to(releases.INSTALL_DIR / "bin/pyconsul")
     assert command("install", "-bind=10.0.0.9", "-node-meta=a:b c")[0] == 0
     return made
 
@@ -61,19 +61,19 @@ def system(tmp_path, monkeypatch):
 def active():
     """Return the version that the unit runs, to which all commands must lead too."""
     program = systemd.installed_unit().program
-    assert releases.OTHER_COMMANDS[0].resolve() == Path(program[0])
+    assert releases.OPTIONAL_COMMAND_LINKS[0].resolve() == Path(program[0])
     return releases.version_of(program).split()[1]
 
 
 def kept():
-    return sorted(path.name for path in releases.RELEASES.iterdir() if path.is_dir())
+    return sorted(path.name for path in releases.RELEASES_DIR.iterdir() if path.is_dir())
 
 
 def test_upgrade_keeps_flags_and_restarts_without_leave(system):
     flags = systemd.installed_unit().flags
     assert command("upgrade", "2")[0] == 0
     assert (active(), systemd.installed_unit().flags, system.signals) == ("2", flags, [signal.SIGUSR2])
-    assert releases.COMMAND.resolve() == releases.RELEASES / "1/bin/pyconsul"
+    assert releases.COMMAND_PATH.resolve() == releases.RELEASES_DIR / "1/bin/pyconsul"
 
 
 def test_upgrade_and_rollback_are_idempotent(system):
@@ -93,11 +93,11 @@ def test_only_the_active_and_the_previous_release_are_kept(system):
 
 
 def test_packages_that_the_operator_added_move_to_the_new_release(system):
-    add_package(releases.HOME, "redis", "5")
-    add_package(releases.HOME, "botocore", "1.40", is_requested=False)
-    add_package(releases.HOME, "obsolete", "1", is_requested=False)
+    add_package(releases.INSTALL_DIR, "redis", "5")
+    add_package(releases.INSTALL_DIR, "botocore", "1.40", is_requested=False)
+    add_package(releases.INSTALL_DIR, "obsolete", "1", is_requested=False)
     command("upgrade", "2")
-    names = sorted(path.name.split("-")[0] for path in releases.RELEASES.glob("1/lib/*/*/*"))
+    names = sorted(path.name.split("-")[0] for path in releases.RELEASES_DIR.glob("1/lib/*/*/*"))
     assert names == ["botocore", "pyconsul_agent", "redis"]
 
 
@@ -107,14 +107,14 @@ def test_failed_release_is_reverted_and_rollback_target_kept(system):
     code, _, err = command("upgrade", "3")
     assert (code, active(), kept(), len(system.starts)) == (1, "2", ["1"], 4)
     assert "it is broken\nThe service stays on pyconsul 2" in err
-    assert releases.previous_program() == releases.release_program(releases.HOME)
+    assert releases.previous_program() == releases.release_program(releases.INSTALL_DIR)
 
 
 @pytest.mark.parametrize("cause", ["invalid config key", "overrides ExecStart", "does not exist", "another upgrade"])
 def test_rejected_upgrade_restarts_nothing(system, cause):
     before = systemd.installed_text()
     if cause == "invalid config key":
-        (install.CONFIG / "wrong.hcl").write_text("no_such_key = 1")
+        (install.CONFIG_DIR / "wrong.hcl").write_text("no_such_key = 1")
     elif cause == "overrides ExecStart":
         system.overriding_program = "/other"
     if cause == "another upgrade":
@@ -160,7 +160,7 @@ def test_lossy_rollback_to_0_3_0_requires_force(system, name, content, harm):
     command("upgrade", "2")
     enroll("server")
     system.state = "inactive dead"
-    (install.DATA / name).write_text(json.dumps(content))
+    (install.DATA_DIR / name).write_text(json.dumps(content))
     code, _, err = command("upgrade", "-rollback")
     assert (code, active()) == (1, "2") and harm in err
     assert (command("upgrade", "-rollback", "-force")[0], active()) == (0, "1")

@@ -9,36 +9,36 @@ from pyconsul_agent.api.acl import ACL
 from pyconsul_agent.cli.command import Context
 from pyconsul_agent.cli.commands.acl.output import Layout, format_labeled, json_text, metadata, pick_fields
 from pyconsul_agent.cli.commands.acl.shared import (
-    DESCRIPTION,
-    NO_MERGE,
-    OUTPUT,
+    DESCRIPTION_FLAG,
+    NO_MERGE_FLAG,
+    OUTPUT_FLAGS,
     Row,
     command,
     delete,
     fields_from_flags,
     read_input,
-    read_of,
+    read_request,
     request_json,
     required_flag,
-    write_of,
+    write_request,
 )
 from pyconsul_agent.cli.failures import Failure, fail_on_error
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import call
 from pyconsul_agent.wire.go.gotypes import format_duration, parse_duration, quote
 
-FIELDS = {
+FLAG_BY_FIELD = {
     "Name": "name",
     "DisplayName": "display-name",
     "Description": "description",
     "TokenLocality": "token-locality",
 }
-KUBERNETES = {
+KUBERNETES_FLAG_BY_FIELD = {
     "Host": "kubernetes-host",
     "CACert": "kubernetes-ca-cert",
     "ServiceAccountJWT": "kubernetes-service-account-jwt",
 }
-WHICH = "Must specify the -name parameter"
+MISSING_NAME_ERROR = "Must specify the -name parameter"
 
 
 def _format_details(method: Row, meta: bool) -> str:
@@ -52,18 +52,18 @@ def _format_list_entry(method: Row, meta: bool) -> str:
     return f"{method['Name']}:\n{format_labeled(pairs, indent='   ')}"
 
 
-ONE = Layout(
+DETAIL_LAYOUT = Layout(
     "MaxTokenTTL? Name Type DisplayName? Description? TokenLocality? Config CreateIndex ModifyIndex", _format_details
 )
-LISTED = Layout(ONE.fields.replace("Config", ""), _format_list_entry)
+LIST_LAYOUT = Layout(DETAIL_LAYOUT.fields.replace("Config", ""), _format_list_entry)
 
 
 def _apply_flags(context: Context, method: Row) -> Row:
     """Return the auth method with the flags applied."""
-    method = method | fields_from_flags(context, FIELDS)
+    method = method | fields_from_flags(context, FLAG_BY_FIELD)
     if ttl := parse_duration(context.text("max-token-ttl") or "0"):
         method["MaxTokenTTL"] = format_duration(ttl)
-    kubernetes = fields_from_flags(context, KUBERNETES)
+    kubernetes = fields_from_flags(context, KUBERNETES_FLAG_BY_FIELD)
     if context.text("config"):
         if kubernetes:
             raise Failure("Cannot use command line arguments with '-config' flags")
@@ -72,7 +72,7 @@ def _apply_flags(context: Context, method: Row) -> Row:
         if "CACert" in kubernetes:
             kubernetes["CACert"] = read_input(context, kubernetes["CACert"], "Invalid '-kubernetes-ca-cert' value: ")
         method["Config"] = (method.get("Config") or {}) | kubernetes
-        if missing := [flag for field, flag in KUBERNETES.items() if not method["Config"].get(field)]:
+        if missing := [flag for field, flag in KUBERNETES_FLAG_BY_FIELD.items() if not method["Config"].get(field)]:
             raise Failure(f"Missing required '-{missing[0]}' flag")
     return method
 
@@ -87,41 +87,45 @@ def _config(context: Context) -> Row:
 
 def _create(context: Context, arguments: Sequence[str]) -> None:
     method = _apply_flags(context, {"Type": required_flag(context, "type"), "Name": required_flag(context, "name")})
-    ONE.show(context, request_json(context, "Failed to create new auth method", write_of("auth-method", None, method)))
+    DETAIL_LAYOUT.show(
+        context, request_json(context, "Failed to create new auth method", write_request("auth-method", None, method))
+    )
 
 
 def _read_stored(context: Context, name: str, failed: str) -> Row:
     absent = f"Auth method not found with name {quote(name)}"
-    return dict(request_json(context, failed, read_of("auth-method", name), absent=absent))
+    return dict(request_json(context, failed, read_request("auth-method", name), absent=absent))
 
 
 def _read(context: Context, arguments: Sequence[str]) -> None:
-    name = required_flag(context, "name", WHICH)
-    ONE.show(context, _read_stored(context, name, f"Error reading auth method {quote(name)}"))
+    name = required_flag(context, "name", MISSING_NAME_ERROR)
+    DETAIL_LAYOUT.show(context, _read_stored(context, name, f"Error reading auth method {quote(name)}"))
 
 
 def _list(context: Context, arguments: Sequence[str]) -> None:
-    LISTED.show_all(context, request_json(context, "Failed to retrieve the auth method list", call(ACL.auth_methods)))
+    LIST_LAYOUT.show_all(
+        context, request_json(context, "Failed to retrieve the auth method list", call(ACL.auth_methods))
+    )
 
 
 def _update(context: Context, arguments: Sequence[str]) -> None:
     name = required_flag(context, "name", "Cannot update an auth method without specifying the -name parameter")
     stored = _read_stored(context, name, "Error when retrieving current auth method")
     method = _apply_flags(context, {"Type": stored["Type"]} if context.on("no-merge") else stored)
-    ONE.show(
+    DETAIL_LAYOUT.show(
         context,
-        request_json(context, f"Error updating auth method {quote(name)}", write_of("auth-method", name, method)),
+        request_json(context, f"Error updating auth method {quote(name)}", write_request("auth-method", name, method)),
     )
 
 
 def _delete(context: Context, arguments: Sequence[str]) -> None:
-    delete(context, "auth method", required_flag(context, "name", WHICH))
+    delete(context, "auth method", required_flag(context, "name", MISSING_NAME_ERROR))
 
 
 _NAME_FLAG = Flag("name", "string", "Name of the auth method.")
 _CONTENT_FLAGS = (
     _NAME_FLAG,
-    DESCRIPTION,
+    DESCRIPTION_FLAG,
     Flag("config", "string", "Configuration of the auth method in JSON: the text, @FILE, or - for standard input."),
     Flag("display-name", "string", "Name to show in user interfaces."),
     Flag("kubernetes-ca-cert", "string", "Certificate authority of the Kubernetes API: PEM, or @FILE."),
@@ -139,19 +143,19 @@ CREATE = command(
     "Creates an auth method, which verifies the credentials of a login. "
     "Binding rules determine the permissions that a login receives.",
     _create,
-    *OUTPUT,
+    *OUTPUT_FLAGS,
     *_CONTENT_FLAGS,
     Flag("type", "string", "Type of the auth method: jwt or kubernetes."),
 )
-READ = command("acl auth-method read -name NAME [options]", "Shows an auth method.", _read, *OUTPUT, _NAME_FLAG)
-LIST = command("acl auth-method list [options]", "Lists all auth methods.", _list, *OUTPUT)
+READ = command("acl auth-method read -name NAME [options]", "Shows an auth method.", _read, *OUTPUT_FLAGS, _NAME_FLAG)
+LIST = command("acl auth-method list [options]", "Lists all auth methods.", _list, *OUTPUT_FLAGS)
 UPDATE = command(
     "acl auth-method update -name NAME [options]",
     "Updates an auth method.",
     _update,
-    *OUTPUT,
+    *OUTPUT_FLAGS,
     *_CONTENT_FLAGS,
-    NO_MERGE,
+    NO_MERGE_FLAG,
 )
 DELETE = command(
     "acl auth-method delete -name NAME [options]",

@@ -10,23 +10,23 @@ from pyconsul_agent.cli.commands.acl import grants
 from pyconsul_agent.cli.commands.acl.output import Layout, format_labeled, metadata, pick_fields
 from pyconsul_agent.cli.commands.acl.shared import (
     BINDING_RULE,
-    DESCRIPTION,
-    NO_MERGE,
-    OUTPUT,
+    DESCRIPTION_FLAG,
+    NO_MERGE_FLAG,
+    OUTPUT_FLAGS,
     Row,
     command,
     delete,
     fields_from_flags,
-    read_of,
+    read_request,
     request_json,
     required_flag,
-    write_of,
+    write_request,
 )
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import call
 from pyconsul_agent.wire.go.gotypes import quote
 
-FIELDS = {"Description": "description", "BindType": "bind-type", "BindName": "bind-name"}
+FLAG_BY_FIELD = {"Description": "description", "BindType": "bind-type", "BindName": "bind-name"}
 
 
 def _detail_fields(rule: Row, meta: bool) -> list[tuple[str, object]]:
@@ -35,18 +35,19 @@ def _detail_fields(rule: Row, meta: bool) -> list[tuple[str, object]]:
     return [*pairs, ("BindVars", variables or None), *pick_fields(rule, "Selector"), *metadata(rule, meta)]
 
 
-ONE = Layout(
+DETAIL_LAYOUT = Layout(
     "ID Description AuthMethod Selector BindType BindName BindVars? CreateIndex ModifyIndex",
     lambda rule, meta: format_labeled(pick_fields(rule, "ID") + _detail_fields(rule, meta)),
 )
-LISTED = Layout(
-    ONE.fields, lambda rule, meta: f"{rule['ID']}:\n{format_labeled(_detail_fields(rule, meta), indent='   ')}"
+LIST_LAYOUT = Layout(
+    DETAIL_LAYOUT.fields,
+    lambda rule, meta: f"{rule['ID']}:\n{format_labeled(_detail_fields(rule, meta), indent='   ')}",
 )
 
 
 def _apply_flags(context: Context, rule: Row) -> Row:
     """Return the binding rule with the flags applied."""
-    rule = rule | fields_from_flags(context, FIELDS)
+    rule = rule | fields_from_flags(context, FLAG_BY_FIELD)
     if "selector" in context.given:
         rule["Selector"] = context.text("selector")
     if context.flag_pairs("bind-vars"):
@@ -61,7 +62,9 @@ def _new_rule(context: Context, method: str) -> Row:
 
 def _create(context: Context, arguments: Sequence[str]) -> None:
     rule = _new_rule(context, required_flag(context, "method"))
-    ONE.show(context, request_json(context, "Failed to create new binding rule", write_of("binding-rule", None, rule)))
+    DETAIL_LAYOUT.show(
+        context, request_json(context, "Failed to create new binding rule", write_request("binding-rule", None, rule))
+    )
 
 
 def _resolve_rule_id(context: Context, missing: str) -> str:
@@ -70,17 +73,17 @@ def _resolve_rule_id(context: Context, missing: str) -> str:
 
 def _read_stored(context: Context, rule_id: str, failed: str) -> Row:
     absent = f"Binding rule not found with ID {quote(rule_id)}"
-    return dict(request_json(context, failed, read_of("binding-rule", rule_id), absent=absent))
+    return dict(request_json(context, failed, read_request("binding-rule", rule_id), absent=absent))
 
 
 def _read(context: Context, arguments: Sequence[str]) -> None:
     rule_id = _resolve_rule_id(context, "Must specify the -id parameter.")
-    ONE.show(context, _read_stored(context, rule_id, f"Error reading binding rule {quote(rule_id)}"))
+    DETAIL_LAYOUT.show(context, _read_stored(context, rule_id, f"Error reading binding rule {quote(rule_id)}"))
 
 
 def _list(context: Context, arguments: Sequence[str]) -> None:
     listing = call(ACL.binding_rules, context.text("method"))
-    LISTED.show_all(context, request_json(context, "Failed to retrieve the binding rule list", listing))
+    LIST_LAYOUT.show_all(context, request_json(context, "Failed to retrieve the binding rule list", listing))
 
 
 def _update(context: Context, arguments: Sequence[str]) -> None:
@@ -88,7 +91,7 @@ def _update(context: Context, arguments: Sequence[str]) -> None:
     stored = _read_stored(context, rule_id, "Error when retrieving current binding rule")
     rule = _new_rule(context, stored["AuthMethod"]) if context.on("no-merge") else _apply_flags(context, stored)
     failed = f"Error updating binding rule {quote(rule_id)}"
-    ONE.show(context, request_json(context, failed, write_of("binding-rule", rule_id, rule)))
+    DETAIL_LAYOUT.show(context, request_json(context, failed, write_request("binding-rule", rule_id, rule)))
 
 
 def _delete(context: Context, arguments: Sequence[str]) -> None:
@@ -98,7 +101,7 @@ def _delete(context: Context, arguments: Sequence[str]) -> None:
 _ID_FLAG = BINDING_RULE.id_flag()
 _METHOD_FLAG = Flag("method", "string", "Name of the auth method.")
 _CONTENT_FLAGS = (
-    DESCRIPTION,
+    DESCRIPTION_FLAG,
     Flag(
         "bind-name",
         "string",
@@ -112,25 +115,25 @@ CREATE = command(
     "acl binding-rule create [options]",
     "Creates a binding rule, which grants permissions to matching logins through an auth method.",
     _create,
-    *OUTPUT,
+    *OUTPUT_FLAGS,
     _METHOD_FLAG,
     *_CONTENT_FLAGS,
 )
-READ = command("acl binding-rule read -id ID [options]", "Shows a binding rule.", _read, *OUTPUT, _ID_FLAG)
+READ = command("acl binding-rule read -id ID [options]", "Shows a binding rule.", _read, *OUTPUT_FLAGS, _ID_FLAG)
 LIST = command(
     "acl binding-rule list [options]",
     "Lists all binding rules, or only those of the auth method specified by -method.",
     _list,
-    *OUTPUT,
+    *OUTPUT_FLAGS,
     _METHOD_FLAG,
 )
 UPDATE = command(
     "acl binding-rule update -id ID [options]",
     "Updates a binding rule. Always specify -bind-type: as in Consul, omitting it resets the type to service.",
     _update,
-    *OUTPUT,
+    *OUTPUT_FLAGS,
     _ID_FLAG,
     *_CONTENT_FLAGS,
-    NO_MERGE,
+    NO_MERGE_FLAG,
 )
 DELETE = command("acl binding-rule delete -id ID [options]", "Deletes a binding rule.", _delete, _ID_FLAG)

@@ -28,11 +28,11 @@ ROLE_FLAGS = (
     Flag("role-id", "strings", f"ID of a role, or a unique prefix of it.{_REPEATABLE_HELP}"),
     Flag("role-name", "strings", f"Name of a role.{_REPEATABLE_HELP}"),
 )
-VAR = Flag("var", "strings", "A variable of the templated policy, as in name:web.")
+VAR_FLAG = Flag("var", "strings", "A variable of the templated policy, as in name:web.")
 TEMPLATE_FLAGS = (
     Flag("templated-policy", "string", "Name of a templated policy, such as builtin/service."),
     Flag("templated-policy-file", "string", "File of templated policies with their variables, in HCL or JSON."),
-    VAR,
+    VAR_FLAG,
 )
 TEMPLATE_UPDATE_FLAGS = (
     Flag("append-templated-policy", "string", "Add this templated policy."),
@@ -46,7 +46,7 @@ TEMPLATE_UPDATE_FLAGS = (
         "Replace the templated policies with those in this file.",
         store="templated-policy-file",
     ),
-    VAR,
+    VAR_FLAG,
 )
 
 
@@ -64,7 +64,9 @@ def from_flags(context: Context, prefix: str = "") -> Grants:
     grants = {
         "ServiceIdentities": [_parse_service_identity(text) for text in several("service-identity")],
         "NodeIdentities": [_parse_node_identity(text) for text in several("node-identity")],
-        "TemplatedPolicies": templates(context, f"{prefix}templated-policy", f"{prefix}templated-policy-file"),
+        "TemplatedPolicies": templates_from_flags(
+            context, f"{prefix}templated-policy", f"{prefix}templated-policy-file"
+        ),
         "Policies": links(POLICY),
         "Roles": links(ROLE),
     }
@@ -85,7 +87,7 @@ def _parse_node_identity(text: str) -> Row:
     return {"NodeName": name, "Datacenter": datacenter}
 
 
-def templates(context: Context, name_flag: str, file_flag: str) -> list[Row]:
+def templates_from_flags(context: Context, name_flag: str, file_flag: str) -> list[Row]:
     """Return the templated policies specified on the command line.
 
     `name_flag` selects one by name, with the variables from -var. `file_flag` names a file that defines more.

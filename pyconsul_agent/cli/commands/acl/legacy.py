@@ -13,7 +13,7 @@ from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import call
 from pyconsul_agent.errors import DecodeError
 
-TOKEN_SECRET = Flag("token-secret", "bool", "Identify the legacy token by its SecretID.")
+TOKEN_SECRET_FLAG = Flag("token-secret", "bool", "Identify the legacy token by its SecretID.")
 
 
 def rules_of_token(context: Context, name: str, failed: str) -> str:
@@ -52,7 +52,7 @@ TRANSLATE = command(
     "Prints legacy rules in the current policy syntax. TRANSLATE is the text, @FILE, or - for standard input. With "
     "one of the flags below, it identifies a legacy token.",
     _translate,
-    TOKEN_SECRET,
+    TOKEN_SECRET_FLAG,
     Flag("token-accessor", "bool", "Identify the legacy token by its AccessorID."),
     shared_flags=(CONNECTION, SERVERS),
 )

@@ -7,22 +7,22 @@ from collections.abc import Sequence
 from pyconsul_agent.acl.review import lint_policy
 from pyconsul_agent.api.acl import ACL
 from pyconsul_agent.cli.command import Context
-from pyconsul_agent.cli.commands.acl.legacy import TOKEN_SECRET, rules_of_token, translate_legacy_rules
+from pyconsul_agent.cli.commands.acl.legacy import TOKEN_SECRET_FLAG, rules_of_token, translate_legacy_rules
 from pyconsul_agent.cli.commands.acl.output import Layout, format_labeled, metadata, pick_fields
 from pyconsul_agent.cli.commands.acl.shared import (
-    DESCRIPTION,
-    NO_MERGE,
-    OUTPUT,
+    DESCRIPTION_FLAG,
+    NO_MERGE_FLAG,
+    OUTPUT_FLAGS,
     POLICY,
     Row,
     command,
     delete,
     fields_from_flags,
     read_nonempty_input,
-    read_of,
+    read_request,
     request_json,
     required_flag,
-    write_of,
+    write_request,
 )
 from pyconsul_agent.cli.failures import Failure
 from pyconsul_agent.cli.flags import Flag
@@ -30,8 +30,8 @@ from pyconsul_agent.cli.http_api import call
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.wire.go.gotypes import quote
 
-FIELDS = {"Name": "name", "Description": "description", "Datacenters": "valid-datacenter"}
-WHICH = "Must specify either the -id or -name parameters"
+FLAG_BY_FIELD = {"Name": "name", "Description": "description", "Datacenters": "valid-datacenter"}
+MISSING_SELECTOR_ERROR = "Must specify either the -id or -name parameters"
 
 
 def _detail_fields(policy: Row, meta: bool) -> list[tuple[str, object]]:
@@ -51,13 +51,13 @@ def _format_list_entry(policy: Row, meta: bool) -> str:
     )
 
 
-ONE = Layout("ID Name Description Rules Datacenters Hash CreateIndex ModifyIndex", _format_details)
-LISTED = Layout("ID Name Description Datacenters Hash CreateIndex ModifyIndex", _format_list_entry)
+DETAIL_LAYOUT = Layout("ID Name Description Rules Datacenters Hash CreateIndex ModifyIndex", _format_details)
+LIST_LAYOUT = Layout("ID Name Description Datacenters Hash CreateIndex ModifyIndex", _format_list_entry)
 
 
 def _show(context: Context, policy: Row) -> None:
     """Print a stored policy, and warn on stderr about rules that may not do what was intended."""
-    ONE.show(context, policy)
+    DETAIL_LAYOUT.show(context, policy)
     try:
         warnings = lint_policy(policy["Rules"], stored=True)
     except RPCError as error:  # the servers run another implementation, which accepted the rules
@@ -73,42 +73,42 @@ def _create(context: Context, arguments: Sequence[str]) -> None:
     rules = read_nonempty_input(context, context.text("from-token") or context.text("rules"), failed)
     if context.text("from-token"):
         rules = translate_legacy_rules(rules_of_token(context, rules, failed), failed)
-    policy = fields_from_flags(context, FIELDS) | {"Rules": rules}
-    _show(context, request_json(context, "Failed to create new policy", write_of("policy", None, policy)))
+    policy = fields_from_flags(context, FLAG_BY_FIELD) | {"Rules": rules}
+    _show(context, request_json(context, "Failed to create new policy", write_request("policy", None, policy)))
 
 
 def _read_stored(context: Context, policy_id: str) -> Row:
-    return dict(request_json(context, f"Error reading policy {quote(policy_id)}", read_of("policy", policy_id)))
+    return dict(request_json(context, f"Error reading policy {quote(policy_id)}", read_request("policy", policy_id)))
 
 
 def _read(context: Context, arguments: Sequence[str]) -> None:
-    _show(context, _read_stored(context, POLICY.chosen_id(context, WHICH)))
+    _show(context, _read_stored(context, POLICY.chosen_id(context, MISSING_SELECTOR_ERROR)))
 
 
 def _list(context: Context, arguments: Sequence[str]) -> None:
-    LISTED.show_all(context, request_json(context, "Failed to retrieve the policy list", call(ACL.policies)))
+    LIST_LAYOUT.show_all(context, request_json(context, "Failed to retrieve the policy list", call(ACL.policies)))
 
 
 def _update(context: Context, arguments: Sequence[str]) -> None:
-    policy_id = POLICY.chosen_id(context, WHICH)
+    policy_id = POLICY.chosen_id(context, MISSING_SELECTOR_ERROR)
     policy = {} if context.on("no-merge") else _read_stored(context, policy_id)
-    policy |= {field: context.given[flag] for field, flag in FIELDS.items() if flag in context.given}
+    policy |= {field: context.given[flag] for field, flag in FLAG_BY_FIELD.items() if flag in context.given}
     if "rules" in context.given:
         policy["Rules"] = read_nonempty_input(context, context.text("rules"), "Error loading data source: ")
     _show(
         context,
-        request_json(context, f"Error updating policy {quote(policy_id)}", write_of("policy", policy_id, policy)),
+        request_json(context, f"Error updating policy {quote(policy_id)}", write_request("policy", policy_id, policy)),
     )
 
 
 def _delete(context: Context, arguments: Sequence[str]) -> None:
-    delete(context, "policy", POLICY.chosen_id(context, WHICH))
+    delete(context, "policy", POLICY.chosen_id(context, MISSING_SELECTOR_ERROR))
 
 
 _NAME_FLAG = Flag("name", "string", "Name of the policy.")
 _SELECTOR_FLAGS = (POLICY.id_flag(), _NAME_FLAG)
 _CONTENT_FLAGS = (
-    DESCRIPTION,
+    DESCRIPTION_FLAG,
     Flag("rules", "string", "Rules in HCL or JSON: the text, @FILE, or - for standard input."),
     Flag(
         "valid-datacenter",
@@ -120,24 +120,24 @@ CREATE = command(
     "acl policy create -name NAME [options]",
     "Creates a policy.",
     _create,
-    *OUTPUT,
+    *OUTPUT_FLAGS,
     _NAME_FLAG,
     *_CONTENT_FLAGS,
-    TOKEN_SECRET,
+    TOKEN_SECRET_FLAG,
     Flag("from-token", "string", "Copy the rules from this legacy token: its AccessorID, @FILE, or -."),
 )
 READ = command(
-    "acl policy read [options]", "Shows the policy specified by -id or -name.", _read, *OUTPUT, *_SELECTOR_FLAGS
+    "acl policy read [options]", "Shows the policy specified by -id or -name.", _read, *OUTPUT_FLAGS, *_SELECTOR_FLAGS
 )
-LIST = command("acl policy list [options]", "Lists all policies.", _list, *OUTPUT)
+LIST = command("acl policy list [options]", "Lists all policies.", _list, *OUTPUT_FLAGS)
 UPDATE = command(
     "acl policy update [options]",
     "Updates the policy specified by -id or -name. If both are given, the policy is renamed.",
     _update,
-    *OUTPUT,
+    *OUTPUT_FLAGS,
     *_SELECTOR_FLAGS,
     *_CONTENT_FLAGS,
-    NO_MERGE,
+    NO_MERGE_FLAG,
 )
 DELETE = command(
     "acl policy delete [options] -id POLICY", "Deletes the policy specified by -id or -name.", _delete, *_SELECTOR_FLAGS

@@ -9,25 +9,25 @@ from pyconsul_agent.cli.command import Context
 from pyconsul_agent.cli.commands.acl import grants
 from pyconsul_agent.cli.commands.acl.output import Layout, format_labeled, metadata, pick_fields
 from pyconsul_agent.cli.commands.acl.shared import (
-    DESCRIPTION,
-    NO_MERGE,
-    OUTPUT,
+    DESCRIPTION_FLAG,
+    NO_MERGE_FLAG,
+    OUTPUT_FLAGS,
     ROLE,
     Row,
     command,
     delete,
     fields_from_flags,
-    read_of,
+    read_request,
     request_json,
     required_flag,
-    write_of,
+    write_request,
 )
 from pyconsul_agent.cli.failures import Failure
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import call
 from pyconsul_agent.wire.go.gotypes import quote
 
-FIELDS = {"Name": "name", "Description": "description"}
+FLAG_BY_FIELD = {"Name": "name", "Description": "description"}
 
 
 def _format_details(role: Row, meta: bool) -> str:
@@ -41,8 +41,8 @@ def _format_list_entry(role: Row, meta: bool) -> str:
     return f"{role['Name']}:\n{details}{grants.format_grants(role, '   ')}"
 
 
-ONE = Layout(f"ID Name Description {grants.FIELDS} Hash CreateIndex ModifyIndex", _format_details)
-LISTED = Layout(ONE.fields, _format_list_entry)
+DETAIL_LAYOUT = Layout(f"ID Name Description {grants.FIELDS} Hash CreateIndex ModifyIndex", _format_details)
+LIST_LAYOUT = Layout(DETAIL_LAYOUT.fields, _format_list_entry)
 
 
 def _create(context: Context, arguments: Sequence[str]) -> None:
@@ -53,10 +53,12 @@ def _create(context: Context, arguments: Sequence[str]) -> None:
             "Cannot create a role without specifying -policy-name, -policy-id, -service-identity, or -node-identity "
             "at least once"
         )
-    ONE.show(
+    DETAIL_LAYOUT.show(
         context,
         request_json(
-            context, "Failed to create new role", write_of("role", None, fields_from_flags(context, FIELDS) | granted)
+            context,
+            "Failed to create new role",
+            write_request("role", None, fields_from_flags(context, FLAG_BY_FIELD) | granted),
         ),
     )
 
@@ -64,15 +66,15 @@ def _create(context: Context, arguments: Sequence[str]) -> None:
 def _read(context: Context, arguments: Sequence[str]) -> None:
     if context.text("id"):
         key = ROLE.full_id(context, context.text("id"))
-        read, absent = read_of("role", key), f"Role not found with ID {quote(key)}"
+        read, absent = read_request("role", key), f"Role not found with ID {quote(key)}"
     else:
         key = required_flag(context, "name", "Must specify either the -id or -name parameters")
-        read, absent = read_of("role", key, by_name=True), f"Role not found with name {quote(key)}"
-    ONE.show(context, request_json(context, f"Error reading role {quote(key)}", read, absent=absent))
+        read, absent = read_request("role", key, by_name=True), f"Role not found with name {quote(key)}"
+    DETAIL_LAYOUT.show(context, request_json(context, f"Error reading role {quote(key)}", read, absent=absent))
 
 
 def _list(context: Context, arguments: Sequence[str]) -> None:
-    LISTED.show_all(context, request_json(context, "Failed to retrieve the role list", call(ACL.roles)))
+    LIST_LAYOUT.show_all(context, request_json(context, "Failed to retrieve the role list", call(ACL.roles)))
 
 
 def _update(context: Context, arguments: Sequence[str]) -> None:
@@ -80,12 +82,14 @@ def _update(context: Context, arguments: Sequence[str]) -> None:
         context, required_flag(context, "id", "Cannot update a role without specifying the -id parameter")
     )
     named, absent = grants.from_flags(context), f"Role not found with ID {quote(role_id)}"
-    stored = request_json(context, "Error when retrieving current role", read_of("role", role_id), absent=absent)
-    role = ({} if context.on("no-merge") else stored) | fields_from_flags(context, FIELDS)
+    stored = request_json(context, "Error when retrieving current role", read_request("role", role_id), absent=absent)
+    role = ({} if context.on("no-merge") else stored) | fields_from_flags(context, FLAG_BY_FIELD)
     if "TemplatedPolicies" in named:
         role.pop("TemplatedPolicies", None)
     role = grants.merge_grants(grants.merge_grants(role, named), grants.from_flags(context, "append-"))
-    ONE.show(context, request_json(context, f"Error updating role {quote(role_id)}", write_of("role", role_id, role)))
+    DETAIL_LAYOUT.show(
+        context, request_json(context, f"Error updating role {quote(role_id)}", write_request("role", role_id, role))
+    )
 
 
 def _delete(context: Context, arguments: Sequence[str]) -> None:
@@ -98,24 +102,26 @@ CREATE = command(
     "acl role create -name NAME [options]",
     "Creates a role, which is a set of policies and identities that tokens can share.",
     _create,
-    *OUTPUT,
+    *OUTPUT_FLAGS,
     _NAME_FLAG,
-    DESCRIPTION,
+    DESCRIPTION_FLAG,
     *grants.FLAGS,
     *grants.TEMPLATE_FLAGS,
 )
-READ = command("acl role read [options]", "Shows the role specified by -id or -name.", _read, *OUTPUT, *_SELECTOR_FLAGS)
-LIST = command("acl role list [options]", "Lists all roles.", _list, *OUTPUT)
+READ = command(
+    "acl role read [options]", "Shows the role specified by -id or -name.", _read, *OUTPUT_FLAGS, *_SELECTOR_FLAGS
+)
+LIST = command("acl role list [options]", "Lists all roles.", _list, *OUTPUT_FLAGS)
 UPDATE = command(
     "acl role update [options]",
     "Updates the role specified by -id. Policies and identities are added to the existing ones.",
     _update,
-    *OUTPUT,
+    *OUTPUT_FLAGS,
     *_SELECTOR_FLAGS,
-    DESCRIPTION,
+    DESCRIPTION_FLAG,
     *grants.FLAGS,
     *grants.TEMPLATE_UPDATE_FLAGS,
-    NO_MERGE,
+    NO_MERGE_FLAG,
 )
 DELETE = command(
     "acl role delete [options] -id ROLE", "Deletes the role specified by -id or -name.", _delete, *_SELECTOR_FLAGS

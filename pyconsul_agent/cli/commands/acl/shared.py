@@ -25,10 +25,10 @@ INPUT_BYTES_MAX = 16 * 1024 * 1024
 UUID_CHARACTERS = 36
 FORMATS = ("pretty", "json")
 
-FORMAT = Flag("format", "string", "Output format: pretty or json.", "pretty")
-OUTPUT = (FORMAT, Flag("meta", "bool", "Also show the hash and the raft indexes."))
-DESCRIPTION = Flag("description", "string", "A free-form description.")
-NO_MERGE = Flag("no-merge", "bool", "Replace the whole object. Fields that are not specified are cleared.")
+FORMAT_FLAG = Flag("format", "string", "Output format: pretty or json.", "pretty")
+OUTPUT_FLAGS = (FORMAT_FLAG, Flag("meta", "bool", "Also show the hash and the raft indexes."))
+DESCRIPTION_FLAG = Flag("description", "string", "A free-form description.")
+NO_MERGE_FLAG = Flag("no-merge", "bool", "Replace the whole object. Fields that are not specified are cleared.")
 
 
 def command(
@@ -42,7 +42,7 @@ def command(
 
     def run(context: Context, arguments: Sequence[str]) -> int:
         # compat: Consul validates the format only after the request, when a new token's secret would be lost.
-        if FORMAT in flags and context.text("format") not in FORMATS:
+        if FORMAT_FLAG in flags and context.text("format") not in FORMATS:
             return context.print_error(f"Unknown format: {context.text('format')}")
         work(context, arguments)
         return 0
@@ -76,12 +76,12 @@ def request_json(context: Context, failed: str, request: Call[Any], *, absent: s
         raise Failure(absent if absent and error.status == 404 else f"{failed}: {error}") from None
 
 
-def read_of(kind: str, key: str, *, by_name: bool = False) -> Call[Any]:
+def read_request(kind: str, key: str, *, by_name: bool = False) -> Call[Any]:
     """Build the request that reads one object."""
     return lookup(kind, Unchecked(key), parse_document, {}, by_name=by_name)
 
 
-def write_of(kind: str, key: str | None, row: Row) -> Call[Any]:
+def write_request(kind: str, key: str | None, row: Row) -> Call[Any]:
     """Build the request that writes an object with the fields of `row`, or creates one if `key` is None."""
     return upsert_call(kind, None if key is None else Unchecked(key), parse_document, {}).with_body(row)
 

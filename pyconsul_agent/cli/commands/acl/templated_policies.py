@@ -8,7 +8,7 @@ from pyconsul_agent.api.acl import ACL
 from pyconsul_agent.cli.command import Context
 from pyconsul_agent.cli.commands.acl import grants, policies
 from pyconsul_agent.cli.commands.acl.output import Layout, format_labeled, json_text
-from pyconsul_agent.cli.commands.acl.shared import FORMAT, Row, command, read_of, request_json, required_flag
+from pyconsul_agent.cli.commands.acl.shared import FORMAT_FLAG, Row, command, read_request, request_json, required_flag
 from pyconsul_agent.cli.failures import Failure
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import call
@@ -27,7 +27,7 @@ def _format_template(template: Row, meta: bool) -> str:
     return text
 
 
-ONE = Layout("TemplateName Schema Template Description", _format_template)
+DETAIL_LAYOUT = Layout("TemplateName Schema Template Description", _format_template)
 
 
 def _list(context: Context, arguments: Sequence[str]) -> None:
@@ -38,24 +38,26 @@ def _list(context: Context, arguments: Sequence[str]) -> None:
 def _read(context: Context, arguments: Sequence[str]) -> None:
     name = required_flag(context, "name", "Must specify the -name parameter")
     failed = f"Error reading templated policy {quote(name)}"
-    ONE.show(context, request_json(context, failed, read_of("templated-policy", name, by_name=True)))
+    DETAIL_LAYOUT.show(context, request_json(context, failed, read_request("templated-policy", name, by_name=True)))
 
 
 def _preview(context: Context, arguments: Sequence[str]) -> None:
-    found = grants.templates(context, "name", "file")
+    found = grants.templates_from_flags(context, "name", "file")
     if len(found) != 1:
         raise Failure(f"Must specify exactly one templated policy with -name or -file, got {len(found)}")
     preview = call(ACL.preview_template, found[0]["TemplateName"]).with_body(found[0]["TemplateVariables"] or {})
-    policies.ONE.show(context, request_json(context, "Failed to generate the templated policy preview", preview))
+    policies.DETAIL_LAYOUT.show(
+        context, request_json(context, "Failed to generate the templated policy preview", preview)
+    )
 
 
 _NAME_FLAG = Flag("name", "string", "Name of the templated policy, such as builtin/service.")
-LIST = command("acl templated-policy list [options]", "Lists the templated policies.", _list, FORMAT)
+LIST = command("acl templated-policy list [options]", "Lists the templated policies.", _list, FORMAT_FLAG)
 READ = command(
     "acl templated-policy read -name NAME [options]",
     "Shows a templated policy and its variables.",
     _read,
-    FORMAT,
+    FORMAT_FLAG,
     _NAME_FLAG,
     Flag("meta", "bool", "Also show the schema and the template."),
 )
@@ -63,8 +65,8 @@ PREVIEW = command(
     "acl templated-policy preview [options]",
     "Shows the rules that a templated policy generates for the given variables.",
     _preview,
-    FORMAT,
+    FORMAT_FLAG,
     _NAME_FLAG,
-    grants.VAR,
+    grants.VAR_FLAG,
     Flag("file", "string", "File with one templated policy, in HCL or JSON."),
 )

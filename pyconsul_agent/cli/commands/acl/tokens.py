@@ -11,19 +11,19 @@ from pyconsul_agent.cli.command import CONNECTION, SERVERS, Context
 from pyconsul_agent.cli.commands.acl import grants, policies, roles
 from pyconsul_agent.cli.commands.acl.output import Layout, format_labeled, metadata, pick_fields, time_text
 from pyconsul_agent.cli.commands.acl.shared import (
-    DESCRIPTION,
-    FORMAT,
-    OUTPUT,
+    DESCRIPTION_FLAG,
+    FORMAT_FLAG,
+    OUTPUT_FLAGS,
     TOKEN,
     Row,
     command,
     delete,
     fields_from_flags,
     read_input,
-    read_of,
+    read_request,
     request_json,
     required_flag,
-    write_of,
+    write_request,
 )
 from pyconsul_agent.cli.failures import Failure, fail_on_error
 from pyconsul_agent.cli.flags import Flag
@@ -56,7 +56,10 @@ def _format_token(token: Row, meta: bool) -> str:
 
 def _expanded_text(token: Row, meta: bool) -> str:
     blocks = [_format_token(token, meta)]
-    for title, layout, field in (("Role", roles.ONE, "ExpandedRoles"), ("Policy", policies.ONE, "ExpandedPolicies")):
+    for title, layout, field in (
+        ("Role", roles.DETAIL_LAYOUT, "ExpandedRoles"),
+        ("Policy", policies.DETAIL_LAYOUT, "ExpandedPolicies"),
+    ):
         blocks += [f"{title}:\n{indent(layout.lines(row, meta).rstrip(), '   ')}\n" for row in token[field] or ()]
     return "\n".join([*blocks, format_labeled(pick_fields(token, *_DEFAULTS.split()), 23)])
 
@@ -66,12 +69,13 @@ _FIELDS = (
     f"CreateIndex ModifyIndex AccessorID SecretID Description {grants.FIELDS} "
     "Local AuthMethod? ExpirationTime? CreateTime"
 )
-ONE = Layout(f"{_FIELDS} Hash? Rules?", _format_token)
-EXPANDED = Layout(
-    f"ExpandedPolicies ExpandedRoles NamespaceDefaultPolicyIDs NamespaceDefaultRoleIDs {_DEFAULTS} {ONE.fields}",
+DETAIL_LAYOUT = Layout(f"{_FIELDS} Hash? Rules?", _format_token)
+EXPANDED_LAYOUT = Layout(
+    f"ExpandedPolicies ExpandedRoles NamespaceDefaultPolicyIDs NamespaceDefaultRoleIDs {_DEFAULTS} "
+    f"{DETAIL_LAYOUT.fields}",
     _expanded_text,
 )
-LISTED = Layout(f"{_FIELDS} Hash Legacy", _format_token, between="\n")
+LIST_LAYOUT = Layout(f"{_FIELDS} Hash Legacy", _format_token, between="\n")
 
 
 def _bootstrap(context: Context, arguments: Sequence[str]) -> None:
@@ -84,7 +88,7 @@ def _bootstrap(context: Context, arguments: Sequence[str]) -> None:
         if not secret:
             raise Failure("Error reading provided token: it is empty")
     token = request_json(context, "Failed ACL bootstrapping", call(ACL.bootstrap, secret))
-    ONE.show(context, token)
+    DETAIL_LAYOUT.show(context, token)
     if secret and token["SecretID"] != secret:
         raise Failure(
             "These servers do not accept a custom secret. They were bootstrapped with the token above instead, so "
@@ -104,7 +108,9 @@ def _create(context: Context, arguments: Sequence[str]) -> None:
     )
     if context.text("expires-ttl"):
         token["ExpirationTTL"] = int(parse_duration(context.text("expires-ttl")))
-    ONE.show(context, request_json(context, "Failed to create new token", write_of("token", None, token | granted)))
+    DETAIL_LAYOUT.show(
+        context, request_json(context, "Failed to create new token", write_request("token", None, token | granted))
+    )
 
 
 def _resolve_accessor_id(context: Context, missing: str = "Must specify the -id parameter") -> str:
@@ -116,10 +122,12 @@ def _read(context: Context, arguments: Sequence[str]) -> None:
         _read_expanded(context)
         return
     if context.on("self"):
-        ONE.show(context, request_json(context, "Error reading token", call(ACL.own_token)))
+        DETAIL_LAYOUT.show(context, request_json(context, "Error reading token", call(ACL.own_token)))
         return
     accessor = _resolve_accessor_id(context)
-    ONE.show(context, request_json(context, f"Error reading token {quote(accessor)}", read_of("token", accessor)))
+    DETAIL_LAYOUT.show(
+        context, request_json(context, f"Error reading token {quote(accessor)}", read_request("token", accessor))
+    )
 
 
 def _read_expanded(context: Context) -> None:
@@ -127,20 +135,22 @@ def _read_expanded(context: Context) -> None:
         raise Failure("Cannot use both -expanded and -self: specify the token with -accessor-id")
     accessor = _resolve_accessor_id(context)
     token = request_json(
-        context, f"Error reading token {quote(accessor)}", read_of("token", accessor).with_query({"expanded": True})
+        context,
+        f"Error reading token {quote(accessor)}",
+        read_request("token", accessor).with_query({"expanded": True}),
     )
     if "ResolvedByAgent" not in token:
         raise Failure("This agent cannot expand tokens: -expanded requires Consul 1.12 or later")
-    EXPANDED.show(context, token)
+    EXPANDED_LAYOUT.show(context, token)
 
 
 def _list(context: Context, arguments: Sequence[str]) -> None:
-    LISTED.show_all(context, request_json(context, "Failed to retrieve the token list", call(ACL.tokens)))
+    LIST_LAYOUT.show_all(context, request_json(context, "Failed to retrieve the token list", call(ACL.tokens)))
 
 
 def _update(context: Context, arguments: Sequence[str]) -> None:
     accessor = _resolve_accessor_id(context, "Cannot update a token without specifying the -id parameter")
-    token = request_json(context, "Error when retrieving current token", read_of("token", accessor))
+    token = request_json(context, "Error when retrieving current token", read_request("token", accessor))
     if context.on("upgrade-legacy"):
         if not token.get("Rules"):
             raise Failure("Can't use -upgrade-legacy on a non-legacy token")
@@ -156,7 +166,9 @@ def _update(context: Context, arguments: Sequence[str]) -> None:
     token = grants.merge_grants(grants.merge_grants(token, named), appended) | fields_from_flags(
         context, {"Description": "description"}
     )
-    ONE.show(context, request_json(context, f"Failed to update token {accessor}", write_of("token", accessor, token)))
+    DETAIL_LAYOUT.show(
+        context, request_json(context, f"Failed to update token {accessor}", write_request("token", accessor, token))
+    )
 
 
 def _is_newer_than_1_10(context: Context) -> bool:
@@ -169,7 +181,7 @@ def _is_newer_than_1_10(context: Context) -> bool:
 def _clone(context: Context, arguments: Sequence[str]) -> None:
     accessor = _resolve_accessor_id(context, "Cannot update a token without specifying the -id parameter")
     cloning = call(ACL.clone_token, accessor, description=context.text("description"))
-    ONE.show(context, request_json(context, "Error cloning token", cloning))
+    DETAIL_LAYOUT.show(context, request_json(context, "Error cloning token", cloning))
 
 
 def _delete(context: Context, arguments: Sequence[str]) -> None:
@@ -183,15 +195,15 @@ BOOTSTRAP = command(
     "Creates the initial management token. This works only once. "
     "FILE, or - for standard input, contains a UUID to use as its secret. Without it, the servers generate one.",
     _bootstrap,
-    FORMAT,
+    FORMAT_FLAG,
     shared_flags=(CONNECTION, SERVERS),
 )
 CREATE = command(
     "acl token create [options]",
     "Creates a token. Its SecretID is sent with requests; its AccessorID identifies it in commands and logs.",
     _create,
-    *OUTPUT,
-    DESCRIPTION,
+    *OUTPUT_FLAGS,
+    DESCRIPTION_FLAG,
     *_GRANT_FLAGS,
     *grants.TEMPLATE_FLAGS,
     Flag("accessor", "string", "UUID to use as the token's AccessorID. Generated by default."),
@@ -203,7 +215,7 @@ READ = command(
     "acl token read [options] -id TOKENID",
     "Shows a token.",
     _read,
-    *OUTPUT,
+    *OUTPUT_FLAGS,
     *_ID_FLAGS,
     Flag("self", "bool", "Show the token used to run this command. Requires no permissions."),
     Flag(
@@ -212,16 +224,16 @@ READ = command(
         "Also show the token's roles, the rules of all its policies, and the server's default policy.",
     ),
 )
-LIST = command("acl token list [options]", "Lists all tokens.", _list, *OUTPUT)
+LIST = command("acl token list [options]", "Lists all tokens.", _list, *OUTPUT_FLAGS)
 UPDATE = command(
     "acl token update [options]",
     "Updates a token. With -id, its policies, roles and identities are replaced by those specified, even if there are "
     "none, unless a -merge flag keeps them. With -accessor-id, an -append flag or an agent that emulates a later "
     "Consul version, lists that you do not specify are kept.",
     _update,
-    *OUTPUT,
+    *OUTPUT_FLAGS,
     *_ID_FLAGS,
-    DESCRIPTION,
+    DESCRIPTION_FLAG,
     *_GRANT_FLAGS,
     *grants.TEMPLATE_UPDATE_FLAGS,
     *(
@@ -242,8 +254,8 @@ CLONE = command(
     "acl token clone [options]",
     "Creates a token with the same permissions as an existing one.",
     _clone,
-    FORMAT,
+    FORMAT_FLAG,
     *_ID_FLAGS,
-    DESCRIPTION,
+    DESCRIPTION_FLAG,
 )
 DELETE = command("acl token delete [options] -id TOKEN", "Deletes a token.", _delete, *_ID_FLAGS)
