@@ -32,9 +32,9 @@ from pyconsul_agent.wire import msgpack, netrpc
 from pyconsul_agent.wire.netrpc import FirstByte, MessageReader, ResponseHeader
 from pyconsul_agent.wire.spiffe import Identity
 
-SIGN = "AutoEncrypt.Sign"
+SIGN_METHOD = "AutoEncrypt.Sign"
 ANSWER_TIMEOUT_S = 30.0
-AT_ONCE = 2
+IMMEDIATE_ATTEMPTS = 2
 """How many attempts are made without a pause."""
 PAUSE_S_MAX = 600.0
 RENEWAL_WINDOW = (0.6, 0.9)
@@ -44,7 +44,7 @@ ROOTS_WAIT = duration(60.0)
 """The timeout of a blocking query for the CA roots. A restore between two queries is noticed after this time."""
 FAILURES_MAX = 3
 """The number of consecutive failed calls after which the certificate is assumed to be rejected."""
-SPREAD_S = 30.0
+RENEWAL_SPREAD_S = 30.0
 """The period over which renewals are spread after a CA rotation."""
 READ_BYTES = 64 * 1024
 
@@ -108,7 +108,7 @@ class AutoEncrypt:
             left_s = self._expires_at_s - self._clock.wall_ns() / 1e9
             self._renewed.clear()
             try:
-                async with timeout(max(left_s, SPREAD_S) * self._random.uniform(*RENEWAL_WINDOW)):
+                async with timeout(max(left_s, RENEWAL_SPREAD_S) * self._random.uniform(*RENEWAL_WINDOW)):
                     await self._renewed.wait()
             except TimeoutError:
                 await self.obtain()
@@ -121,7 +121,7 @@ class AutoEncrypt:
         request = DCSpecificRequest(datacenter=self._certificate_request.datacenter, max_query_time=ROOTS_WAIT)
         while True:
             await sleep(ROOTS_PAUSE_S if index else FAILED_PAUSE_S)
-            spread_s = SPREAD_S
+            spread_s = RENEWAL_SPREAD_S
             try:
                 found = await roots(replace(request, min_query_index=index))
                 index, failures, outdated = found.index, 0, _signing_key_id(found) != self._signer_key_id
@@ -139,7 +139,7 @@ class AutoEncrypt:
 
     def _retry_delays(self) -> Iterator[float]:
         """Yield the pause before each attempt, with up to 25% jitter."""
-        yield from (0.0,) * AT_ONCE
+        yield from (0.0,) * IMMEDIATE_ATTEMPTS
         for failures in itertools.count():
             yield backoff_s(failures, 1.0, PAUSE_S_MAX) * self._random.uniform(1.0, 1.25)
 
@@ -194,7 +194,7 @@ class AutoEncrypt:
         """Make one call on a new connection, and return the reply. Raises RPCError with the server's error message."""
         reader, writer = await self._dialer.open(FirstByte.TLS_INSECURE, host, self._certificate_request.server_port)
         try:
-            writer.write(netrpc.encode_request(1, SIGN, body))
+            writer.write(netrpc.encode_request(1, SIGN_METHOD, body))
             messages = MessageReader(ResponseHeader)
             while (answer := messages.next()) is None:
                 if not (data := await reader.read(READ_BYTES)):

@@ -24,7 +24,7 @@ from pyconsul_agent.wire.grpc import GRPCError, NotOffered, Status
 if TYPE_CHECKING:
     from pyconsul_agent.runtime.rpc.grpc_client import GRPCPool
 
-REFUSED_S = 120.0
+NO_GRPC_RETRY_S = 120.0
 """How long a server that does not offer gRPC is skipped. It may be replaced by one that does."""
 
 
@@ -98,7 +98,7 @@ class StreamingClient:
     def _candidate_servers(self) -> list[ServerAddress]:
         now = self._clock.monotonic()
         self._servers_without_grpc = {
-            server: at for server, at in self._servers_without_grpc.items() if now - at < REFUSED_S
+            server: at for server, at in self._servers_without_grpc.items() if now - at < NO_GRPC_RETRY_S
         }
         return [server for server in self._servers() if server not in self._servers_without_grpc]
 

@@ -10,7 +10,7 @@ from pyconsul_agent.agent import cache as caches
 from pyconsul_agent.agent.cache import STREAM_IDLE_S, STREAM_RETRY_S, Cache
 from pyconsul_agent.agent.cache_table import DEFAULT_LIMITS
 from pyconsul_agent.agent.health_view import HealthView
-from pyconsul_agent.client.streaming import REFUSED_S, StreamingClient
+from pyconsul_agent.client.streaming import NO_GRPC_RETRY_S, StreamingClient
 from pyconsul_agent.errors import DecodeError, NoServers, RPCError
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
@@ -184,7 +184,7 @@ async def test_subscriptions_are_tried_again_after_a_while(agent):
     agent.write(register("web"))
     await agent.get()
     await agent.learn_subscriptions()
-    await asyncio.sleep(max(STREAM_RETRY_S, REFUSED_S) + 1)
+    await asyncio.sleep(max(STREAM_RETRY_S, NO_GRPC_RETRY_S) + 1)
     assert (await agent.get(service_name="db"))[2] == 1
 
 
