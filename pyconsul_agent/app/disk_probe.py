@@ -6,7 +6,7 @@ import asyncio
 import errno
 import math
 
-from pyconsul_agent.config.options import SET_ASIDE, Options
+from pyconsul_agent.config.options import PRE_RESTORE_DIR_PREFIX, Options
 from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.tasks import TaskOwner
@@ -97,7 +97,7 @@ class DiskProbe:
         return Inspection(
             space=files.space(options.data_dir),
             unused_raft=raft if has_raft and not options.server else "",
-            set_aside=self._paths_in(options.data_dir, SET_ASIDE) if options.enrolled else (),
+            set_aside=self._paths_in(options.data_dir, PRE_RESTORE_DIR_PREFIX) if options.enrolled else (),
             damaged_logs=self._paths_in(raft, DAMAGED_PREFIX) if has_raft and options.server else (),
             diverged_logs=self._paths_in(raft, DIVERGED_PREFIX) if has_raft and options.server else (),
         )

@@ -22,7 +22,7 @@ from pyconsul_agent.app.unsupported import ignored_option_warnings
 from pyconsul_agent.config.definitions import port_problem
 from pyconsul_agent.config.options import Options
 from pyconsul_agent.config.origins import add_error_locations
-from pyconsul_agent.config.validate import NO_START
+from pyconsul_agent.config.validate import CANNOT_START_SUFFIX
 from pyconsul_agent.env.base import Env, Files
 from pyconsul_agent.env.syslog import FACILITIES
 from pyconsul_agent.env.tls import AgentTLS, load_contexts, unreadable_files
@@ -54,7 +54,7 @@ def preflight_warnings(options: Options, env: Env) -> list[str]:
     """
     warnings = [*ignored_option_warnings(options), *cloud_warnings(options), missing_servers_error(options)]
     if problem := ca_file_problem(options, env.files):
-        warnings.append(f"{problem}: {NO_START}")
+        warnings.append(f"{problem}: {CANNOT_START_SUFFIX}")
     with add_error_locations(options.origins):
         if env.files.is_file(options.data_dir):
             raise ConfigError(f'data_dir "{options.data_dir}" is not a directory')
@@ -71,14 +71,14 @@ def _directory_warnings(options: Options, files: Files) -> Iterator[str]:
         ]
     for key, path in paths:
         if (folder := posixpath.dirname(path)) and not files.is_dir(folder):
-            yield f"{key}: there is no directory {folder}: {NO_START}"
+            yield f"{key}: there is no directory {folder}: {CANNOT_START_SUFFIX}"
 
 
 def _certificate_warnings(options: Options, env: Env) -> list[str]:
     rpc, https, _ = tls_settings(options)
     grpc = grpc_tls_settings(options)
     if problems := unreadable_files(env.files, rpc, https, grpc):
-        return [f"{problem}: {NO_START}" for problem in problems]
+        return [f"{problem}: {CANNOT_START_SUFFIX}" for problem in problems]
     is_issued = options.auto_encrypt.tls or options.enrolled is not None
     contexts = load_contexts(env.files, rpc, https, is_issued=is_issued, grpc=grpc)
     if not contexts.certificates:

@@ -13,7 +13,7 @@ from pyconsul_agent.env.base import InterfaceAddress
 from pyconsul_agent.errors import ConfigError
 
 LOOPBACK = "127.0.0.1"
-BRIDGE_NAME = patterns.pattern(
+BRIDGE_NAME_PATTERN = patterns.pattern(
     r"docker.*|br-[0-9a-f]{6,}|(?:virbr|lxcbr|lxdbr|incusbr|podman|cni|cni-podman|cbr)\d+|flannel.*|cilium_host|"
     r"kube-bridge|kube-ipvs0|nomad|weave"
 )
@@ -53,7 +53,7 @@ def is_private(ip: str) -> bool:
 
 def is_container_bridge(address: InterfaceAddress) -> bool:
     """Return True if the address belongs to a local container network, which other hosts cannot reach."""
-    return not address.is_default_route and BRIDGE_NAME.fullmatch(address.interface) is not None
+    return not address.is_default_route and BRIDGE_NAME_PATTERN.fullmatch(address.interface) is not None
 
 
 def private_ipv4(addresses: Sequence[InterfaceAddress], warn: Callable[[str], None] = lambda text: None) -> str:

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from pyconsul_agent.config.definitions import OLD_SCRIPTS, SINGULAR_KEYS, read
+from pyconsul_agent.config.definitions import LEGACY_SCRIPTS_KEY, SINGULAR_KEYS, read
 from pyconsul_agent.config.fields import Raw
 from pyconsul_agent.config.options import Options
 from pyconsul_agent.errors import ConfigError, multi_error
@@ -78,7 +78,7 @@ REMOVED_KEYS = {
 }
 """Obsolete keys, which are ignored with a warning."""
 
-WITHOUT_EFFECT = {
+NO_EFFECT_KEYS = {
     "auto_config",
     "primary_gateways",
     "primary_gateways_interval",
@@ -101,7 +101,7 @@ WITHOUT_EFFECT = {
 }
 """Current Consul keys for features that this agent lacks. They are accepted with a warning."""
 
-CIRCONUS = "telemetry.circonus_"
+CIRCONUS_PREFIX = "telemetry.circonus_"
 
 VALUES_WITHOUT_EFFECT = {
     "disable_update_check": False,
@@ -142,7 +142,7 @@ SILENTLY_IGNORED_KEYS = {
 """Keys that Consul decodes but always overrides."""
 
 
-def is_silent(path: str) -> bool:
+def is_silently_ignored(path: str) -> bool:
     """Return True if the key `path` is decoded and then ignored without a warning."""
     return path in SILENTLY_IGNORED_KEYS
 
@@ -233,7 +233,7 @@ def _extract_definitions(source: dict[str, Any], outcome: DecodeResult, warnings
             many = SINGULAR_KEYS.get(key, key)
             defined.setdefault(many, []).extend(read(forms[many], key, value, outcome, old_scripts))
     if old_scripts:
-        defined[OLD_SCRIPTS] = old_scripts
+        defined[LEGACY_SCRIPTS_KEY] = old_scripts
         warnings += [f'"{path}" is deprecated, use "args"' for path in old_scripts]
     return defined
 
@@ -296,9 +296,9 @@ def _reject_unsupported(path: str, value: Any) -> None:
 def _note_unknown(path: str, unknown: list[str], warnings: list[str]) -> None:
     if path in ENTERPRISE_KEYS:
         warnings.append(f'"{path}" is a Consul Enterprise configuration and will have no effect')
-    elif path in REMOVED_KEYS or path in WITHOUT_EFFECT or path.startswith(CIRCONUS):
+    elif path in REMOVED_KEYS or path in NO_EFFECT_KEYS or path.startswith(CIRCONUS_PREFIX):
         warnings.append(f'"{path}" has no effect in this agent')
-    elif not is_silent(path) and path not in REJECTED_KEYS:
+    elif not is_silently_ignored(path) and path not in REJECTED_KEYS:
         unknown.append(path)
 
 
@@ -403,7 +403,7 @@ def build(raw: Raw, *, warnings: tuple[str, ...] = (), dev_mode: bool = False) -
     values = _section_values(raw, Options, "", wrong)
     if wrong:
         raise ConfigError(multi_error(wrong))
-    return Options(**values, old_scripts=tuple(raw.get(OLD_SCRIPTS, ())), warnings=warnings, dev_mode=dev_mode)
+    return Options(**values, old_scripts=tuple(raw.get(LEGACY_SCRIPTS_KEY, ())), warnings=warnings, dev_mode=dev_mode)
 
 
 def _section_values(raw: Raw, section: type[Any], prefix: str, wrong: list[str]) -> dict[str, Any]:

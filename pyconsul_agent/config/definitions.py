@@ -26,7 +26,7 @@ SINGULAR_KEYS: Mapping[str, str] = {"service": "services", "check": "checks"}
 """The keys that hold a single block, and the lists that those blocks are added to."""
 
 SHELL = "/bin/sh"
-OLD_SCRIPTS = "old_scripts"
+LEGACY_SCRIPTS_KEY = "old_scripts"
 """The key that carries the paths of `script` settings from a source to the options."""
 
 ERROR_MESSAGES: Mapping[FaultSubject, str] = {

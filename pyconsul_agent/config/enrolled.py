@@ -21,7 +21,7 @@ CERTIFICATE_TTL_MIN_S, CERTIFICATE_TTL_MAX_S = 30.0, 365 * 86400.0
 BACKUP_S_MIN = 10.0
 TOKEN_FILE_BYTES_MAX = 4096
 IDENTITY_BYTES_MAX = 4 * 1024 * 1024
-OTHER_DATA = ("raft", "serf")
+AGENT_DATA_ENTRIES = ("raft", "serf")
 """The entries that every agent creates in its data directory."""
 RESTORE_FILE = "restore.json"
 """The file that `-restore` writes before the Raft directory.
@@ -132,7 +132,7 @@ def load_enrollment(
             return replace(found, role=SERVER, join_token=found.unused_token or "", unused_token=None)
         return found
     is_unfinished = files.exists(f"{data_dir}/{RESTORE_FILE}") and not files.exists(f"{data_dir}/serf")
-    if not is_unfinished and any(files.exists(f"{data_dir}/{name}") for name in OTHER_DATA):
+    if not is_unfinished and any(files.exists(f"{data_dir}/{name}") for name in AGENT_DATA_ENTRIES):
         flag = "-init" if init else "-join-token"
         raise ConfigError(
             f"{flag}: {data_dir} contains data from a cluster that does not use enrollment; use an empty data directory"

@@ -11,7 +11,7 @@ from pyconsul_agent.structs.enrollment import CLIENT, EPHEMERAL, HTTPS, SERVER
 
 NAMES_MAX = 32
 NAME_LENGTH_MAX = 253
-HOST_NAME = patterns.pattern(r"(\*\.)?([A-Za-z0-9_-]{1,63}\.)*[A-Za-z0-9_-]{1,63}")
+HOST_NAME_PATTERN = patterns.pattern(r"(\*\.)?([A-Za-z0-9_-]{1,63}\.)*[A-Za-z0-9_-]{1,63}")
 
 
 def check_https_names(names: Sequence[str], datacenter: str, domain: str) -> None:
@@ -22,7 +22,7 @@ def check_https_names(names: Sequence[str], datacenter: str, domain: str) -> Non
         if _is_address(name):
             continue
         is_mistyped_address = name.rpartition(".")[2].isdecimal()
-        if len(name) > NAME_LENGTH_MAX or not HOST_NAME.fullmatch(name) or is_mistyped_address:
+        if len(name) > NAME_LENGTH_MAX or not HOST_NAME_PATTERN.fullmatch(name) or is_mistyped_address:
             raise ConfigError(
                 f"enrollment.https_names: {name!r} is not a DNS name or an IP address; write it in ASCII, without a "
                 "scheme, port or trailing dot"

@@ -9,7 +9,7 @@ from typing import Any
 from pyconsul_agent.config.options import Options
 from pyconsul_agent.record import Record, fields
 
-TYPES = {
+TYPE_NAMES = {
     "text": "string",
     "flag": "boolean",
     "texts": "list of strings",
@@ -19,9 +19,9 @@ TYPES = {
 }
 """Maps field kinds from `config.fields` to their type names in the manual, where these differ."""
 
-OLDER_TLS = ("ca_file", "ca_path", "cert_file", "key_file", "tls_min_version", "tls_cipher_suites", "verify_")
+LEGACY_TLS_PREFIXES = ("ca_file", "ca_path", "cert_file", "key_file", "tls_min_version", "tls_cipher_suites", "verify_")
 """Prefixes of the top-level keys that `config.tls` moves into the `tls` block, and which reload with it."""
-READ_ONCE = "acl.tokens.initial_management"
+STARTUP_ONLY_KEY = "acl.tokens.initial_management"
 """A key that servers read only at startup, although the rest of its block is reloadable."""
 
 
@@ -37,7 +37,7 @@ class Key(Record):
 def all_keys() -> list[Key]:
     """Return every key that holds a value, in the order of `Options`."""
     return [
-        Key(name, TYPES.get(kind, kind), _format_value(kind, value), reloads)
+        Key(name, TYPE_NAMES.get(kind, kind), _format_value(kind, value), reloads)
         for name, kind, value, reloads in _walk_keys(Options())
     ]
 
@@ -67,11 +67,11 @@ def _walk_keys(section: Any, prefix: str = "", *, reloads: bool = False) -> Iter
     for option in fields(section):
         kind, value = option.metadata["kind"], getattr(section, option.name)
         name = prefix + (option.metadata["key"] or option.name)
-        is_reloaded = reloads or option.metadata.get("reloads", False) or name.startswith(OLDER_TLS)
+        is_reloaded = reloads or option.metadata.get("reloads", False) or name.startswith(LEGACY_TLS_PREFIXES)
         if kind == "section":
             yield from _walk_keys(value, f"{name}.", reloads=is_reloaded)
         elif kind != "derived":
-            yield name, kind, value, is_reloaded and name != READ_ONCE
+            yield name, kind, value, is_reloaded and name != STARTUP_ONLY_KEY
 
 
 def _format_value(kind: str, value: Any) -> str:

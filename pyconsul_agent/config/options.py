@@ -42,7 +42,7 @@ DAY_S = 86400.0
 HOUR_S = 3600.0
 IDENTITY_FILE = "enrollment.json"
 """The file in an enrolled agent's data directory that holds its identity."""
-SET_ASIDE = "before-restore-"
+PRE_RESTORE_DIR_PREFIX = "before-restore-"
 """The name prefix of the subdirectory that keeps a server's data from before a restore."""
 JOIN_TOKEN_VARIABLE = "PYCONSUL_JOIN_TOKEN"  # noqa: S105  (a name)
 

@@ -15,7 +15,7 @@ from pyconsul_agent import patterns
 from pyconsul_agent.errors import ConfigError
 from pyconsul_agent.record import Record, field
 
-PLACES_MAX = 4
+LOCATIONS_MAX = 4
 """The maximum number of locations added to one line of an error."""
 
 MESSAGE_KEYS: tuple[tuple[str, tuple[str, ...]], ...] = (
@@ -78,7 +78,7 @@ def _with_location(line: str, found: Sequence[tuple[str, Mapping[str, list[int]]
     places = [place for key in _mentioned_keys(line) if (place := _last_location(key, found))]
     for name, number in _LIST_ELEMENT_PATTERN.findall(line):
         places += _element_location(name, int(number), found)
-    shown = ", ".join(list(dict.fromkeys(places))[:PLACES_MAX])
+    shown = ", ".join(list(dict.fromkeys(places))[:LOCATIONS_MAX])
     return f"{line} ({shown})" if shown else line
 
 

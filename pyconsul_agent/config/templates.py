@@ -23,7 +23,7 @@ _TEMPLATE_PATTERN = patterns.pattern(r"(?:\s*\{\{-\s|\{\{)(.*?)(?:\s-\}\}\s*|\}\
 _WORD_PATTERN = patterns.pattern(r'\s*(?:"((?:[^"\\]|\\.)*)"|`([^`]*)`|([A-Za-z]\w*)|([+-]?\d+)|(\|))')
 TEMPLATE_CHARACTERS_MAX = 4096
 
-NETWORKS = {
+NETWORKS_BY_RFC = {
     "1918": ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16"),
     "4193": ("fc00::/7",),
     "6598": ("100.64.0.0/10",),
@@ -144,13 +144,13 @@ def _sort_by_preference(found: list[Candidate]) -> list[Candidate]:
 
 def _private_addresses(addresses: list[Candidate]) -> list[Candidate]:
     return _sort_by_preference(
-        [candidate for candidate in addresses if candidate.forwardable and candidate.is_in(NETWORKS["6890"])]
+        [candidate for candidate in addresses if candidate.forwardable and candidate.is_in(NETWORKS_BY_RFC["6890"])]
     )
 
 
 def _public_addresses(addresses: list[Candidate]) -> list[Candidate]:
     return _sort_by_preference(
-        [candidate for candidate in addresses if candidate.forwardable and not candidate.is_in(NETWORKS["6890"])]
+        [candidate for candidate in addresses if candidate.forwardable and not candidate.is_in(NETWORKS_BY_RFC["6890"])]
     )
 
 
@@ -195,8 +195,8 @@ def _matches(each: Candidate, selector: str, pattern: str) -> bool:
             return each.ip in ip_network(pattern, strict=False)
         except ValueError:
             raise Refused(f"unable to parse {quote(pattern)} as a network") from None
-    if selector == "rfc" and pattern in NETWORKS:
-        return each.is_in(NETWORKS[pattern])
+    if selector == "rfc" and pattern in NETWORKS_BY_RFC:
+        return each.is_in(NETWORKS_BY_RFC[pattern])
     if selector in ("flag", "flags"):
         return all(_has_flag(each, flag) for flag in pattern.lower().split("|"))
     raise Refused(f"unsupported selector {quote(selector)} {quote(pattern)}")
@@ -234,7 +234,7 @@ _SORT_KEYS: dict[str, Callable[[Candidate], tuple[object, ...]]] = {
     "name": lambda each: (each.given.interface,),
     "address": lambda each: (each.ip.version, int(each.ip.ip)),
     "default": lambda each: (not each.given.is_default_route,),
-    "private": lambda each: (not each.is_in(NETWORKS["6890"]),),
+    "private": lambda each: (not each.is_in(NETWORKS_BY_RFC["6890"]),),
     "port": lambda each: (),
     "size": lambda each: (-each.ip.network.num_addresses,),
     "type": lambda each: (each.ip.version,),

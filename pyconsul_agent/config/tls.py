@@ -17,7 +17,7 @@ from pyconsul_agent.record import fields, replace
 
 Port = TypeVar("Port", bound=PortTLS)
 
-NEW_NAMES = {f"TLSv1_{minor}": f"tls1{minor}" for minor in range(4)}
+TLS_VERSION_ALIASES = {f"TLSv1_{minor}": f"tls1{minor}" for minor in range(4)}
 """Maps the version names used in the `tls` block to those used by the top-level keys."""
 KEY_GROUPS = (("ca_file", "ca_path"), ("cert_file", "key_file"))
 """The pairs of keys that are inherited together, so that the default CA file cannot override a port's CA directory."""
@@ -107,9 +107,9 @@ def _with_defaults(port: Port, more_general: PortTLS) -> Port:
 
 
 def _validate_port(port: Port) -> Port:
-    version = NEW_NAMES.get(port.tls_min_version, port.tls_min_version)
+    version = TLS_VERSION_ALIASES.get(port.tls_min_version, port.tls_min_version)
     if version not in VERSIONS:
-        known = ", ".join(NEW_NAMES if version.lower().startswith("tlsv") else VERSIONS)
+        known = ", ".join(TLS_VERSION_ALIASES if version.lower().startswith("tlsv") else VERSIONS)
         raise ConfigError(f"TLSMinVersion: value {version} not supported, please specify one of [{known}]")
     for suite in cipher_suite_names(port):
         if suite not in SUITES:

@@ -43,9 +43,9 @@ DEV_RAFT_S = (0.035, 0.052, 0.020)
 GOSSIP_S_MIN = 0.001
 
 BOOTSTRAP_EXPECT_1 = "BootstrapExpect is set to 1; this is the same as Bootstrap mode."
-DOCUMENTATION = "See https://www.consul.io/docs/internals/consensus.html#deployment-table"
+CONSENSUS_DOCS_HINT = "See https://www.consul.io/docs/internals/consensus.html#deployment-table"
 
-NO_START = "an agent cannot start without it"
+CANNOT_START_SUFFIX = "an agent cannot start without it"
 """The suffix of a warning about a file or directory that is missing on this machine."""
 CHOICES = {
     "present_version": ("", *PRESENTABLE_VERSIONS),
@@ -329,13 +329,13 @@ def _validate_bootstrap(options: Options) -> Options:
     if expect == 2:
         return _with_warning(
             options,
-            f"bootstrap_expect = 2: A cluster with 2 servers will provide no failure tolerance. {DOCUMENTATION}",
+            f"bootstrap_expect = 2: A cluster with 2 servers will provide no failure tolerance. {CONSENSUS_DOCS_HINT}",
         )
     if expect > 2 and expect % 2 == 0:
         return _with_warning(
             options,
             "bootstrap_expect is even number: A cluster with an even number of servers does not achieve optimum "
-            f"fault tolerance. {DOCUMENTATION}",
+            f"fault tolerance. {CONSENSUS_DOCS_HINT}",
         )
     return options
 

@@ -10,7 +10,7 @@ from contextlib import contextmanager
 
 from pyconsul_agent.agent.persist import node_id
 from pyconsul_agent.config.enrolled import RESTORE_FILE, stored_identity
-from pyconsul_agent.config.options import IDENTITY_FILE, SET_ASIDE, Enrolled, Options
+from pyconsul_agent.config.options import IDENTITY_FILE, PRE_RESTORE_DIR_PREFIX, Enrolled, Options
 from pyconsul_agent.env import issuing
 from pyconsul_agent.env.base import Env, Files
 from pyconsul_agent.env.log import Log
@@ -194,7 +194,7 @@ def clear_unfinished(files: Files, data_dir: str) -> None:
 def set_aside(files: Files, data_dir: str) -> str:
     """Reset a surviving server to the identity in NEXT_FILE. Return the directory with its old data. Raises OSError."""
     identity = stored_identity(files, data_dir) or Identity()
-    folder = f"{data_dir}/{SET_ASIDE}{identity.grant.trust.generation}"
+    folder = f"{data_dir}/{PRE_RESTORE_DIR_PREFIX}{identity.grant.trust.generation}"
     files.make_dirs(folder)
     for name in (IDENTITY_FILE, KEY_FILE, "node-id"):
         if files.exists(f"{data_dir}/{name}"):

@@ -67,8 +67,8 @@ def _explain_unused_key(name: str) -> str:
     """Explain how this agent treats a Consul key that it does not use. Return "" for any other name."""
     if name in build.REJECTED_KEYS:
         return f"{name} prevents the agent from starting if it is set: {build.REJECTED_KEYS[name]}."
-    unused = build.ENTERPRISE_KEYS | build.REMOVED_KEYS | build.WITHOUT_EFFECT | build.SILENTLY_IGNORED_KEYS
-    if name.startswith(build.CIRCONUS) or any(f"{name}.".startswith(f"{key}.") for key in unused):
+    unused = build.ENTERPRISE_KEYS | build.REMOVED_KEYS | build.NO_EFFECT_KEYS | build.SILENTLY_IGNORED_KEYS
+    if name.startswith(build.CIRCONUS_PREFIX) or any(f"{name}.".startswith(f"{key}.") for key in unused):
         return f"{name} is accepted but has no effect in this agent."
     return ""
 

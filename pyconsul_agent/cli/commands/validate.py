@@ -45,7 +45,7 @@ def run(context: Context, paths: Sequence[str]) -> int:
 
     A reference to a missing path does not affect the exit code, because the path may exist on the target machine.
     """
-    from pyconsul_agent.config.validate import NO_START
+    from pyconsul_agent.config.validate import CANNOT_START_SUFFIX
 
     if not paths:
         return context.print_error("Must specify at least one config file or directory")
@@ -55,7 +55,7 @@ def run(context: Context, paths: Sequence[str]) -> int:
     if not context.on("quiet"):
         for warning in warnings:
             context.print_error(warning)
-        is_stopped = any(warning.endswith(NO_START) for warning in warnings)
+        is_stopped = any(warning.endswith(CANNOT_START_SUFFIX) for warning in warnings)
         context.print_line(VALID_ELSEWHERE if is_stopped else "Configuration is valid!")
     return 0
 

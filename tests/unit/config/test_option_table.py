@@ -277,7 +277,7 @@ def test_legacy_and_foreign_keys_are_flagged():
             continue
         with contextlib.suppress(ConfigError):
             _, warnings = build.check(nested(key, {}))
-            if not warnings and not build.is_silent(key):
+            if not warnings and not build.is_silently_ignored(key):
                 quiet.append(key)
     assert quiet == []
 
