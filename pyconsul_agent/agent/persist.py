@@ -17,7 +17,7 @@ from typing import Any, TypeVar
 from pyconsul_agent import patterns
 from pyconsul_agent.env.base import Env, Files, Worker
 from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.pem import plain_text
+from pyconsul_agent.env.pem import normalize_text
 from pyconsul_agent.errors import ConfigError, DecodeError
 from pyconsul_agent.record import Record, field, replace
 from pyconsul_agent.structs.catalog import NodeService
@@ -87,7 +87,7 @@ def node_id(env: Env, data_dir: str, configured: str, *, of_host: bool = False) 
     path = f"{data_dir}/node-id"
     if env.files.exists(path):
         try:
-            return validate_node_id(plain_text(env.files.read(path)).strip().lower())
+            return validate_node_id(normalize_text(env.files.read(path)).strip().lower())
         except ConfigError as error:
             raise ConfigError(f"{error} ({path})") from None
     fresh = (host_node_id(env.files) if of_host else "") or env.uuid()

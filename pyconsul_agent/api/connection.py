@@ -226,7 +226,7 @@ def _token_from_env(environ: Mapping[str, str]) -> str:
 
 
 def _tls(environ: Mapping[str, str]) -> ssl.SSLContext:
-    from pyconsul_agent.env.pem import load_pair, read_client_cas, read_file, read_key_pair
+    from pyconsul_agent.env.pem import load_key_pair, read_client_cas, read_file, read_key_pair
     from pyconsul_agent.env.tls_client import client_context, system_trust_context
 
     file, folder = environ.get("CONSUL_CACERT", ""), environ.get("CONSUL_CAPATH", "")
@@ -243,7 +243,7 @@ def _tls(environ: Mapping[str, str]) -> ssl.SSLContext:
         try:
             found = read_key_pair(certificate, key, read_file)
             where = f" ({certificate}, {key})"
-            load_pair(context, *found)
+            load_key_pair(context, *found)
         except ValueError as error:
             raise BadVariable("CONSUL_CLIENT_CERT or CONSUL_CLIENT_KEY", f"{error}{where}") from None
     if not is_verified:

@@ -81,9 +81,9 @@ class Agent:
         reread: Reread | None = None,
     ) -> None:
         if options.enrolled is not None and options.enrolled.is_trial:
-            from pyconsul_agent.env.isolation import isolated
+            from pyconsul_agent.env.isolation import isolated_env
 
-            env = isolated(env, (options.resolved.advertise, options.ports.server))
+            env = isolated_env(env, (options.resolved.advertise, options.ports.server))
         self.options = self._started_with = options
         self._env = env
         self._issued_certificate: IssuedCertificate | None = None

@@ -32,7 +32,7 @@ def make_authority(
     from pyconsul_agent.env import issuing
 
     serial, key = secrets.randbits(SERIAL_BITS) | 1, issuing.make_key()
-    template = issuing.Template(
+    template = issuing.CertificateTemplate(
         serial=serial,
         subject=_ca_subject(common_name or f"Consul Agent CA {serial}"),
         public_key=key.public_key(),
@@ -64,12 +64,12 @@ def sign(
 
     from pyconsul_agent.env import issuing
     from pyconsul_agent.env.certificates import forbidden_names
-    from pyconsul_agent.env.pem import certificates, plain_text, private_keys
+    from pyconsul_agent.env.pem import certificates, normalize_text, private_keys
 
     try:
-        signers = certificates(plain_text(ca))
+        signers = certificates(normalize_text(ca))
         parent = x509.load_der_x509_certificate(signers[0])
-        signer = load_pem_private_key(private_keys(plain_text(ca_key))[0].encode(), None)
+        signer = load_pem_private_key(private_keys(normalize_text(ca_key))[0].encode(), None)
     except (ValueError, TypeError, IndexError):
         raise Refused("failed to parse root certificate or its key") from None
     if not isinstance(signer, ec.EllipticCurvePrivateKey):
@@ -80,7 +80,7 @@ def sign(
     names = _subject_alt_names(kind, name, [f"{node}.{name}"] if node else [], dns, addresses)
     key = issuing.make_key()
     usages = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
-    template = issuing.Template(
+    template = issuing.CertificateTemplate(
         serial=secrets.randbits(SERIAL_BITS) | 1,
         subject=issuing.common_name(name),
         public_key=key.public_key(),

@@ -10,7 +10,7 @@ from pyconsul_agent.config.https_names import check_https_names
 from pyconsul_agent.config.known_address import stored_address
 from pyconsul_agent.config.options import IDENTITY_FILE, JOIN_TOKEN_VARIABLE, Enrolled, Options
 from pyconsul_agent.env.base import Files
-from pyconsul_agent.env.pem import plain_text
+from pyconsul_agent.env.pem import normalize_text
 from pyconsul_agent.errors import ConfigError, DecodeError, format_os_error
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs.enrollment import CLIENT, SERVER, Identity
@@ -180,7 +180,7 @@ def _token_text(files: Files, environ: Mapping[str, str], token: str | None, pat
     if path.lstrip().startswith("PYC1-"):
         raise ConfigError("a join token was given instead of a file name: use -join-token")
     try:
-        return plain_text(files.read(path, bytes_max=TOKEN_FILE_BYTES_MAX))
+        return normalize_text(files.read(path, bytes_max=TOKEN_FILE_BYTES_MAX))
     except OSError as error:
         raise ConfigError(f"cannot read the join token: open {format_os_error(error)}") from None
 

@@ -10,7 +10,7 @@ from typing import TypeVar
 
 from pyconsul_agent.config.addresses import parse_ip
 from pyconsul_agent.config.options import GRPCTLS, TLS, Options, PortTLS, ServerTLS
-from pyconsul_agent.env.certificates import HOST
+from pyconsul_agent.env.certificates import HOST_PATTERN
 from pyconsul_agent.env.tls import SUITES, VERSIONS
 from pyconsul_agent.errors import ConfigError, multi_error
 from pyconsul_agent.record import fields, replace
@@ -48,7 +48,7 @@ def resolve_tls_options(options: Options) -> Options:
     if options.auto_encrypt.tls:
         _validate_auto_encrypt(options, rpc)
         for name in options.auto_encrypt.dns_san:
-            if not HOST.fullmatch(name):
+            if not HOST_PATTERN.fullmatch(name):
                 raise ConfigError(f'auto_encrypt.dns_san: invalid DNS name: "{name}"')
     for address in options.auto_encrypt.ip_san:
         if parse_ip(address) is None:

@@ -7,7 +7,7 @@ from collections import deque
 from typing import Any
 
 from pyconsul_agent.env.base import Env
-from pyconsul_agent.env.link_faults import BehindLink, Link, Network, PartyNet
+from pyconsul_agent.env.link_faults import Link, Network, PartyNet, SingleLinkNet
 from pyconsul_agent.env.real import new_seed
 from pyconsul_agent.errors import StorageError
 from pyconsul_agent.record import replace
@@ -49,7 +49,7 @@ class Machine:
     def env(self, real: Env) -> Env:
         """Return a copy of the real environment that uses this machine's random generator and network links."""
         net = PartyNet(real.net, self._network, self._name, self._random)
-        return replace(real, random=self._random, net=net, user_net=BehindLink(real.user_net, self.clients))
+        return replace(real, random=self._random, net=net, user_net=SingleLinkNet(real.user_net, self.clients))
 
     def storage(self, storage: RaftStorage) -> RaftStorage:
         """Wrap Raft storage so that commits fail while this machine's disk is full."""

@@ -14,7 +14,7 @@ from pyconsul_agent.config.options import Options
 from pyconsul_agent.embed.faults import Faults, Machine
 from pyconsul_agent.embed.instance import Instance
 from pyconsul_agent.embed.trace import Trace
-from pyconsul_agent.env.descriptors import TO_ACCEPT, has_room
+from pyconsul_agent.env.descriptors import FREE_FRACTION_TO_ACCEPT, has_room
 from pyconsul_agent.env.gc_pause import pause_gc
 from pyconsul_agent.env.loop_thread import FastForwardLoop
 from pyconsul_agent.env.loopback import AgentAddress, pick_free_address
@@ -33,7 +33,7 @@ PORTS = {"dns": 8600, "http": 8500, "server": 8300, "serf_lan": 8301, "serf_wan"
 OUTSIDE = {"retry_join", "start_join", "retry_join_wan", "start_join_wan"}
 """Configuration keys that join external agents. Those agents run in real time, so the clock cannot be advanced."""
 NAME = "server-1"
-ROOM = TO_ACCEPT + 0.05
+ROOM = FREE_FRACTION_TO_ACCEPT + 0.05
 """The fraction of file descriptors that must be free to start another agent."""
 
 

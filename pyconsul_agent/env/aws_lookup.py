@@ -29,7 +29,7 @@ TASKS_PER_CALL = 100
 """The largest page sizes that DescribeInstances and DescribeTasks allow."""
 REASON_CHARS_MAX = 400
 
-OTHER_NAMES = {"AWS_ACCESS_KEY": "AWS_ACCESS_KEY_ID", "AWS_SECRET_KEY": "AWS_SECRET_ACCESS_KEY"}
+ENV_VAR_ALIASES = {"AWS_ACCESS_KEY": "AWS_ACCESS_KEY_ID", "AWS_SECRET_KEY": "AWS_SECRET_ACCESS_KEY"}
 
 Settings = Mapping[str, str]
 
@@ -41,7 +41,7 @@ def go_compatible_session() -> Any:
     """
     for name in [name for name, value in os.environ.items() if name.startswith("AWS_") and not value]:
         del os.environ[name]
-    for other, name in OTHER_NAMES.items():
+    for other, name in ENV_VAR_ALIASES.items():
         if other in os.environ:
             os.environ.setdefault(name, os.environ[other])
     session = botocore.session.get_session()

@@ -12,7 +12,7 @@ from typing import Any
 from pyconsul_agent import patterns
 from pyconsul_agent.record import Record
 
-HOST = patterns.pattern(r"(\*\.)?[A-Za-z0-9_.:-]+")
+HOST_PATTERN = patterns.pattern(r"(\*\.)?[A-Za-z0-9_.:-]+")
 """Matches the host names and addresses that may be requested in a certificate."""
 
 
@@ -75,15 +75,15 @@ def forbidden_names(der: bytes, authorities: Sequence[bytes]) -> list[str]:
     """
     from cryptography import x509
 
-    from pyconsul_agent.env.issuing import extension
+    from pyconsul_agent.env.issuing import find_extension
 
     signed = x509.load_der_x509_certificate(der)
-    names = list(extension(signed, x509.SubjectAlternativeName) or ())
+    names = list(find_extension(signed, x509.SubjectAlternativeName) or ())
     forbidden: list[str] = []
     left = list(map(x509.load_der_x509_certificate, authorities))
     while signer := next((certificate for certificate in left if certificate.subject == signed.issuer), None):
         left, signed = [certificate for certificate in left if certificate.subject != signer.subject], signer
-        if (rules := extension(signer, x509.NameConstraints)) is None:
+        if (rules := find_extension(signer, x509.NameConstraints)) is None:
             continue
         for name in (name for name in names if isinstance(name, x509.DNSName | x509.IPAddress)):
             permitted, excluded = (

@@ -1,8 +1,8 @@
 """Multiplexes many deadlines onto one event loop timer, for waits that usually end early.
 
 A loop timer costs half a kilobyte and a microsecond to create and cancel, and ten thousand blocked reads with their
-connections would need twenty thousand. Here, deadlines are grouped by instant. Instants are `GRAIN_S` apart, or one
-second for deadlines more than `FAR_S` away. A deadline fires up to that much late, but never early.
+connections would need twenty thousand. Here, deadlines are grouped by instant. Instants are `RESOLUTION_S` apart, or
+one second for deadlines more than `DISTANT_DEADLINE_S` away. A deadline fires up to that much late, but never early.
 """
 
 from __future__ import annotations
@@ -12,16 +12,16 @@ from collections.abc import Callable
 from heapq import heappop, heappush
 from typing import Protocol
 
-GRAIN_S = 1 / 32
-FAR_S = 32.0
-FAR_GRAINS = 32
-"""The spacing of distant deadline groups, in units of `GRAIN_S`.
+RESOLUTION_S = 1 / 32
+DISTANT_DEADLINE_S = 32.0
+DISTANT_SPACING = 32
+"""The spacing of distant deadline groups, in units of `RESOLUTION_S`.
 
 This limits the groups to a few thousand, since an empty group is kept until it is due.
 """
 
 
-def outside_clock(loop: asyncio.AbstractEventLoop) -> Callable[[], float]:
+def caller_clock(loop: asyncio.AbstractEventLoop) -> Callable[[], float]:
     """Return the clock of the agent's callers. This is the loop's clock, unless a test can fast-forward the loop."""
     return getattr(loop, "outside_time", loop.time)
 
@@ -54,9 +54,9 @@ class Deadlines:
 
     def add(self, item: DeadlineWaiter, when_s: float) -> int:
         """Call `item.late()` when the loop's clock reaches `when_s`. Return the instant to pass to `remove`."""
-        instant = int(when_s / GRAIN_S) + 1
-        if when_s - asyncio.get_running_loop().time() > FAR_S:
-            instant += -instant % FAR_GRAINS
+        instant = int(when_s / RESOLUTION_S) + 1
+        if when_s - asyncio.get_running_loop().time() > DISTANT_DEADLINE_S:
+            instant += -instant % DISTANT_SPACING
         instant = max(instant, self._last_fired + 1)
         waiting = self._instants.get(instant)
         if waiting is None:
@@ -85,14 +85,16 @@ class Deadlines:
             self._timer = None
         if self._count:
             self._armed_instant = self._order[0]
-            self._timer = asyncio.get_running_loop().call_at(self._armed_instant * GRAIN_S, self._fire)
+            self._timer = asyncio.get_running_loop().call_at(self._armed_instant * RESOLUTION_S, self._fire)
 
     def _fire(self) -> None:
         """Fire the earliest group of deadlines and any others that are due. Callbacks may add and remove deadlines."""
         self._timer = None
-        now = max(asyncio.get_running_loop().time(), self._armed_instant * GRAIN_S)  # some loops round the time down
+        now = max(
+            asyncio.get_running_loop().time(), self._armed_instant * RESOLUTION_S
+        )  # some loops round the time down
         try:
-            while self._order and self._order[0] * GRAIN_S <= now:
+            while self._order and self._order[0] * RESOLUTION_S <= now:
                 self._last_fired = self._order[0]
                 waiting = self._instants[self._last_fired]
                 for item in list(waiting):

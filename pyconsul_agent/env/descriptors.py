@@ -19,10 +19,10 @@ It is not the maximum allowed, because children inherit it and some close every 
 OPEN_MAX = 10_240
 """The fallback descriptor limit. macOS may report an unlimited hard limit but still reject higher values."""
 
-TO_ACCEPT = 0.25
+FREE_FRACTION_TO_ACCEPT = 0.25
 """The fraction of the limit that must be free to accept another client."""
 
-TO_BEGIN = 0.125
+FREE_FRACTION_TO_OPEN = 0.125
 """The fraction of the limit that must be free to open another connection or start a child process."""
 
 
@@ -61,7 +61,7 @@ def would_accept_client() -> bool:
     except OSError:
         return False
     try:
-        return has_room(TO_ACCEPT)
+        return has_room(FREE_FRACTION_TO_ACCEPT)
     finally:
         os.close(placeholder)
 
@@ -72,5 +72,5 @@ def _open_lowest() -> int:
 
 def check_room() -> None:
     """Raise OSError (EMFILE) if descriptors are scarce. Call this before starting work that can be postponed."""
-    if not has_room(TO_BEGIN):
+    if not has_room(FREE_FRACTION_TO_OPEN):
         raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))

@@ -15,9 +15,9 @@ import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
-CHILD_S = 5.0
+CHILD_WAIT_S = 5.0
 """How long the parent waits after a fork for the child to release the sockets."""
-EVERY_ADDRESS = ("0.0.0.0", "::")  # noqa: S104 - compared, not bound
+WILDCARD_ADDRESSES = ("0.0.0.0", "::")  # noqa: S104 - compared, not bound
 
 _selectors: set[selectors.BaseSelector] = set()
 _fork_state = threading.local()
@@ -46,7 +46,7 @@ def _after_fork_in_parent() -> None:
     if _fork_state.pair is not None:
         with _fork_state.pair[0] as own, suppress(OSError):  # a slow or dead child must not block the fork
             _fork_state.pair[1].close()
-            own.settimeout(CHILD_S)
+            own.settimeout(CHILD_WAIT_S)
             own.recv(1)
 
 
@@ -106,7 +106,7 @@ def _has_peer(sock: _socket.socket) -> bool:
 
 
 def _is_among_ports(port: tuple[str, int] | None, ports: set[tuple[str, int]]) -> bool:
-    return port is not None and any((host, port[1]) in ports for host in (port[0], *EVERY_ADDRESS))
+    return port is not None and any((host, port[1]) in ports for host in (port[0], *WILDCARD_ADDRESSES))
 
 
 @contextmanager

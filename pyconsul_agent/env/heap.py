@@ -16,9 +16,9 @@ from pyconsul_agent.env.timeouts import sleep
 
 GC_THRESHOLDS = (10_000, 4, 2)
 """Collector thresholds. A request creates a few hundred objects and no cycles, so frequent collections are wasted."""
-SLOW_S = 0.015
-UPKEEP_S = 10.0
-THAW_EVERY = 360
+SLOW_GC_S = 0.015
+MAINTENANCE_INTERVAL_S = 10.0
+UNFREEZE_EVERY_ROUNDS = 360
 """The number of maintenance rounds (one hour) between checks for whether to unfreeze the heap."""
 
 
@@ -45,8 +45,8 @@ class HeapTuner:
     async def _maintenance_loop(self) -> None:
         blocks = sys.getallocatedblocks()
         while True:
-            for _ in range(THAW_EVERY):
-                await sleep(UPKEEP_S)
+            for _ in range(UNFREEZE_EVERY_ROUNDS):
+                await sleep(MAINTENANCE_INTERVAL_S)
                 gc.collect()  # also empties the interpreter's free lists, which pin pages
                 _release_freed_memory()
             if self._has_frozen and sys.getallocatedblocks() > 2 * blocks:
@@ -57,7 +57,7 @@ class HeapTuner:
     def _on_gc(self, phase: str, info: Mapping[str, int]) -> None:
         if phase == "start":
             self._gc_started_s = time.thread_time()
-        elif info["generation"] and time.thread_time() - self._gc_started_s > SLOW_S:
+        elif info["generation"] and time.thread_time() - self._gc_started_s > SLOW_GC_S:
             gc.freeze()
             self._has_frozen = True
 

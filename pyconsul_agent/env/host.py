@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from pyconsul_agent.env.base import ProcessStats
 from pyconsul_agent.env.descriptors import would_accept_client
 
-PAUSES_MAX = 256
+GC_PAUSES_MAX = 256
 """The maximum number of garbage collection pauses kept between queries."""
 PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 
@@ -25,7 +25,7 @@ class RealHost:
         self._gc_ns = 0
         self._gc_started_ns = 0
         self._is_timing_gc = False
-        self._gc_pauses: deque[int] = deque(maxlen=PAUSES_MAX)
+        self._gc_pauses: deque[int] = deque(maxlen=GC_PAUSES_MAX)
 
     def process(self) -> ProcessStats:
         """Return the current process statistics. Garbage collection is timed from the first call."""
@@ -33,7 +33,7 @@ class RealHost:
             self._is_timing_gc = True
             gc.callbacks.append(self._on_gc)
         sizes = _read_statm()
-        pauses, self._gc_pauses = tuple(self._gc_pauses), deque(maxlen=PAUSES_MAX)
+        pauses, self._gc_pauses = tuple(self._gc_pauses), deque(maxlen=GC_PAUSES_MAX)
         virtual, resident = (int(sizes[0]), int(sizes[1])) if len(sizes) > 1 else (0, 0)
         return ProcessStats(
             resident_bytes=resident * PAGE_BYTES,

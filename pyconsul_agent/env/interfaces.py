@@ -11,9 +11,9 @@ from pyconsul_agent.env.base import InterfaceAddress
 
 IFF_UP = 0x1
 IFF_LOOPBACK = 0x8
-ROUTES = "/proc/net/route"
+ROUTE_TABLE_PATH = "/proc/net/route"
 ENTRIES_MAX = 10_000
-FIELDS: dict[int, tuple[int, int]] = {socket.AF_INET: (4, 8), socket.AF_INET6: (8, 24)}
+ADDRESS_OFFSETS: dict[int, tuple[int, int]] = {socket.AF_INET: (4, 8), socket.AF_INET6: (8, 24)}
 """The start and end offsets of the address in each family's `struct sockaddr`."""
 
 
@@ -40,12 +40,12 @@ class RealInterfaces:
         default = default_route_interface()
         return [
             InterfaceAddress(name, ip, bool(flags & IFF_LOOPBACK), name == default, length)
-            for name, flags, ip, length in entries()
+            for name, flags, ip, length in interface_addresses()
             if flags & IFF_UP
         ]
 
 
-def entries() -> Iterator[tuple[str, int, str, int]]:
+def interface_addresses() -> Iterator[tuple[str, int, str, int]]:
     """Yield (interface, flags, address, prefix length) for each IP address."""
     libc = ctypes.CDLL(None, use_errno=True)
     first = ctypes.POINTER(_IfAddrs)()
@@ -74,9 +74,9 @@ def network_of(address: int | None, netmask: int | None) -> tuple[str, int] | No
         return None
     first, second = ctypes.string_at(address, 2)
     family, has_length = second or first, bool(first and second)
-    if family not in FIELDS:
+    if family not in ADDRESS_OFFSETS:
         return None
-    start, end = FIELDS[family]
+    start, end = ADDRESS_OFFSETS[family]
     text = socket.inet_ntop(family, ctypes.string_at(address, end)[start:])
     if not netmask:
         return text, 0
@@ -84,7 +84,7 @@ def network_of(address: int | None, netmask: int | None) -> tuple[str, int] | No
     return text, int.from_bytes(ctypes.string_at(netmask, size)[start:]).bit_count()
 
 
-def default_route_interface(path: str = ROUTES) -> str | None:
+def default_route_interface(path: str = ROUTE_TABLE_PATH) -> str | None:
     """Return the interface of the IPv4 default route with the lowest metric. None if there is none, or not on Linux."""
     best: tuple[int, str] | None = None
     with contextlib.suppress(OSError), open(path, encoding="ascii") as routes:

@@ -10,10 +10,10 @@ from pyconsul_agent.env.base import Address, Datagrams, Env, Net, Resolver
 from pyconsul_agent.errors import DialError, NetError
 from pyconsul_agent.record import replace
 
-REFUSAL = "network access is disabled during a trial restore"
+NETWORK_DISABLED_ERROR = "network access is disabled during a trial restore"
 
 
-def isolated(env: Env, own_port: Address) -> Env:
+def isolated_env(env: Env, own_port: Address) -> Env:
     """Return an environment whose only outgoing connections are those to the agent's `own_port`."""
     return replace(
         env,
@@ -37,20 +37,20 @@ class _ListeningNet:
 
     async def connect(self, factory: Any, host: str, port: int, **options: Any) -> Any:
         if (host, port) != self._own_port:
-            raise DialError(REFUSAL)
+            raise DialError(NETWORK_DISABLED_ERROR)
         return await self._net.connect(factory, host, port, **options)
 
     async def connect_unix(self, factory: Any, path: str) -> NoReturn:
-        raise DialError(REFUSAL)
+        raise DialError(NETWORK_DISABLED_ERROR)
 
     async def group(self, receive: Any, group: Address, host: str) -> NoReturn:
-        raise NetError(REFUSAL)
+        raise NetError(NETWORK_DISABLED_ERROR)
 
     async def datagrams(
         self, receive: Callable[[bytes, Address], None], host: str, port: int, *, connected: object = None
     ) -> Datagrams:
         if connected is not None or port == 0:  # this kind of socket is only opened for sending
-            raise NetError(REFUSAL)
+            raise NetError(NETWORK_DISABLED_ERROR)
         return _MuteDatagrams(await self._net.datagrams(receive, host, port))
 
 
@@ -77,7 +77,7 @@ class _OwnAddressOnly(Resolver):
 
     async def resolve(self, host: str) -> list[str]:
         if host != self._address:
-            raise NetError(REFUSAL)
+            raise NetError(NETWORK_DISABLED_ERROR)
         return [host]
 
 

@@ -36,7 +36,7 @@ PARSE_ERRORS = (
 """The exceptions that `cryptography` raises for input that it cannot parse."""
 
 
-class Template(Record, kw_only=True):
+class CertificateTemplate(Record, kw_only=True):
     """The contents of a certificate to be issued."""
 
     serial: int
@@ -53,7 +53,7 @@ class Template(Record, kw_only=True):
     """Adds key agreement and data encipherment to the key usage."""
 
 
-def issue(template: Template, signer: Key, parent: x509.Certificate | None = None) -> str:
+def issue(template: CertificateTemplate, signer: Key, parent: x509.Certificate | None = None) -> str:
     """Issue a certificate that expires no later than `parent`. Without a parent, it is self-signed."""
     ca, (begin, end) = template.ca, template.validity
     own_id = _public_key_digest(template.public_key)
@@ -167,14 +167,14 @@ def common_name(text: str) -> x509.Name:
     return x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, text)])
 
 
-def extension(of: x509.Certificate | x509.CertificateSigningRequest, kind: type[ExtensionT]) -> ExtensionT | None:
+def find_extension(of: x509.Certificate | x509.CertificateSigningRequest, kind: type[ExtensionT]) -> ExtensionT | None:
     """Return the extension of this type, or None."""
     return next((ext.value for ext in of.extensions if type(ext.value) is kind), None)
 
 
 def key_id(certificate: x509.Certificate) -> bytes:
     """Return the ID by which certificates signed by this CA refer to its key."""
-    stated = extension(certificate, x509.SubjectKeyIdentifier)
+    stated = find_extension(certificate, x509.SubjectKeyIdentifier)
     return stated.digest if stated else _public_key_digest(certificate.public_key())
 
 
@@ -182,7 +182,7 @@ def authority_key_id(text: str) -> bytes:
     """Return the ID of the key that signed a certificate, or empty bytes if it is not stated."""
     data = pem_bytes(text)
     try:
-        stated = extension(x509.load_pem_x509_certificate(data), x509.AuthorityKeyIdentifier)
+        stated = find_extension(x509.load_pem_x509_certificate(data), x509.AuthorityKeyIdentifier)
     except PARSE_ERRORS:
         raise ValueError("the certificate is malformed") from None
     return (stated.key_identifier if stated else None) or b""

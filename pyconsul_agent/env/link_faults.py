@@ -21,7 +21,7 @@ from pyconsul_agent.hostport import endpoint
 HELD_BYTES_MAX = 64 * 1024 * 1024
 """The maximum number of bytes in flight in one direction. A connection that exceeds it is reset."""
 
-Factory = Callable[[], asyncio.BaseProtocol]
+ProtocolFactory = Callable[[], asyncio.BaseProtocol]
 
 
 class Link:
@@ -241,12 +241,14 @@ class PartyNet:
         other = self._network.listening.get(address, self._name)
         return None if other == self._name else self._network.link(self._name, other)
 
-    async def listen(self, factory: Factory, host: str, port: int, **options: Any) -> Listener:
+    async def listen(self, factory: ProtocolFactory, host: str, port: int, **options: Any) -> Listener:
         """Accept TCP connections, and assign the address and port to this party for both TCP and UDP."""
         self._network.listening[host, port] = self._name
         return await self._net.listen(factory, host, port, **options)
 
-    async def connect(self, factory: Factory, host: str, port: int, *, timeout_s: float = 10.0, **options: Any) -> Any:
+    async def connect(
+        self, factory: ProtocolFactory, host: str, port: int, *, timeout_s: float = 10.0, **options: Any
+    ) -> Any:
         """Open a TCP connection, applying the faults of the link to the destination."""
         link = self._link((host, port))
         if link is None:
@@ -283,7 +285,7 @@ class _Datagrams:
             self._socket.send(data, to)
 
 
-class BehindLink:
+class SingleLinkNet:
     """A `Net` that routes all accepted TCP connections through one link."""
 
     def __init__(self, net: Net, link: Link) -> None:
@@ -291,6 +293,6 @@ class BehindLink:
         self.connect, self.listen_unix, self.connect_unix = net.connect, net.listen_unix, net.connect_unix
         self.datagrams, self.questions, self.group = net.datagrams, net.questions, net.group
 
-    async def listen(self, factory: Factory, host: str, port: int, **options: Any) -> Listener:
+    async def listen(self, factory: ProtocolFactory, host: str, port: int, **options: Any) -> Listener:
         """Accept TCP connections, applying the link's faults to each."""
         return await self._net.listen(lambda: _ConnectionProxy(self._link, factory()), host, port, **options)

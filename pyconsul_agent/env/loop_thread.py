@@ -32,7 +32,7 @@ STEP_S_MAX = 1.0
 WAIT_S_MAX = 5.0
 """The maximum real time that fast-forwarding waits for one external operation. Some connections never close."""
 POLL_INTERVAL_S = 0.05
-OUTSIDE_KEPT = 64
+EXTERNAL_WORK_PRUNE_AT = 64
 """The number of tracked external operations at which finished ones are pruned, even when not fast-forwarding."""
 
 
@@ -89,7 +89,7 @@ class FastForwardLoop(asyncio.SelectorEventLoop):
         return self._skipping_selector.now()
 
     def outside_time(self) -> float:
-        """Return monotonic seconds, excluding skipped time. See `env.deadlines.outside_clock`."""
+        """Return monotonic seconds, excluding skipped time. See `env.deadlines.caller_clock`."""
         return _real_monotonic()
 
     @property
@@ -99,7 +99,7 @@ class FastForwardLoop(asyncio.SelectorEventLoop):
 
     def wait_for(self, is_over: Callable[[], bool]) -> None:
         """Suspend fast-forwarding until `is_over()` is true, because an external operation runs in real time."""
-        if len(self._skipping_selector.outside) >= OUTSIDE_KEPT:
+        if len(self._skipping_selector.outside) >= EXTERNAL_WORK_PRUNE_AT:
             self._skipping_selector.forget()
         self._skipping_selector.outside.append((is_over, _real_monotonic() + WAIT_S_MAX))
 

@@ -48,12 +48,12 @@ def pick_free_address(ports: Mapping[str, int], environ: Mapping[str, str]) -> A
     if text != SHARED_ADDRESS:
         network = _parse_network(text)
         drawn = str(network[1 + secrets.randbelow(network.num_addresses - 2)])
-        address = drawn if has_address(drawn) else SHARED_ADDRESS
+        address = drawn if can_listen_on(drawn) else SHARED_ADDRESS
     with contextlib.ExitStack() as opened:
         return AgentAddress(address, {name: _free_port(opened, address, port) for name, port in ports.items()})
 
 
-def has_address(address: str) -> bool:
+def can_listen_on(address: str) -> bool:
     """Return whether this machine can listen on the address. Raises OSError."""
     with socket.socket() as probe:
         try:

@@ -43,8 +43,8 @@ def dial_failure(network: str, where: str, error: OSError, *, step: str = "conne
 UNTRUSTED_VERIFY_CODES = {2, 18, 19, 20, 21}
 """OpenSSL's codes for a certificate whose authority is not known."""
 EXPIRED_VERIFY_CODES = {9, 10}
-WRONG_PURPOSE = 26
-FORBIDDEN_NAME = {47, 48}
+X509_INVALID_PURPOSE = 26
+X509_NAME_CONSTRAINT_CODES = {47, 48}
 
 TLS_REASONS = {
     "PEER_DID_NOT_RETURN_A_CERTIFICATE": "tls: client didn't provide a certificate",
@@ -64,9 +64,9 @@ def tls_reason(error: Exception) -> str:
             return "x509: certificate signed by unknown authority"
         if error.verify_code in EXPIRED_VERIFY_CODES:
             return "x509: certificate has expired or is not yet valid"
-        if error.verify_code == WRONG_PURPOSE:
+        if error.verify_code == X509_INVALID_PURPOSE:
             return "x509: certificate specifies an incompatible key usage"
-        if error.verify_code in FORBIDDEN_NAME:
+        if error.verify_code in X509_NAME_CONSTRAINT_CODES:
             return "x509: a root or intermediate certificate is not authorized to sign for this name (name constraints)"
         text = error.verify_message.removeprefix("Hostname mismatch, ").removeprefix("IP address mismatch, ")
         return f"x509: {text.rstrip('.').replace(chr(39), '')}"

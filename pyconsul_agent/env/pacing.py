@@ -11,7 +11,7 @@ from pyconsul_agent.env.timeouts import sleep
 
 T = TypeVar("T")
 
-PER_ITERATION = 4
+TURNS_PER_ITERATION = 4
 WAKES_PER_ITERATION = 64
 ROWS_PER_WAKE = 32
 """The number of rows read by a woken waiter that count as one extra wake-up."""
@@ -21,10 +21,10 @@ class Pacer:
     """A limit on work per loop iteration, shared by tasks that do the same kind of work."""
 
     def __init__(self) -> None:
-        self._slots = asyncio.Semaphore(PER_ITERATION)
+        self._slots = asyncio.Semaphore(TURNS_PER_ITERATION)
 
     async def wait_turn(self) -> None:
-        """Wait for a turn. At most `PER_ITERATION` callers proceed per loop iteration, in call order."""
+        """Wait for a turn. At most `TURNS_PER_ITERATION` callers proceed per loop iteration, in call order."""
         async with self._slots:
             await sleep(0)
 

@@ -6,8 +6,8 @@ import sys
 from functools import cache
 from pathlib import Path
 
-PACKAGE = Path(__file__).parents[1]
-UI = "interfaces/http/ui"
+PACKAGE_DIR = Path(__file__).parents[1]
+UI_DIR = "interfaces/http/ui"
 PYTHON_WORKER = "agent/checks/python_worker.py"
 AWS_LOOKUP = "env/aws_lookup.py"
 S3_PROGRAM = "env/s3_program.py"
@@ -23,10 +23,10 @@ exec({source!r}, vars(sys.modules[{name!r}]))
 @cache
 def read_text(name: str) -> str:
     """Return the content of a file, by its path in the package. The path must be a constant. Raises OSError."""
-    return (PACKAGE / name).read_text("utf-8")
+    return (PACKAGE_DIR / name).read_text("utf-8")
 
 
-def command(program: str, *imported: str) -> list[str]:
+def program_command(program: str, *imported: str) -> list[str]:
     """Return the command that runs one of `PROGRAMS` from memory, with the other programs that it imports.
 
     With `-P`, modules come from PYTHONPATH and the installation, never from the agent's working directory.
@@ -40,10 +40,10 @@ def command(program: str, *imported: str) -> list[str]:
 
 def module_name(name: str) -> str:
     """Return the full name of the module in a file of the package."""
-    return f"{PACKAGE.name}.{name.removesuffix('.py').replace('/', '.')}"
+    return f"{PACKAGE_DIR.name}.{name.removesuffix('.py').replace('/', '.')}"
 
 
 def needed_by_agents() -> list[str]:
     """Return the names of all files that an agent may pass to `read_text`."""
-    ui = [path.relative_to(PACKAGE).as_posix() for path in (PACKAGE / UI).rglob("*") if path.is_file()]
+    ui = [path.relative_to(PACKAGE_DIR).as_posix() for path in (PACKAGE_DIR / UI_DIR).rglob("*") if path.is_file()]
     return [*PROGRAMS, *ui]

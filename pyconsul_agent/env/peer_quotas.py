@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-RESERVED_PART = 8
+RESERVED_SLOTS_DIVISOR = 8
 """The last eighth of the slots is reserved for addresses that hold only a few."""
-FEW = 4
+FEW_SLOTS = 4
 
 
 class PeerQuotas:
@@ -21,7 +21,11 @@ class PeerQuotas:
     def is_full(self, address: str) -> bool:
         """Return whether `try_acquire` would refuse this address."""
         held, free = self._held.get(address, 0), self.total_max - self.total
-        return free <= 0 or 0 < self.each_max <= held or (held >= FEW and free <= self.total_max // RESERVED_PART)
+        return (
+            free <= 0
+            or 0 < self.each_max <= held
+            or (held >= FEW_SLOTS and free <= self.total_max // RESERVED_SLOTS_DIVISOR)
+        )
 
     def try_acquire(self, address: str) -> bool:
         """Take a slot for `address`. Return False if its quota does not allow one."""

@@ -16,14 +16,14 @@ from collections.abc import Callable, Iterator
 
 from pyconsul_agent import patterns
 
-Read = Callable[[str], bytes]
+FileReader = Callable[[str], bytes]
 """A function that returns a file's content. Raises OSError."""
 
-BLOCK = patterns.pattern(r"-----BEGIN ([A-Z0-9 ]+)-----([^-]*(?:-(?!----)[^-]*)*)-----END \1-----")
+BLOCK_PATTERN = patterns.pattern(r"-----BEGIN ([A-Z0-9 ]+)-----([^-]*(?:-(?!----)[^-]*)*)-----END \1-----")
 BEGIN = "-----BEGIN "
 BEGIN_IN_BASE64 = "LS0tLS1CRUdJ"
-CERTIFICATE = ("CERTIFICATE", "X509 CERTIFICATE", "TRUSTED CERTIFICATE")
-PRIVATE = "PRIVATE KEY"
+CERTIFICATE_LABELS = ("CERTIFICATE", "X509 CERTIFICATE", "TRUSTED CERTIFICATE")
+PRIVATE_KEY_LABEL = "PRIVATE KEY"
 LINE_CHARS = 64
 
 
@@ -32,12 +32,12 @@ class UnreadableFile(ValueError):
 
 
 def read_file(path: str) -> bytes:
-    """Return a file's content. This is the `Read` for programs other than the agent."""
+    """Return a file's content. This is the `FileReader` for programs other than the agent."""
     with open(path, "rb") as file:
         return file.read()
 
 
-def plain_text(data: bytes) -> str:
+def normalize_text(data: bytes) -> str:
     """Decode text, removing any byte order mark and normalizing line endings."""
     encoding = "utf-16" if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig"
     if 0 in data[:2] and any(data[:2]):  # UTF-16 without a BOM
@@ -45,21 +45,21 @@ def plain_text(data: bytes) -> str:
     return data.decode(encoding, "replace").replace("\r\n", "\n").replace("\r", "\n")
 
 
-def read_pem(path: str, read: Read) -> str:
+def read_pem(path: str, read: FileReader) -> str:
     """Return a file's text with normalized line endings. Raises ValueError with the path and Go's error text."""
     try:
         data = read(path)
     except OSError as error:
         raise UnreadableFile(f"open {path}: {(error.strerror or str(error)).lower()}") from None
-    text = plain_text(data)
-    if text.count(BEGIN) > len(BLOCK.findall(text)):
+    text = normalize_text(data)
+    if text.count(BEGIN) > len(BLOCK_PATTERN.findall(text)):
         raise ValueError(f"{path} is damaged: a PEM block has no END line")
     return text
 
 
 def certificates(text: str) -> list[bytes]:
     """Return the certificates in PEM text as DER. Raises ValueError if one is damaged."""
-    found = [body for kind, body in BLOCK.findall(text) if kind in CERTIFICATE]
+    found = [body for kind, body in BLOCK_PATTERN.findall(text) if kind in CERTIFICATE_LABELS]
     try:
         return [_decode_body(body) for body in found]
     except binascii.Error as error:
@@ -78,9 +78,9 @@ def _decode_body(body: str) -> bytes:
 def private_keys(text: str) -> list[str]:
     """Return the private keys in the text as PEM, rewrapped as OpenSSL requires."""
     keys = []
-    for match in BLOCK.finditer(text):
+    for match in BLOCK_PATTERN.finditer(text):
         kind, body = match[1], _strip_line_breaks(match[2])
-        if kind.endswith(PRIVATE):
+        if kind.endswith(PRIVATE_KEY_LABEL):
             lines = [body[at : at + LINE_CHARS] for at in range(0, len(body), LINE_CHARS)]
             tidy = "\n".join([f"{BEGIN}{kind}-----", *lines, f"-----END {kind}-----"])
             keys.append((match[0] if is_encrypted(match[0]) else tidy) + "\n")
@@ -110,7 +110,7 @@ def _missing_block_error(path: str, what: str, text: str) -> ValueError:
     return ValueError(f"{path} contains no {what}{form}")
 
 
-def read_ca_certificates(path: str, read: Read) -> list[bytes]:
+def read_ca_certificates(path: str, read: FileReader) -> list[bytes]:
     """Return the certificates in a CA file, which must not contain a private key. Raises ValueError."""
     text = read_pem(path, read)
     if private_keys(text):
@@ -143,7 +143,7 @@ def read_client_cas(file: str, folder: str) -> list[bytes]:
 
 
 def _has_certificate(text: str) -> bool:
-    return any(kind in CERTIFICATE for kind, _ in BLOCK.findall(text))
+    return any(kind in CERTIFICATE_LABELS for kind, _ in BLOCK_PATTERN.findall(text))
 
 
 def _files_below(folder: str) -> Iterator[str]:
@@ -154,7 +154,7 @@ def _files_below(folder: str) -> Iterator[str]:
         yield from (os.path.join(inside, name) for name in names)
 
 
-def read_key_pair(certificate_path: str, key_path: str, read: Read) -> tuple[list[bytes], str]:
+def read_key_pair(certificate_path: str, key_path: str, read: FileReader) -> tuple[list[bytes], str]:
     """Read a certificate chain and a private key from their files. Raises ValueError with the reason."""
     text = read_pem(certificate_path, read)
     try:
@@ -172,12 +172,12 @@ def read_key_pair(certificate_path: str, key_path: str, read: Read) -> tuple[lis
     if "BEGIN OPENSSH" in keys[0]:
         raise ValueError(f"{key_path} contains an OpenSSH key, not a TLS key")
     with contextlib.suppress(binascii.Error):
-        if _is_complete_der(_decode_body(BLOCK.findall(keys[0])[0][1])):
+        if _is_complete_der(_decode_body(BLOCK_PATTERN.findall(keys[0])[0][1])):
             return chain, keys[0]
     raise ValueError(f"the private key in {key_path} is damaged: characters are missing or were changed")
 
 
-def load_pair(context: ssl.SSLContext, chain: list[bytes], key: str) -> None:
+def load_key_pair(context: ssl.SSLContext, chain: list[bytes], key: str) -> None:
     """Load a certificate, its intermediates and its key into `context`.
 
     Raises ValueError with the reason, in Go's wording where Go has an equivalent error.

@@ -16,7 +16,7 @@ ValueT = TypeVar("ValueT")
 MIB = 1024 * 1024
 IDLE_S = 60.0
 """An entry expires when it has not been used for between one and two of these intervals."""
-ENTRY_BYTES = 1024
+ENTRY_OVERHEAD_BYTES = 1024
 """The approximate overhead of an entry, which is added to the size that its user reports."""
 TRIAL_ENTRY_BYTES_MAX = 256 * 1024
 
@@ -70,7 +70,7 @@ class ReadCache(Generic[KeyT, ValueT]):
         fingerprint, known = hash(key), self._is_repeated
         just_seen, self._last_new_hash = self._last_new_hash, None
         if fingerprint not in known:
-            if len(known) * ENTRY_BYTES >= self._bytes_max:
+            if len(known) * ENTRY_OVERHEAD_BYTES >= self._bytes_max:
                 known.clear()
             known[fingerprint], self._last_new_hash = False, fingerprint
         elif not (self._may_restart and fingerprint == just_seen):
@@ -87,7 +87,7 @@ class ReadCache(Generic[KeyT, ValueT]):
         is_on_trial = (
             self._remove(key).is_on_trial if key in self._entries else self._is_repeated.get(hash(key)) is False
         )
-        size += ENTRY_BYTES
+        size += ENTRY_OVERHEAD_BYTES
         if size > self._bytes_max // 2:
             return
         if is_on_trial:

@@ -12,7 +12,13 @@ from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar, cast
 
 from pyconsul_agent.env.base import V4_IN_V6, Address, Datagrams, Listener, as_ipv4
-from pyconsul_agent.env.descriptors import TO_ACCEPT, TO_BEGIN, check_room, has_plenty, has_room
+from pyconsul_agent.env.descriptors import (
+    FREE_FRACTION_TO_ACCEPT,
+    FREE_FRACTION_TO_OPEN,
+    check_room,
+    has_plenty,
+    has_room,
+)
 from pyconsul_agent.env.net_errors import dial_failure, listen_failure, tls_reason
 from pyconsul_agent.env.real_udp_server import RealUDPServer
 from pyconsul_agent.env.timeouts import sleep, timeout
@@ -21,10 +27,10 @@ from pyconsul_agent.hostport import endpoint
 
 ProtocolT = TypeVar("ProtocolT", bound=asyncio.BaseProtocol)
 
-Factory = Callable[[], asyncio.BaseProtocol]
+ProtocolFactory = Callable[[], asyncio.BaseProtocol]
 
 BACKLOG = 1024
-ACCEPTORS = 8
+LISTEN_SOCKET_COPIES = 8
 """The number of duplicates of each listening socket.
 
 libuv accepts only one connection per descriptor in each loop iteration. With duplicates, requests from new connections
@@ -37,7 +43,7 @@ With 9 probes, a dead peer is detected in 150 s.
 """
 
 KEEPALIVE_PROBES = 9
-DRAIN_MAX = 64
+DATAGRAMS_PER_WAKE_MAX = 64
 """The maximum number of datagrams read per wake-up.
 
 asyncio's transport reads one per loop iteration, which is four times slower.
@@ -137,7 +143,7 @@ class RealDatagrams:
             self.dropped += 1
 
     def _drain(self) -> None:
-        for _ in range(DRAIN_MAX):
+        for _ in range(DATAGRAMS_PER_WAKE_MAX):
             if self._closed:
                 return
             try:
@@ -185,12 +191,14 @@ class RealNet:
     def __init__(self, *, for_users: bool = False) -> None:
         self._for_users = for_users
 
-    def _with_admission(self, factory: Factory) -> Factory:
+    def _with_admission(self, factory: ProtocolFactory) -> ProtocolFactory:
         if not self._for_users:
             return factory
-        return lambda: factory() if has_room(TO_ACCEPT) else RejectingProtocol()
+        return lambda: factory() if has_room(FREE_FRACTION_TO_ACCEPT) else RejectingProtocol()
 
-    async def listen(self, factory: Factory, host: str, port: int, *, tls: ssl.SSLContext | None = None) -> Listener:
+    async def listen(
+        self, factory: ProtocolFactory, host: str, port: int, *, tls: ssl.SSLContext | None = None
+    ) -> Listener:
         loop = asyncio.get_running_loop()
 
         async def serve(sock: socket.socket) -> asyncio.Server:
@@ -207,7 +215,7 @@ class RealNet:
         listener = RealListener(await serve(sock), sock.getsockname()[:2])
         if self._for_users and not isinstance(loop, asyncio.SelectorEventLoop) and has_plenty():
             try:
-                while len(listener.copies) < ACCEPTORS - 1:
+                while len(listener.copies) < LISTEN_SOCKET_COPIES - 1:
                     listener.copies.append(await serve(sock.dup()))
             except BaseException:
                 await listener.close()
@@ -269,7 +277,7 @@ class RealNet:
         *,
         connected: tuple[Address, Callable[[NetError], None]] | None = None,
     ) -> Datagrams:
-        if self._for_users and not has_room(TO_BEGIN):
+        if self._for_users and not has_room(FREE_FRACTION_TO_OPEN):
             raise NetError(f"listen udp {endpoint(host, port)}: socket: too many open files")
         sock = bind_socket(socket.SOCK_DGRAM, "udp", host, port)
         if connected is None:
@@ -307,7 +315,7 @@ class RealNet:
         return RealUDPServer(asyncio.get_running_loop(), sock, quick, receive)
 
     async def listen_unix(
-        self, factory: Factory, path: str, *, mode: int, owner: tuple[int, int] = (-1, -1)
+        self, factory: ProtocolFactory, path: str, *, mode: int, owner: tuple[int, int] = (-1, -1)
     ) -> Listener:
         """Listen on the Unix socket at `path`. A stale socket file is replaced, but any other file is an error."""
         sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)

@@ -16,14 +16,16 @@ from typing import Any
 
 from pyconsul_agent.env.base import V4_IN_V6, Address, as_ipv4
 
-DRAIN_MAX = 64
+DATAGRAMS_PER_WAKE_MAX = 64
 """The maximum number of datagrams read per wake-up, so that other work is not starved."""
 
 BATCH_MAX = 16
 """The number of datagrams read, processed and sent as a batch, which uses less CPU than handling them singly."""
 
-HANDED_OVER = 4
-"""The weight toward `DRAIN_MAX` of a datagram that is not answered immediately, since it causes more work later."""
+SLOW_PATH_WEIGHT = 4
+"""The weight toward `DATAGRAMS_PER_WAKE_MAX` of a datagram that is not answered immediately, since it causes more work
+later.
+"""
 
 DATAGRAM_BYTES_MAX = 65536
 WILDCARDS = frozenset({"0.0.0.0", "::"})  # noqa: S104
@@ -31,7 +33,7 @@ IPV6_RECVPKTINFO = getattr(socket, "IPV6_RECVPKTINFO", {"linux": 49, "darwin": 6
 IP_PKTINFO = getattr(socket, "IP_PKTINFO", {"linux": 8, "darwin": 26}.get(sys.platform))
 ANCILLARY_BYTES = 256
 
-Receive = Callable[[bytes, Address, Callable[[bytes], None]], None]
+DatagramCallback = Callable[[bytes, Address, Callable[[bytes], None]], None]
 
 
 class RealUDPServer:
@@ -42,7 +44,7 @@ class RealUDPServer:
         loop: asyncio.AbstractEventLoop,
         sock: socket.socket,
         quick: Callable[[bytes], bytes | None],
-        receive: Receive,
+        receive: DatagramCallback,
     ) -> None:
         self.dropped = 0
         """The number of datagrams that the operating system refused to send."""
@@ -80,7 +82,7 @@ class RealUDPServer:
             self.dropped += 1
 
     def _drain(self) -> None:
-        quick, left = self._try_fast_reply, DRAIN_MAX
+        quick, left = self._try_fast_reply, DATAGRAMS_PER_WAKE_MAX
         while left > 0 and not self._closed:
             batch = self._read()
             left = left - BATCH_MAX if len(batch) == BATCH_MAX else 0
@@ -90,7 +92,7 @@ class RealUDPServer:
                     answers.append((answer, from_, ancillary))
                 elif not self._closed:
                     self._deliver(data, from_, ancillary)
-                    left -= HANDED_OVER - 1
+                    left -= SLOW_PATH_WEIGHT - 1
             for answer, to, ancillary in answers:
                 self._send(answer, to, ancillary)
 

@@ -11,7 +11,7 @@ from pyconsul_agent.env import package_files
 from pyconsul_agent.env.base import Process
 from pyconsul_agent.errors import NetError
 
-OPERATION_S = 120.0
+OPERATION_TIMEOUT_S = 120.0
 SLOWEST_BYTES_PER_S = 64 * 1024
 """The slowest expected transfer rate, used to extend a copy's timeout according to its size."""
 OUTPUT_BYTES_MAX = 1024 * 1024
@@ -34,22 +34,22 @@ class S3Bucket:
 
         If there are too many, return only the last ones and those that were explicitly requested.
         """
-        return dict(await self._run("sizes", OPERATION_S, containing=containing, wanted=wanted))
+        return dict(await self._run("sizes", OPERATION_TIMEOUT_S, containing=containing, wanted=wanted))
 
     async def copy(self, path: str, size: int, *, exists: bool) -> None:
         """Upload a file and verify it by reading it back. Skip the upload if the object `exists` and is identical."""
-        await self._run("copy", OPERATION_S + size / SLOWEST_BYTES_PER_S, path=path, exists=exists)
+        await self._run("copy", OPERATION_TIMEOUT_S + size / SLOWEST_BYTES_PER_S, path=path, exists=exists)
 
     async def delete(self, names: Sequence[str]) -> None:
         """Delete the named objects from the bucket."""
-        await self._run("delete", OPERATION_S, names=names)
+        await self._run("delete", OPERATION_TIMEOUT_S, names=names)
 
     async def _run(self, operation: str, timeout_s: float, **arguments: object) -> Any:
         """Run the helper program. Secrets are passed on stdin, which other users cannot read."""
         request = {"operation": operation, "settings": self._settings, "arguments": arguments}
         try:
             result = await self._process.run(
-                package_files.command(package_files.S3_PROGRAM, package_files.AWS_LOOKUP),
+                package_files.program_command(package_files.S3_PROGRAM, package_files.AWS_LOOKUP),
                 timeout_s=timeout_s,
                 output_bytes_max=OUTPUT_BYTES_MAX,
                 environment=dict(self._environ),

@@ -46,16 +46,16 @@ FIXES_BY_CODE = {
     "AuthorizationHeaderMalformed": "correct backup.s3.region",
     "PermanentRedirect": "correct backup.s3.region",
 }
-UNREACHABLE = "check backup.s3.endpoint, the network and the store"
+UNREACHABLE_HINT = "check backup.s3.endpoint, the network and the store"
 CAUSES_BY_ERROR = (
     (exceptions.NoCredentialsError, "no credentials were found: set them in backup.s3, or give the machine a role"),
     (exceptions.PartialCredentialsError, "the credentials are incomplete: set both the key ID and the secret key"),
     (exceptions.CredentialRetrievalError, "the credentials cannot be retrieved: check their provider"),
     (exceptions.ProfileNotFound, "the AWS profile does not exist: correct AWS_PROFILE"),
     (exceptions.SSLError, "the TLS connection to the store failed: check backup.s3.ca_file and backup.s3.endpoint"),
-    ((exceptions.ConnectTimeoutError, exceptions.ReadTimeoutError), f"the store is not responding: {UNREACHABLE}"),
-    (exceptions.ConnectionError, f"cannot connect to the store: {UNREACHABLE}"),
-    (exceptions.ConnectionClosedError, f"the store closed the connection: {UNREACHABLE}"),
+    ((exceptions.ConnectTimeoutError, exceptions.ReadTimeoutError), f"the store is not responding: {UNREACHABLE_HINT}"),
+    (exceptions.ConnectionError, f"cannot connect to the store: {UNREACHABLE_HINT}"),
+    (exceptions.ConnectionClosedError, f"the store closed the connection: {UNREACHABLE_HINT}"),
 )
 
 

@@ -12,7 +12,7 @@ from pyconsul_agent.env.pacing import Pacer
 KeyT = TypeVar("KeyT")
 ValueT = TypeVar("ValueT")
 
-KEPT_S = 5.0
+TTL_S = 5.0
 ENTRIES_MAX = 1024
 
 
@@ -38,15 +38,15 @@ class ShortLivedCache(Generic[KeyT, ValueT]):
         return None if entry is None else entry[0]
 
     def put(self, key: KeyT, value: ValueT, size: int) -> ValueT:
-        """Keep `value` for `KEPT_S`, and return it."""
+        """Keep `value` for `TTL_S`, and return it."""
         loop = asyncio.get_running_loop()
         if key in self._entries:
             self.size -= self._entries.pop(key)[1]
         while self._entries and (self.size + size > self._size_max or len(self._entries) >= ENTRIES_MAX):
             self._drop_oldest()
-        self._entries[key] = (value, size, loop.time() + KEPT_S)
+        self._entries[key] = (value, size, loop.time() + TTL_S)
         self.size += size
-        self._timer = self._timer or loop.call_later(KEPT_S, self._expire)
+        self._timer = self._timer or loop.call_later(TTL_S, self._expire)
         return value
 
     async def get_or_compute(
@@ -84,4 +84,4 @@ class ShortLivedCache(Generic[KeyT, ValueT]):
         loop = asyncio.get_running_loop()
         while self._entries and next(iter(self._entries.values()))[2] <= loop.time():
             self._drop_oldest()
-        self._timer = loop.call_later(KEPT_S, self._expire) if self._entries else None
+        self._timer = loop.call_later(TTL_S, self._expire) if self._entries else None

@@ -11,7 +11,14 @@ import warnings
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from pyconsul_agent.env.pem import Read, UnreadableFile, certificates, load_pair, read_ca_certificates, read_key_pair
+from pyconsul_agent.env.pem import (
+    FileReader,
+    UnreadableFile,
+    certificates,
+    load_key_pair,
+    read_ca_certificates,
+    read_key_pair,
+)
 from pyconsul_agent.env.tls_client import configure_context, system_trust_context, verify_as_go
 from pyconsul_agent.env.tls_names import ClientContext
 from pyconsul_agent.errors import ConfigError
@@ -118,7 +125,7 @@ class TLSMaterial(Record):
             warnings.simplefilter("ignore", DeprecationWarning)  # an old version is used only if it is asked for
             context.minimum_version = VERSIONS[settings.min_version]
         if self.chain:
-            load_pair(context, self.chain, self.key)
+            load_key_pair(context, self.chain, self.key)
         return context
 
     def _add_trusted_cas(self, context: ssl.SSLContext) -> None:
@@ -332,7 +339,7 @@ def _load_material(files: Files, settings: TLSSettings) -> TLSMaterial:
 def validate_material(material: TLSMaterial) -> TLSMaterial:
     """Return `material` if its key matches its certificate. Raises ValueError otherwise."""
     if material.chain:
-        load_pair(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), material.chain, material.key)
+        load_key_pair(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), material.chain, material.key)
     return material
 
 
@@ -369,7 +376,7 @@ def _read_ca_file(files: Files, path: str) -> list[bytes]:
         raise ConfigError(f"{about}: {error}") from None
 
 
-def bounded_reader(files: Files) -> Read:
+def bounded_reader(files: Files) -> FileReader:
     """Return a reader that accepts only regular files of up to `FILE_BYTES_MAX` bytes."""
 
     def read(path: str) -> bytes:

@@ -22,7 +22,7 @@ _HOSTNAME_PATTERN = patterns.pattern(rf"{_LABELS}\.?")
 _WILDCARD_NAME_PATTERN = patterns.pattern(rf"\*|(?:\*\.)?{_LABELS}")
 
 Connection = ssl.SSLObject | ssl.SSLSocket
-Check = Callable[[Connection], None]
+PeerCheck = Callable[[Connection], None]
 """Validates the peer after the handshake. Raises ssl.SSLError."""
 
 
@@ -68,10 +68,10 @@ def _parse_ip(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None
     return getattr(found, "ipv4_mapped", None) or found
 
 
-class CheckedObject(ssl.SSLObject):
+class CheckedSSLObject(ssl.SSLObject):
     """A TLS connection that carries no data until `check` has passed, even if the handshake is implicit."""
 
-    check: Check | None = None
+    check: PeerCheck | None = None
 
     def do_handshake(self) -> None:
         super().do_handshake()
@@ -93,7 +93,7 @@ class CheckedObject(ssl.SSLObject):
 class CheckedSocket(ssl.SSLSocket):
     """A socket that carries no data until `check` has passed, even if the handshake is implicit."""
 
-    check: Check | None = None
+    check: PeerCheck | None = None
     do_handshake_on_connect: bool
 
     def do_handshake(self, block: bool = False) -> None:
@@ -124,7 +124,7 @@ class ClientContext(ssl.SSLContext):
     It works with any library that accepts an SSL context.
     """
 
-    sslobject_class = CheckedObject
+    sslobject_class = CheckedSSLObject
     sslsocket_class = CheckedSocket
     check_hostname = True  # shadows OpenSSL's setting, which stays disabled
 
@@ -164,7 +164,7 @@ class ClientContext(ssl.SSLContext):
             handshake_if_connected(connection)
         return connection
 
-    def _sni_and_verifier(self, name: str | bytes | None) -> tuple[str | None, Check | None]:
+    def _sni_and_verifier(self, name: str | bytes | None) -> tuple[str | None, PeerCheck | None]:
         """Return the SNI name, without a trailing dot (RFC 6066), and the peer check. Raises ssl.SSLError."""
         try:
             host = name.decode("ascii") if isinstance(name, bytes) else (name or "").encode("idna").decode("ascii")

@@ -45,7 +45,7 @@ def tcp_route(name: str, service: str, section: str = "") -> Json:
 def certificate(name: str, host: str = "shop.test") -> Json:
     """Return a self-signed `inline-certificate`. The host is both its common name and its alternative name."""
     key, now = issuing.make_key(), datetime.now(UTC)
-    template = issuing.Template(
+    template = issuing.CertificateTemplate(
         serial=x509.random_serial_number(),
         subject=issuing.common_name(host),
         public_key=key.public_key(),

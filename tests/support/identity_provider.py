@@ -9,7 +9,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, padding, utils
 
 from pyconsul_agent.env.base import stream_protocol
-from pyconsul_agent.env.pem import certificates, load_pair
+from pyconsul_agent.env.pem import certificates, load_key_pair
 from tests.support.certificates import Authority
 
 HANGS = object()
@@ -72,7 +72,7 @@ class Provider:
     async def __aenter__(self):
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         certificate, key = self._authority.sign(self._address)
-        load_pair(context, certificates(certificate), key)
+        load_key_pair(context, certificates(certificate), key)
         self._listener = await self._net.listen(
             lambda: stream_protocol(self._serve, asyncio.StreamReader()), self._address, 443, tls=context
         )

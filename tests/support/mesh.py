@@ -104,10 +104,12 @@ class Root:
         return {"CertPEM": pem, "PrivateKeyPEM": issuing.key_pem(key), "ServiceURI": uris[0]}
 
     @staticmethod
-    def _template(name, key, **more) -> issuing.Template:
+    def _template(name, key, **more) -> issuing.CertificateTemplate:
         validity = (datetime.now(UTC) - timedelta(hours=1), datetime.now(UTC) + timedelta(hours=1))
         subject, serial = issuing.common_name(name), x509.random_serial_number()
-        return issuing.Template(serial=serial, subject=subject, public_key=key.public_key(), validity=validity, **more)
+        return issuing.CertificateTemplate(
+            serial=serial, subject=subject, public_key=key.public_key(), validity=validity, **more
+        )
 
 
 class ScriptedAgent:

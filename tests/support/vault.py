@@ -57,7 +57,7 @@ class Mount:
 
     def _template(self, body, key, *, ca):
         now = datetime.fromtimestamp(self.now(), UTC)
-        return issuing.Template(
+        return issuing.CertificateTemplate(
             serial=x509.random_serial_number(), subject=issuing.common_name(body["common_name"]), public_key=key,
             validity=(now, now + timedelta(seconds=int(body["ttl"].removesuffix("s")))), ca=ca,
             names=[x509.UniformResourceIdentifier(uri) for uri in body["uri_sans"]],

@@ -19,5 +19,5 @@ def python_probe(check: CheckType, process: Process, *, output_bytes_max: int = 
     """Create a probe that calls a function in a separate process (`python_worker`), with the rules, limits and messages
     of script checks.
     """
-    arguments = (*package_files.command(package_files.PYTHON_WORKER), check.python)
+    arguments = (*package_files.program_command(package_files.PYTHON_WORKER), check.python)
     return command_probe(check, arguments, process, output_bytes_max=output_bytes_max)

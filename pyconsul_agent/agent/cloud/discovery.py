@@ -64,7 +64,7 @@ async def aws_addresses(process: Process, environ: Mapping[str, str], settings: 
     asked = json.dumps({**settings, **{key: effective_choice(settings, key) for key in AWS_CHOICES}}).encode()
     try:
         result = await process.run(
-            package_files.command(package_files.AWS_LOOKUP),
+            package_files.program_command(package_files.AWS_LOOKUP),
             timeout_s=LOOKUP_TIMEOUT_S,
             output_bytes_max=OUTPUT_BYTES_MAX,
             environment=dict(environ),

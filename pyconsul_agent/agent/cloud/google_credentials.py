@@ -15,7 +15,7 @@ from cryptography.hazmat.primitives.asymmetric import padding, rsa
 from pyconsul_agent.agent.cloud.rest import Call, Document, RESTClient, Service
 from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.issuing import load_key
-from pyconsul_agent.env.pem import plain_text
+from pyconsul_agent.env.pem import normalize_text
 from pyconsul_agent.env.tls import bounded_reader
 from pyconsul_agent.errors import NetError
 
@@ -75,7 +75,7 @@ class GoogleCredentials:
 
 def _parse_credentials(data: bytes) -> Document:
     try:
-        document = json.loads(plain_text(data))
+        document = json.loads(normalize_text(data))
     except (ValueError, RecursionError):
         document = None
     if not isinstance(document, dict):

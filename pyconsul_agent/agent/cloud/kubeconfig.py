@@ -16,7 +16,7 @@ from typing import Any
 
 from pyconsul_agent.agent.cloud.settings import require_extra
 from pyconsul_agent.env.base import Blocking, Files, Process
-from pyconsul_agent.env.pem import plain_text, read_ca_certificates, read_key_pair
+from pyconsul_agent.env.pem import normalize_text, read_ca_certificates, read_key_pair
 from pyconsul_agent.env.tls import TLSMaterial, TLSSettings, bounded_reader, validate_material
 from pyconsul_agent.errors import NetError
 from pyconsul_agent.hostport import endpoint
@@ -124,7 +124,7 @@ class Credentials:
 
     def _authorization(self, entry: ContextEntry) -> str:
         if entry.get("tokenFile") and (not entry.get("token") or self._files.is_file(entry["tokenFile"])):
-            if not (token := plain_text(self._read(entry["tokenFile"])).strip()):
+            if not (token := normalize_text(self._read(entry["tokenFile"])).strip()):
                 raise ValueError(f"{entry['tokenFile']} is empty")
             return f"Bearer {token}"
         if entry.get("token"):
@@ -174,7 +174,7 @@ def _parse_kubeconfig(path: str, data: bytes) -> Mapping[str, Any]:
     require_extra("k8s")
     import yaml
 
-    text = plain_text(data)
+    text = normalize_text(data)
     try:
         try:
             return next(yaml.safe_load_all(text), None) or {}  # like kubectl, use only the first document

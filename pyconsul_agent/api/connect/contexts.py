@@ -16,9 +16,9 @@ from typing import Any, Self
 from pyconsul_agent.api.connect.credentials import Credentials, Leaf, PeerRefused, Roots
 from pyconsul_agent.api.discovery import NAME_PATTERN
 from pyconsul_agent.api.log import LOG
-from pyconsul_agent.env.pem import load_pair
+from pyconsul_agent.env.pem import load_key_pair
 from pyconsul_agent.env.tls_client import verify_as_go
-from pyconsul_agent.env.tls_names import Check, CheckedObject, CheckedSocket, handshake_if_connected
+from pyconsul_agent.env.tls_names import CheckedSocket, CheckedSSLObject, PeerCheck, handshake_if_connected
 from pyconsul_agent.wire.spiffe import Identity
 
 
@@ -35,7 +35,7 @@ class _CheckedSocket(CheckedSocket):
 
 
 class _InnerContext(ssl.SSLContext):
-    sslobject_class = CheckedObject
+    sslobject_class = CheckedSSLObject
     sslsocket_class = _CheckedSocket
     made_of: tuple[Roots, Leaf, tuple[str, ...], ssl.TLSVersion]
 
@@ -80,7 +80,7 @@ class ServiceContext(ssl.SSLContext):
         """Wrap memory BIOs as a client that connects to the `expected` service, or as a server if it is None."""
         inner = self._current_context()
         wrapped = inner.wrap_bio(incoming, outgoing, server_side=expected is None)
-        assert isinstance(wrapped, CheckedObject)
+        assert isinstance(wrapped, CheckedSSLObject)
         wrapped.check = self._make_peer_check(inner.made_of[0], expected)
         return wrapped
 
@@ -113,7 +113,7 @@ class ServiceContext(ssl.SSLContext):
         own = self._credentials.leaf.value.identity
         return Identity(own.trust_domain, named["dc"] or own.datacenter, named["service"])
 
-    def _make_peer_check(self, roots: Roots, expected: Identity | None) -> Check:
+    def _make_peer_check(self, roots: Roots, expected: Identity | None) -> PeerCheck:
         def check(connection: ssl.SSLObject | ssl.SSLSocket) -> None:
             certificate: Any = connection.getpeercert()
             try:
@@ -149,6 +149,6 @@ class ServiceContext(ssl.SSLContext):
             verify_as_go(inner)
             if roots.certificates:
                 inner.load_verify_locations(cadata=b"".join(roots.certificates))
-            load_pair(inner, leaf.chain, leaf.key)
+            load_key_pair(inner, leaf.chain, leaf.key)
             self._inner_context = inner
         return inner

@@ -13,7 +13,7 @@ from pyconsul_agent.api.calls import quote_name
 from pyconsul_agent.api.connect.intentions import ANY, Decision, decisions_by_source, default_decision
 from pyconsul_agent.api.connect.watched import WatchedValue
 from pyconsul_agent.api.errors import APIError
-from pyconsul_agent.env.pem import certificates, load_pair
+from pyconsul_agent.env.pem import certificates, load_key_pair
 from pyconsul_agent.errors import ConsulError
 from pyconsul_agent.wire.spiffe import Identity, parse_identity
 
@@ -143,5 +143,5 @@ async def _parse_roots(document: Any) -> Roots:
 async def _leaf(document: Any) -> Leaf:
     leaf = Leaf(parse_identity(document["ServiceURI"]), certificates(document["CertPEM"]), document["PrivateKeyPEM"])
     # Validate the new certificate before it replaces a working one.
-    load_pair(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), leaf.chain, leaf.key)
+    load_key_pair(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), leaf.chain, leaf.key)
     return leaf

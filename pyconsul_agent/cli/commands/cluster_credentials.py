@@ -21,7 +21,7 @@ from pyconsul_agent.cli.failures import Failure, check_max_arguments, fail_on_er
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import APIError
 from pyconsul_agent.cli.tables import columnize
-from pyconsul_agent.env.pem import plain_text
+from pyconsul_agent.env.pem import normalize_text
 from pyconsul_agent.structs.base import seconds
 from pyconsul_agent.structs.enrollment import AUDIENCE, CONSUL, CREDENTIALS_AUDIENCE, HTTPS
 from pyconsul_agent.wire.go.gotypes import parse_duration
@@ -89,7 +89,7 @@ def _certificate_request(context: Context, folder: Path) -> str:
     own, earlier = folder / KEY, context.text("renew")
     source = Path(earlier, KEY) if earlier else own
     with fail_on_os_error(), fail_on_error(f"Error in {source}", ValueError):
-        key = issuing.load_key(plain_text(source.read_bytes())) if earlier or own.exists() else issuing.make_key()
+        key = issuing.load_key(normalize_text(source.read_bytes())) if earlier or own.exists() else issuing.make_key()
         pem = issuing.key_pem(key).encode()
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         if any(path != own or path.read_bytes() != pem for path in folder.iterdir()):

@@ -15,7 +15,7 @@ from pyconsul_agent.cli.commands.cluster import format_utc
 from pyconsul_agent.cli.failures import Failure, check_max_arguments, fail_on_os_error
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.env.durable import fsync
-from pyconsul_agent.env.pem import plain_text
+from pyconsul_agent.env.pem import normalize_text
 from pyconsul_agent.errors import DecodeError, add_path_to_errors
 from pyconsul_agent.runtime.enrollment.init_secret import Prepared, generate_init_secret, read_prepared
 from pyconsul_agent.structs.base import seconds
@@ -75,7 +75,7 @@ def _complete_directory(folder: Path, datacenter: str, domain: str) -> Prepared:
     for name, token in zip(TOKEN_FILES, prepared.tokens, strict=True):
         if not os.path.lexists(folder / name):
             _create_private_file(folder / name, f"{token}\n".encode())
-        elif plain_text((folder / name).read_bytes()).strip() != token:
+        elif normalize_text((folder / name).read_bytes()).strip() != token:
             raise Failure(f"{folder / name} does not belong to {SECRET_FILE}: {cure}")
     return prepared
 

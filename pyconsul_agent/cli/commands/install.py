@@ -29,7 +29,7 @@ from pyconsul_agent.cli.flags import Flag, Value
 from pyconsul_agent.cli.systemd import NAME, UNIT, run_program
 from pyconsul_agent.config.enrolled import TOKEN_FILE_BYTES_MAX
 from pyconsul_agent.config.options import IDENTITY_FILE, Options
-from pyconsul_agent.env.pem import plain_text
+from pyconsul_agent.env.pem import normalize_text
 from pyconsul_agent.errors import ConfigError
 from pyconsul_agent.structs.base import seconds
 from pyconsul_agent.structs.enrollment import NEXT_KEY_FILE
@@ -144,7 +144,7 @@ def _with_piped_token(given: Mapping[str, Value]) -> Mapping[str, Value]:
     if "join-token" in given or not path.is_fifo():
         return given
     with fail_on_os_error("Error: -join-token-file: "), path.open("rb") as pipe:
-        token = plain_text(pipe.read(TOKEN_FILE_BYTES_MAX))
+        token = normalize_text(pipe.read(TOKEN_FILE_BYTES_MAX))
     return {name: value for name, value in given.items() if name != "join-token-file"} | {"join-token": token}
 
 

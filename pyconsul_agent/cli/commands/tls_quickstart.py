@@ -13,7 +13,7 @@ from typing import Any
 from pyconsul_agent.cli.certificates import CertificateAndKey, Refused, make_authority, sign
 from pyconsul_agent.cli.command import Command, Context
 from pyconsul_agent.cli.flags import Flag
-from pyconsul_agent.env.pem import plain_text
+from pyconsul_agent.env.pem import normalize_text
 
 CA_VALIDITY_DAYS = 1825
 MACHINE_KINDS = ("server", "client", "cli")
@@ -85,21 +85,21 @@ def _load_existing_ca(folder: Path) -> CertificateAndKey:
 def _expiry_of(certificate: bytes) -> datetime.datetime:
     from pyconsul_agent.env.issuing import load_certificate
 
-    return load_certificate(plain_text(certificate)).not_valid_after_utc.astimezone()
+    return load_certificate(normalize_text(certificate)).not_valid_after_utc.astimezone()
 
 
 def _certificate_names(context: Context, earlier: Path) -> dict[str, Any]:
     """Return the arguments for `sign` from the flags, defaulting to those of the `earlier` server certificate."""
     from cryptography import x509
 
-    from pyconsul_agent.env.issuing import extension, load_certificate
+    from pyconsul_agent.env.issuing import find_extension, load_certificate
 
     flags = {"datacenter": "dc", "domain": "domain", "dns": "additional-dnsname", "addresses": "additional-ipaddress"}
     names: dict[str, Any] = {key: context.values[flag] or "" for key, flag in flags.items()}
     if earlier.exists():
-        found = load_certificate(plain_text(earlier.read_bytes()))
+        found = load_certificate(normalize_text(earlier.read_bytes()))
         own = found.subject.rfc4514_string().removeprefix("CN=")
-        others = extension(found, x509.SubjectAlternativeName) or x509.SubjectAlternativeName([])
+        others = find_extension(found, x509.SubjectAlternativeName) or x509.SubjectAlternativeName([])
         datacenter, _, domain = own.removeprefix("server.").partition(".")
         kept = {
             "datacenter": datacenter,

@@ -145,7 +145,7 @@ def _resolve_path(folder: str) -> Path:
 def _read_ui_file(name: str) -> str:
     from pyconsul_agent.env import package_files
 
-    return package_files.read_text(f"{package_files.UI}/{name}")
+    return package_files.read_text(f"{package_files.UI_DIR}/{name}")
 
 
 def _content_type_of(name: str) -> str:

@@ -51,7 +51,7 @@ def make_authority(begins: int, now: int, key: issuing.Key | None = None) -> Aut
     if begins > now:
         begins = now - BACKDATED_S
     key = key or issuing.make_key()
-    template = issuing.Template(
+    template = issuing.CertificateTemplate(
         serial=x509.random_serial_number(),
         subject=issuing.common_name(f"pyconsul agent CA {fingerprint(key.public_key())[:16]}"),
         public_key=key.public_key(),
@@ -72,7 +72,7 @@ def sign(trust: Trust, role: str, key: PublicKey, ends: int, extra_names: Sequen
     """Return a machine's certificate. The server chooses its names: those of the role, and `extra_names`."""
     signer, name = trust.authorities[0], f"{role}.{trust.datacenter}.{trust.domain}"
     names = dict.fromkeys((name, "localhost", "127.0.0.1", "::1", *extra_names))
-    template = issuing.Template(
+    template = issuing.CertificateTemplate(
         serial=x509.random_serial_number(),
         subject=issuing.common_name(f"pyconsul {role} {fingerprint(key)[:16]}"),
         public_key=key,
@@ -87,7 +87,7 @@ def read_peer(der: bytes) -> tuple[str, list[str]]:
     """Return the key fingerprint and the DNS names of a peer's certificate."""
     try:
         found = x509.load_der_x509_certificate(der)
-        names = issuing.extension(found, x509.SubjectAlternativeName)
+        names = issuing.find_extension(found, x509.SubjectAlternativeName)
         return fingerprint(found.public_key()), names.get_values_for_type(x509.DNSName) if names else []
     except issuing.PARSE_ERRORS:
         raise ValueError("the certificate is malformed") from None
@@ -97,7 +97,7 @@ def is_signed_by_known_ca(der: bytes, succession: Sequence[str], known: Collecti
     """Return whether a certificate was signed by a `known` CA or one of its successors, ignoring dates."""
     vouched: list[x509.Certificate] = []
     for certificate in map(issuing.load_certificate, succession[-SUCCESSION_MAX:]):
-        constraints = issuing.extension(certificate, x509.BasicConstraints)
+        constraints = issuing.find_extension(certificate, x509.BasicConstraints)
         if (
             constraints
             and constraints.ca
@@ -126,7 +126,7 @@ def verify_signing_request(request: str, server: str) -> PublicKey:
     """Verify that a signing request is addressed to `server` and signed by its key, and return that key."""
     try:
         found = x509.load_pem_x509_csr(issuing.pem_bytes(request))
-        names = issuing.extension(found, x509.SubjectAlternativeName)
+        names = issuing.find_extension(found, x509.SubjectAlternativeName)
         if not names or names.get_values_for_type(x509.UniformResourceIdentifier) != [AUDIENCE + server]:
             problem = "is for another server or connection"
         elif not found.is_signature_valid:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from pyconsul_agent.env import issuing
-from pyconsul_agent.env.pem import plain_text
+from pyconsul_agent.env.pem import normalize_text
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.enrollment import certificates
@@ -44,7 +44,7 @@ def generate_init_secret(
 def read_prepared(data: bytes) -> Prepared:
     """Parse and verify an `init.secret`. Raises DecodeError, which never quotes the data."""
     try:
-        found = decode(Prepared, parse(plain_text(data).encode()))
+        found = decode(Prepared, parse(normalize_text(data).encode()))
         pinned = certificates.fingerprint(issuing.load_key(found.authority.key).public_key())
         tokens = [(token.role, token.authority) for token in map(parse_join_token, found.tokens)]
         if tokens == [(SERVER, pinned), (CLIENT, pinned)] and certificates.ca_fingerprint(found.authority) == pinned:

@@ -50,7 +50,7 @@ class BuiltinProvider:
             return KeyPair(
                 issuing.certificate_pem(_matching_certificate(key, given.root_cert, "root")), issuing.key_pem(key)
             )
-        template = issuing.Template(
+        template = issuing.CertificateTemplate(
             serial=await self._tables.next_serial(),
             subject=issuing.common_name(ca_name("consul", trust_domain, self._new_uuid(), is_root=True)),
             public_key=key.public_key(),
@@ -77,7 +77,7 @@ class BuiltinProvider:
     async def sign_leaf(self, root: CARoot, request: SigningRequest) -> str:
         signer, serial = await self._load_signer(root), await self._tables.next_serial()
         await self._pacer.wait_turn()  # one commit can wake many signing requests together
-        template = issuing.Template(
+        template = issuing.CertificateTemplate(
             serial=serial,
             subject=issuing.common_name(leaf_name(request.identity)),
             public_key=request.public_key,
@@ -90,7 +90,7 @@ class BuiltinProvider:
 
     async def sign_intermediate(self, root: CARoot, trust_domain: str, csr: str) -> str:
         key, signer = intermediate_key(csr, trust_domain), await self._load_signer(root)
-        template = issuing.Template(
+        template = issuing.CertificateTemplate(
             serial=await self._tables.next_serial(),
             subject=issuing.common_name(ca_name("consul", trust_domain, self._new_uuid(), is_root=False)),
             public_key=key,

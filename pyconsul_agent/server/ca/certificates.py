@@ -49,8 +49,8 @@ def check_key_strength(key: CertificatePublicKeyTypes) -> None:
 
 def check_ca(certificate: x509.Certificate, role: str, now: int) -> None:
     """Raise ValueError unless this is a CA certificate that is currently valid."""
-    constraints = issuing.extension(certificate, x509.BasicConstraints)
-    usage = issuing.extension(certificate, x509.KeyUsage)
+    constraints = issuing.find_extension(certificate, x509.BasicConstraints)
+    usage = issuing.find_extension(certificate, x509.KeyUsage)
     if constraints is None or not constraints.ca or (usage is not None and not usage.key_cert_sign):
         raise ValueError(f"the {role} certificate is not a CA certificate")
     if certificate.not_valid_after_utc.timestamp() <= now:
@@ -72,10 +72,10 @@ def check_new_root(text: str, trust_domain: str) -> None:
         raise ValueError(
             "the key of the root certificate must be plain RSA (not PSS), or uncompressed on a named curve"
         )
-    purposes = issuing.extension(root, x509.ExtendedKeyUsage)
+    purposes = issuing.find_extension(root, x509.ExtendedKeyUsage)
     if purposes is not None and not set(LEAF_PURPOSES) <= set(purposes):
         raise ValueError("the extended key usage of the root certificate must include serverAuth and clientAuth")
-    if (constraints := issuing.extension(root, x509.NameConstraints)) is None:
+    if (constraints := issuing.find_extension(root, x509.NameConstraints)) is None:
         return
     common = leaf_name(Identity(trust_domain, "", "service"))  # OpenSSL treats this as a DNS name
     for kind, label, name in (
@@ -104,7 +104,7 @@ def check_intermediate(text: str, root: CARoot, now: int) -> None:
     """Raise ValueError unless certificates signed by this intermediate would be valid under `root`."""
     certificate, parent = issuing.load_certificate(text), issuing.load_certificate(root.root_cert)
     check_ca(certificate, "intermediate", now)
-    constraints = issuing.extension(parent, x509.BasicConstraints)
+    constraints = issuing.find_extension(parent, x509.BasicConstraints)
     if constraints is not None and constraints.path_length == 0:
         raise ValueError("the root certificate has a path length of 0, so it cannot sign an intermediate CA")
     try:

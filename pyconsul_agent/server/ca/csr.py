@@ -8,7 +8,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKeyTypes
 
 from pyconsul_agent.env import issuing
-from pyconsul_agent.env.certificates import HOST
+from pyconsul_agent.env.certificates import HOST_PATTERN
 from pyconsul_agent.record import Record
 from pyconsul_agent.server.ca.certificates import check_key_strength
 from pyconsul_agent.wire.go.gotypes import quote
@@ -33,7 +33,7 @@ def read_request(text: str, server_name: Callable[[str], str]) -> SigningRequest
     if len(hosts) + 1 != len(names):
         raise ValueError("CSR SAN may only contain a URI, DNS names and IP addresses")
     for host in (str(host.value) for host in hosts):
-        if not HOST.fullmatch(host):
+        if not HOST_PATTERN.fullmatch(host):
             raise ValueError(f"CSR SAN contains an invalid name: {quote(host)}")
         # compat: agents with auto_encrypt trust this CA, and would mistake the holder of such a name for a server.
         first, _, rest = host.lower().rstrip(".").partition(".")
@@ -59,7 +59,7 @@ def _read(text: str) -> tuple[str, CertificatePublicKeyTypes, list[x509.GeneralN
     data = issuing.pem_bytes(text)
     try:
         csr = x509.load_pem_x509_csr(data)
-        names = list(issuing.extension(csr, x509.SubjectAlternativeName) or ())
+        names = list(issuing.find_extension(csr, x509.SubjectAlternativeName) or ())
         key, signed = csr.public_key(), csr.is_signature_valid
     except issuing.PARSE_ERRORS:
         raise ValueError("CSR is malformed") from None

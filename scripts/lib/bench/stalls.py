@@ -18,7 +18,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from pyconsul_agent.env.descriptors import raise_limit
-from pyconsul_agent.env.heap import UPKEEP_S
+from pyconsul_agent.env.heap import MAINTENANCE_INTERVAL_S
 from scripts.lib.bench.frame import OURS, PER_TXN, Make, Server, fleet, parser, until
 from tests.support.processes import HTTP_PORT, ROOT
 
@@ -102,7 +102,7 @@ def keys(table: Table, scale: float) -> None:
     table.measure("/v1/txn, delete-tree, taken back", partial(table.ask, table.client, "PUT", "/v1/txn", failing, 409))
     peak = table.server.memory_kib("VmHWM")
     table.measure("DELETE /v1/kv/k/?recurse", lambda: table.ask(table.server, "DELETE", "/v1/kv/k/?recurse"))
-    time.sleep(UPKEEP_S + 1)
+    time.sleep(MAINTENANCE_INTERVAL_S + 1)
     print(f"    server: {before >> 10} MiB before, {peak >> 10} at most, {table.server.memory_kib() >> 10} after")
     _write_keys(table, "kept/", scale)
     table.measure(

@@ -13,7 +13,7 @@ from pyconsul_agent.api.caller import Caller
 from pyconsul_agent.api.connect import credentials, intentions, watched
 from pyconsul_agent.api.connect.credentials import PeerRefused
 from pyconsul_agent.api.transport import Reply
-from pyconsul_agent.env.pem import certificates, load_pair
+from pyconsul_agent.env.pem import certificates, load_key_pair
 from tests.support.loops import run_async
 from tests.support.mesh import TRUST_DOMAIN, Root, ScriptedAgent, echoes, eventually, serving, uri_of
 
@@ -38,7 +38,7 @@ def holder(root, *uris, server=False, version=ssl.TLSVersion.TLSv1_3):
     context.check_hostname, context.verify_mode, context.maximum_version = False, ssl.CERT_NONE, version
     if uris:
         leaf = root.leaf(*uris)
-        load_pair(context, certificates(leaf["CertPEM"]), leaf["PrivateKeyPEM"])
+        load_key_pair(context, certificates(leaf["CertPEM"]), leaf["PrivateKeyPEM"])
     return context
 
 

@@ -3,7 +3,7 @@
 import asyncio
 from itertools import pairwise
 
-from pyconsul_agent.env.deadlines import FAR_GRAINS, FAR_S, GRAIN_S, Deadlines
+from pyconsul_agent.env.deadlines import DISTANT_DEADLINE_S, DISTANT_SPACING, RESOLUTION_S, Deadlines
 from tests.unit.server.blocking_support import run
 
 
@@ -26,7 +26,7 @@ def test_deadline_fires_within_one_granularity_step():
 
     told, left = run(scenario())
     assert [name for name, _ in told] == [0.5, 0.51, 3.0, 7.03] and left == 0
-    assert all(0 <= at - name <= GRAIN_S for name, at in told)
+    assert all(0 <= at - name <= RESOLUTION_S for name, at in told)
 
 
 def test_distant_deadlines_are_coalesced_within_one_second():
@@ -38,20 +38,20 @@ def test_distant_deadlines_are_coalesced_within_one_second():
 
     told, instants = run(scenario())
     assert len(told) == 1000 and len(instants) <= 2
-    assert all(0 <= at - name <= (FAR_GRAINS + 1) * GRAIN_S for name, at in told)
+    assert all(0 <= at - name <= (DISTANT_SPACING + 1) * RESOLUTION_S for name, at in told)
 
 
 def test_earlier_deadline_is_not_delayed_by_existing_ones():
     async def scenario():
         deadlines, told = Deadlines(), []
-        deadlines.add(Item(told, "far"), FAR_S * 3)
+        deadlines.add(Item(told, "far"), DISTANT_DEADLINE_S * 3)
         await asyncio.sleep(1)
         deadlines.add(Item(told, "near"), 2.0)
         await asyncio.sleep(3)
         return told
 
     ((name, at),) = run(scenario())
-    assert name == "near" and 2.0 <= at <= 2.0 + GRAIN_S
+    assert name == "near" and 2.0 <= at <= 2.0 + RESOLUTION_S
 
 
 def test_removed_deadline_never_fires():
@@ -110,11 +110,11 @@ def test_rescheduling_past_deadline_fires_on_next_step():
 
         item = Item(told, "x", again)
         deadlines.add(item, 1.0)
-        await asyncio.sleep(1.0 + 10 * GRAIN_S)
+        await asyncio.sleep(1.0 + 10 * RESOLUTION_S)
         return [at for _, at in told]
 
     times = run(scenario())
-    assert 9 <= len(times) <= 10 and all(after - before >= GRAIN_S for before, after in pairwise(times))
+    assert 9 <= len(times) <= 10 and all(after - before >= RESOLUTION_S for before, after in pairwise(times))
 
 
 def test_callback_error_does_not_block_others():
@@ -154,7 +154,7 @@ def test_no_timer_without_deadlines():
         deadlines, loop = Deadlines(), asyncio.get_running_loop()
         pending = [len([each for each in loop._scheduled if not each.cancelled()])]
         item = Item([], "x")
-        for change in (lambda: deadlines.add(item, 5.0), lambda: deadlines.remove(item, int(5.0 / GRAIN_S) + 1)):
+        for change in (lambda: deadlines.add(item, 5.0), lambda: deadlines.remove(item, int(5.0 / RESOLUTION_S) + 1)):
             change()
             pending.append(len([each for each in loop._scheduled if not each.cancelled()]))
         return pending

@@ -12,7 +12,7 @@ import pytest
 
 from pyconsul_agent.env import real_net
 from pyconsul_agent.env.base import open_stream, serve_streams
-from pyconsul_agent.env.descriptors import TO_ACCEPT, WANTED_LIMIT, has_room
+from pyconsul_agent.env.descriptors import FREE_FRACTION_TO_ACCEPT, WANTED_LIMIT, has_room
 from pyconsul_agent.env.host import RealHost
 from pyconsul_agent.env.real_net import RealNet
 from pyconsul_agent.env.real_process import RealProcess
@@ -63,7 +63,7 @@ def test_descriptors_are_reserved_for_cluster_traffic(uvloop, tmp_path):
         servers = await serve_streams(RealNet(), hello, LOCAL, 0)
         assert await greeting(clients.local[1]) == b"hello"
         with used(0.8):
-            assert not has_room(TO_ACCEPT)
+            assert not has_room(FREE_FRACTION_TO_ACCEPT)
             assert await greeting(clients.local[1]) == b"", "a further client is refused"
             assert await greeting(servers.local[1]) == b"hello"
             _, writer = await open_stream(users, *servers.local)  # a check
@@ -110,11 +110,11 @@ def test_burst_is_accepted_in_one_iteration_and_listener_closes(monkeypatch):
     async def scenario():
         listener = await RealNet(for_users=True).listen(accept, LOCAL, 0)
         with contextlib.ExitStack() as clients:
-            for _ in range(real_net.ACCEPTORS):
+            for _ in range(real_net.LISTEN_SOCKET_COPIES):
                 clients.enter_context(socket.create_connection(listener.local))
             while not accepted:
                 await asyncio.sleep(0)
-            assert len(accepted) == real_net.ACCEPTORS
+            assert len(accepted) == real_net.LISTEN_SOCKET_COPIES
         await listener.close()
         with pytest.raises(ConnectionRefusedError):
             socket.create_connection(listener.local)
@@ -123,8 +123,8 @@ def test_burst_is_accepted_in_one_iteration_and_listener_closes(monkeypatch):
 
 
 def test_exhaustion_is_reported_while_rejecting_clients():
-    with used(1 - TO_ACCEPT - 2 / LIMIT):
-        assert has_room(TO_ACCEPT), "exactly one descriptor is left, and an accepted connection takes it"
+    with used(1 - FREE_FRACTION_TO_ACCEPT - 2 / LIMIT):
+        assert has_room(FREE_FRACTION_TO_ACCEPT), "exactly one descriptor is left, and an accepted connection takes it"
         assert not RealHost().can_accept_clients()
     with used(0.5):
         assert RealHost().can_accept_clients()

@@ -3,7 +3,7 @@
 import asyncio
 from itertools import pairwise
 
-from pyconsul_agent.env.pacing import PER_ITERATION, Pacer
+from pyconsul_agent.env.pacing import TURNS_PER_ITERATION, Pacer
 
 
 async def test_burst_is_released_in_order_across_iterations():
@@ -18,4 +18,4 @@ async def test_burst_is_released_in_order_across_iterations():
         await asyncio.sleep(0)
         counts.append(len(done))
     assert done == list(range(100))
-    assert max(after - before for before, after in pairwise(counts)) <= PER_ITERATION
+    assert max(after - before for before, after in pairwise(counts)) <= TURNS_PER_ITERATION

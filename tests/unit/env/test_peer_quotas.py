@@ -1,6 +1,6 @@
 """Places of a port, shared among addresses."""
 
-from pyconsul_agent.env.peer_quotas import FEW, PeerQuotas
+from pyconsul_agent.env.peer_quotas import FEW_SLOTS, PeerQuotas
 
 
 def taken(shares, address):
@@ -9,7 +9,7 @@ def taken(shares, address):
 
 def test_reserve_is_kept_for_new_addresses():
     shares = PeerQuotas(128)
-    assert [taken(shares, address) for address in "abcdef"] == [112, FEW, FEW, FEW, FEW, 0]
+    assert [taken(shares, address) for address in "abcdef"] == [112, FEW_SLOTS, FEW_SLOTS, FEW_SLOTS, FEW_SLOTS, 0]
     shares.release("b")
     assert (taken(shares, "a"), taken(shares, "f"), shares.total) == (0, 1, 128)
 

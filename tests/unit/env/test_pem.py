@@ -6,7 +6,7 @@ import ssl
 import pytest
 from cryptography.hazmat.primitives.serialization import PrivateFormat
 
-from pyconsul_agent.env.pem import load_pair, read_ca_certificates, read_key_pair
+from pyconsul_agent.env.pem import load_key_pair, read_ca_certificates, read_key_pair
 from tests.support.certificates import Authority, ed25519_key, p256_key, private, rsa_key
 
 CA = Authority(make_key=p256_key)
@@ -27,7 +27,7 @@ def reader(**files):
 def loaded(certificate, key):
     """Whether a context takes the pair of two files."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    load_pair(context, *read_key_pair("cert", "key", reader(cert=certificate, key=key)))
+    load_key_pair(context, *read_key_pair("cert", "key", reader(cert=certificate, key=key)))
 
 
 # --- what is read right ---------------------------------------------------------------------------------------------
@@ -105,7 +105,7 @@ REFUSED = {
 def test_mismatched_pair_is_rejected_with_reason(certificate, key, text):
     files = {"key": key} | ({"cert": certificate} if certificate is not None else {})
     with pytest.raises(ValueError) as raised:
-        load_pair(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), *read_key_pair("cert", "key", reader(**files)))
+        load_key_pair(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), *read_key_pair("cert", "key", reader(**files)))
     assert text in str(raised.value)
 
 

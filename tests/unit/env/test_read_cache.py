@@ -2,37 +2,37 @@
 
 import asyncio
 
-from pyconsul_agent.env.read_cache import ENTRY_BYTES, IDLE_S, MIB, ReadCache
+from pyconsul_agent.env.read_cache import ENTRY_OVERHEAD_BYTES, IDLE_S, MIB, ReadCache
 from pyconsul_agent.sim.world import World
 
 
 async def test_least_recently_used_entries_are_evicted_by_size():
-    cache = ReadCache(10 * ENTRY_BYTES)
+    cache = ReadCache(10 * ENTRY_OVERHEAD_BYTES)
     for key in "abcd":
-        cache.put(key, key, ENTRY_BYTES)
+        cache.put(key, key, ENTRY_OVERHEAD_BYTES)
     cache.get("a")
-    cache.put("large", "large", 4 * ENTRY_BYTES)
+    cache.put("large", "large", 4 * ENTRY_OVERHEAD_BYTES)
     assert [cache.get(key) for key in "abcd"] == ["a", None, None, "d"]
-    assert cache.size == 9 * ENTRY_BYTES
+    assert cache.size == 9 * ENTRY_OVERHEAD_BYTES
     cache.clear()
 
 
 async def test_oversized_entry_removes_only_its_earlier_version():
-    cache = ReadCache(10 * ENTRY_BYTES)
-    for key, size in (("a", 0), ("b", 0), ("a", 5 * ENTRY_BYTES)):
+    cache = ReadCache(10 * ENTRY_OVERHEAD_BYTES)
+    for key, size in (("a", 0), ("b", 0), ("a", 5 * ENTRY_OVERHEAD_BYTES)):
         cache.put(key, key, size)
-    assert (cache.get("a"), cache.get("b"), cache.size) == (None, "b", ENTRY_BYTES)
+    assert (cache.get("a"), cache.get("b"), cache.size) == (None, "b", ENTRY_OVERHEAD_BYTES)
     cache.clear()
 
 
 def test_only_recently_repeated_keys_are_admitted():
-    cache = ReadCache(10 * ENTRY_BYTES)
+    cache = ReadCache(10 * ENTRY_OVERHEAD_BYTES)
     assert not any(cache.admits(number) for number in range(100))
     assert cache.admits(99) and not cache.admits(0)
 
 
 def test_restarted_request_is_not_a_repeated_one():
-    cache = ReadCache(10 * ENTRY_BYTES, may_restart=True)
+    cache = ReadCache(10 * ENTRY_OVERHEAD_BYTES, may_restart=True)
     assert [cache.admits(key) for key in "aabbba"] == [False, False, False, False, True, True]
 
 
@@ -50,7 +50,7 @@ async def test_unique_keys_use_only_the_trial_budget_and_evict_nothing():
 
 def test_idle_entries_expire():
     async def scenario():
-        cache = ReadCache(10 * ENTRY_BYTES)
+        cache = ReadCache(10 * ENTRY_OVERHEAD_BYTES)
         for key in ("used", "idle"):
             cache.put(key, key, 0)
         for _ in range(5):

@@ -10,7 +10,7 @@ from cryptography import x509
 
 from pyconsul_agent.api.connection import from_environment
 from pyconsul_agent.env.net_errors import tls_reason
-from pyconsul_agent.env.pem import certificates, load_pair
+from pyconsul_agent.env.pem import certificates, load_key_pair
 from pyconsul_agent.env.real import RealFiles
 from pyconsul_agent.env.tls import IssuedCertificate, TLSMaterial, TLSSettings, load_contexts
 from pyconsul_agent.env.tls_client import client_context, system_trust_context
@@ -23,7 +23,7 @@ TRUSTED = certificates(CA.pem)
 
 def showing(chain, key):
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    load_pair(context, certificates(chain), key)
+    load_key_pair(context, certificates(chain), key)
     return context
 
 
@@ -126,7 +126,7 @@ def test_auto_encrypt_client_rejects_service_leaf_as_client(auto_encrypted, port
     def call(authority):
         client = client_context(certificates(MESH.pem))
         chain, key = authority.sign("web")
-        load_pair(client, certificates(chain), key)
+        load_key_pair(client, certificates(chain), key)
         connect(client, getattr(auto_encrypted, port), "localhost")
 
     call(CA)

@@ -7,7 +7,7 @@ import ssl
 import pytest
 
 from pyconsul_agent.env.base import open_stream, serve_streams
-from pyconsul_agent.env.pem import load_pair
+from pyconsul_agent.env.pem import load_key_pair
 from pyconsul_agent.env.real import real_env
 from pyconsul_agent.env.tls_stream import upgrade_to_tls
 from tests.support.certificates import Authority
@@ -21,7 +21,7 @@ BIG = bytes(range(256)) * 12_000
 def server_context():
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     certificate, key = CA.sign("localhost")
-    load_pair(context, [ssl.PEM_cert_to_DER_cert(certificate)], key)
+    load_key_pair(context, [ssl.PEM_cert_to_DER_cert(certificate)], key)
     return context
 
 

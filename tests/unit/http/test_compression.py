@@ -7,7 +7,7 @@ import random
 import pytest
 
 from pyconsul_agent.env.pacing import ROWS_PER_WAKE, WAKES_PER_ITERATION, WakeQueue
-from pyconsul_agent.env.short_lived_cache import KEPT_S, ShortLivedCache
+from pyconsul_agent.env.short_lived_cache import TTL_S, ShortLivedCache
 from pyconsul_agent.interfaces.http.server.compression import ON_LOOP_BYTES_MAX, Compressor, GzipPieces
 from tests.support.loops import run_sim
 
@@ -64,7 +64,7 @@ def test_cache_is_bounded_by_size_and_age():
         for key in "abca":
             recent.put(key, key.upper(), 4)
         assert ([recent.get(key) for key in "abc"], recent.size) == (["A", None, "C"], 8)
-        await asyncio.sleep(2 * KEPT_S)
+        await asyncio.sleep(2 * TTL_S)
         assert (recent.get("a"), recent.size) == (None, 0)
 
     run_sim(1, scenario)

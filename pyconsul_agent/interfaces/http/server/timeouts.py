@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from abc import ABC, abstractmethod
 
-from pyconsul_agent.env.deadlines import Deadlines, outside_clock
+from pyconsul_agent.env.deadlines import Deadlines, caller_clock
 from pyconsul_agent.record import Record
 
 NEVER = float("inf")
@@ -35,7 +35,7 @@ class TimedProtocol(asyncio.Protocol, ABC):
     def __init__(self, deadlines: Deadlines) -> None:
         self._deadlines = deadlines
         self._loop = asyncio.get_running_loop()
-        self._now = outside_clock(self._loop)
+        self._now = caller_clock(self._loop)
         self._deadline = NEVER
         self._registered_deadline = NEVER
         """The deadline that is registered with `deadlines`, at `instant`. It may be earlier than the real one."""
