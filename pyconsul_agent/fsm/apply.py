@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Any
 
 from pyconsul_agent.errors import ConsulError, DecodeError, RPCError
-from pyconsul_agent.fsm.unknown import NotApplied, read, type_name
+from pyconsul_agent.fsm.unknown import NotApplied, decode_noting_losses, type_name
 from pyconsul_agent.record import Record
 from pyconsul_agent.state import (
     config_entry,
@@ -59,9 +59,9 @@ NEWER_COMMAND_TYPES = frozenset(
     kind for kind in CommandType if CommandType.SERVICE_VIRTUAL_IP <= kind <= CommandType.RESOURCE
 )
 """Types added after Consul 1.10: cluster peering, resources, and numbers that only snapshots use."""
-KEPT = frozenset(kind for kind in NEWER_COMMAND_TYPES if kind.name.startswith(("PEERING", "RESOURCE")))
+OPAQUE_COMMANDS = frozenset(kind for kind in NEWER_COMMAND_TYPES if kind.name.startswith(("PEERING", "RESOURCE")))
 """The command types whose rows are stored as undecoded protobuf messages (see `fsm.opaque`)."""
-NO_OPERATION = (NEWER_COMMAND_TYPES - KEPT) | {CommandType.AREA, CommandType.CONNECT_CA_PROVIDER}
+UNIMPLEMENTED_COMMANDS = (NEWER_COMMAND_TYPES - OPAQUE_COMMANDS) | {CommandType.AREA, CommandType.CONNECT_CA_PROVIDER}
 """Known commands that are not implemented. Applying one only records that it was dropped."""
 
 
@@ -79,7 +79,7 @@ Handler = Callable[[Txn, bytes], Any]
 
 
 def _apply_register(txn: Txn, body: bytes) -> None:
-    request = read(txn, RegisterRequest, body)
+    request = decode_noting_losses(txn, RegisterRequest, body)
     if imports.referenced_peers(request):
         imports.register(txn, request)
     else:
@@ -87,7 +87,7 @@ def _apply_register(txn: Txn, body: bytes) -> None:
 
 
 def _apply_deregister(txn: Txn, body: bytes) -> None:
-    request = read(txn, DeregisterRequest, body)
+    request = decode_noting_losses(txn, DeregisterRequest, body)
     if request.peer_name:
         imports.deregister(txn, request)
     else:
@@ -130,7 +130,7 @@ def _write_key(txn: Txn, request: KVSRequest) -> bool | None:
 
 
 def _apply_session(txn: Txn, body: bytes) -> str | None:
-    request = read(txn, SessionRequest, body)
+    request = decode_noting_losses(txn, SessionRequest, body)
     txn.op = request.op
     if request.op == "create":
         registration.session_changed(txn, sessions.create(txn, request.session))
@@ -143,7 +143,7 @@ def _apply_session(txn: Txn, body: bytes) -> str | None:
 
 
 def _apply_tombstone(txn: Txn, body: bytes) -> None:
-    request = read(txn, TombstoneRequest, body)
+    request = decode_noting_losses(txn, TombstoneRequest, body)
     txn.op = request.op
     if request.op != "reap":
         raise RPCError(f"Invalid Tombstone operation '{request.op}'")
@@ -155,7 +155,7 @@ def _apply_coordinates(txn: Txn, body: bytes) -> None:
 
 
 def _apply_prepared_query(txn: Txn, body: bytes) -> None:
-    request = read(txn, PreparedQueryRequest, body)
+    request = decode_noting_losses(txn, PreparedQueryRequest, body)
     txn.op = request.op
     if request.query is None:
         raise RPCError("Missing Query ID")
@@ -168,7 +168,7 @@ def _apply_prepared_query(txn: Txn, body: bytes) -> None:
 
 
 def _apply_txn(txn: Txn, body: bytes) -> transactions.Outcome | None:
-    return apply_decoded_txn(read(txn, TxnRequest, body), txn, body)
+    return apply_decoded_txn(decode_noting_losses(txn, TxnRequest, body), txn, body)
 
 
 def apply_decoded_txn(request: TxnRequest, txn: Txn, body: bytes) -> transactions.Outcome | None:
@@ -185,13 +185,13 @@ def apply_decoded_txn(request: TxnRequest, txn: Txn, body: bytes) -> transaction
 
 
 def _apply_autopilot(txn: Txn, body: bytes) -> bool | None:
-    request = read(txn, AutopilotSetConfigRequest, body)
+    request = decode_noting_losses(txn, AutopilotSetConfigRequest, body)
     done = system.set_autopilot_config(txn, request.config, compare=request.cas)
     return done if request.cas else None
 
 
 def _apply_config_entry(txn: Txn, body: bytes) -> bool | None:
-    request = read(txn, ConfigEntryRequest, body)
+    request = decode_noting_losses(txn, ConfigEntryRequest, body)
     txn.op = request.op
     entry = request.entry
     if entry is None:
@@ -211,7 +211,7 @@ def _apply_config_entry(txn: Txn, body: bytes) -> bool | None:
 
 
 def _apply_intention(txn: Txn, body: bytes) -> None:
-    request = read(txn, IntentionRequest, body)
+    request = decode_noting_losses(txn, IntentionRequest, body)
     txn.op = request.op
     if request.mutation is not None:
         intention.mutate(txn, request.op, request.mutation)
@@ -252,7 +252,7 @@ def _apply_leaf(txn: Txn, body: bytes) -> int:
 
 
 def _apply_federation_state(txn: Txn, body: bytes) -> bool | None:
-    request = read(txn, FederationStateRequest, body)
+    request = decode_noting_losses(txn, FederationStateRequest, body)
     txn.op = request.op
     if request.state is None or request.op not in ("upsert", "delete"):
         raise RPCError(f"Invalid FederationState operation '{request.op}'")
@@ -265,7 +265,7 @@ def _apply_federation_state(txn: Txn, body: bytes) -> bool | None:
 
 
 def _apply_system_metadata(txn: Txn, body: bytes) -> bool | None:
-    request = read(txn, SystemMetadataRequest, body)
+    request = decode_noting_losses(txn, SystemMetadataRequest, body)
     txn.op = request.op
     if request.op == system.NODE_INDEXES:
         txn.set_index(system.NODE_INDEXES)
@@ -283,7 +283,7 @@ def _apply_system_metadata(txn: Txn, body: bytes) -> bool | None:
 
 
 def _manual_virtual_ips(txn: Txn, body: bytes) -> ManualIPsResponse:
-    return virtual_ip.set_manual(txn, read(txn, ServiceVirtualIP, body))
+    return virtual_ip.set_manual(txn, decode_noting_losses(txn, ServiceVirtualIP, body))
 
 
 def _opaque_handler(kind: int) -> Handler:
@@ -312,7 +312,7 @@ HANDLERS: dict[int, Handler] = {
     CommandType.FEDERATION_STATE: _apply_federation_state,
     CommandType.SYSTEM_METADATA: _apply_system_metadata,
     CommandType.UPDATE_VIRTUAL_IP: _manual_virtual_ips,
-    **{kind: _opaque_handler(kind) for kind in sorted(KEPT)},
+    **{kind: _opaque_handler(kind) for kind in sorted(OPAQUE_COMMANDS)},
     **{kind: _acl_handler(kind) for kind in sorted(ACL_COMMANDS)},
 }
 
@@ -324,11 +324,11 @@ def _unimplemented_handler(kind: int) -> Handler:
     return handler
 
 
-def find(kind: int) -> Handler | None:
+def find_handler(kind: int) -> Handler | None:
     """Return the handler for a type byte, or None if the command must be skipped. Raises UnknownCommand."""
     handler = HANDLERS.get(kind & ~IGNORE_UNKNOWN)
     if handler is None and not kind & IGNORE_UNKNOWN:
-        if kind in NO_OPERATION:
+        if kind in UNIMPLEMENTED_COMMANDS:
             return _unimplemented_handler(kind)
         raise UnknownCommand(f"unknown command type {kind} in the log: written by a newer version?")
     return handler
@@ -342,7 +342,7 @@ class Defect(RPCError):
     """The result of a command that a bug prevents from being applied. It is the same on every server."""
 
 
-def run(txn: Txn, handler: Handler, body: bytes) -> Any:
+def run_command(txn: Txn, handler: Handler, body: bytes) -> Any:
     """Apply one command in `txn`, then commit or abort it. Return the result, or the error as a value."""
     try:
         result = handler(txn, body)

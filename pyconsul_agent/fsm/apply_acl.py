@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 from pyconsul_agent.errors import RPCError
-from pyconsul_agent.fsm.unknown import read
+from pyconsul_agent.fsm.unknown import decode_noting_losses
 from pyconsul_agent.state import acl
 from pyconsul_agent.state.acl import TokenRules
 from pyconsul_agent.state.keys import exact_key
@@ -28,15 +28,15 @@ from pyconsul_agent.structs.acl_commands import (
 from pyconsul_agent.structs.acl_requests import ACLRequest
 from pyconsul_agent.structs.commands import CommandType
 
-LEGACY = TokenRules(legacy=True)
+LEGACY_TOKEN_RULES = TokenRules(legacy=True)
 
 
 def _apply_legacy(txn: Txn, body: bytes) -> str | bool | ACL | None:
     """Apply a command of the pre-1.4 ACL API. Consul 1.10 still writes its sets and deletes."""
-    request = read(txn, ACLRequest, body)
+    request = decode_noting_losses(txn, ACLRequest, body)
     match request.op:
         case "set" | "force-set":
-            acl.put_token(txn, acl.from_legacy_token(request.acl), LEGACY)
+            acl.put_token(txn, acl.from_legacy_token(request.acl), LEGACY_TOKEN_RULES)
             return request.acl.id
         case "delete":
             acl.delete_token_by_secret(txn, request.acl.id)
@@ -44,18 +44,18 @@ def _apply_legacy(txn: Txn, body: bytes) -> str | bool | ACL | None:
         case "bootstrap-init":
             return txn.tables.index.get(exact_key(acl.BOOTSTRAP)) is None
         case "bootstrap-now":
-            acl.bootstrap(txn, acl.from_legacy_token(request.acl), 0, LEGACY)
+            acl.bootstrap(txn, acl.from_legacy_token(request.acl), 0, LEGACY_TOKEN_RULES)
             return acl.to_legacy_token(txn.tables.acl_tokens.rows[exact_key(request.acl.id)])
     raise RPCError(f"Invalid ACL operation '{request.op}'")
 
 
 def _apply_bootstrap(txn: Txn, body: bytes) -> None:
-    request = read(txn, ACLTokenBootstrapRequest, body)
+    request = decode_noting_losses(txn, ACLTokenBootstrapRequest, body)
     acl.bootstrap(txn, request.token, request.reset_index)
 
 
 def _apply_token_set(txn: Txn, body: bytes) -> None:
-    request = read(txn, ACLTokenBatchSetRequest, body)
+    request = decode_noting_losses(txn, ACLTokenBatchSetRequest, body)
     rules = TokenRules(
         compare=request.cas,
         allow_missing_links=request.allow_missing_links,
@@ -67,7 +67,7 @@ def _apply_token_set(txn: Txn, body: bytes) -> None:
 
 
 def _apply_role_set(txn: Txn, body: bytes) -> None:
-    request = read(txn, ACLRoleBatchSetRequest, body)
+    request = decode_noting_losses(txn, ACLRoleBatchSetRequest, body)
     for role in request.roles or ():
         acl.put_role(txn, role, allow_missing_links=request.allow_missing_links)
 
@@ -76,7 +76,7 @@ def _batch_handler(form: type, field: str, change: Callable[[Txn, Any], None]) -
     """Return a handler for a batch command, which calls `change` for each item in the request's `field`."""
 
     def handler(txn: Txn, body: bytes) -> None:
-        request: object = read(txn, form, body)
+        request: object = decode_noting_losses(txn, form, body)
         for item in getattr(request, field) or ():
             change(txn, item)
 

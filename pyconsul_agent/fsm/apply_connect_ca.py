@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from pyconsul_agent.errors import RPCError
-from pyconsul_agent.fsm.unknown import read
+from pyconsul_agent.fsm.unknown import decode_noting_losses
 from pyconsul_agent.state import connect_ca
 from pyconsul_agent.state.store import Txn
 from pyconsul_agent.structs.connect_ca import CAConfiguration, CAConsulProviderState, CARequest
@@ -13,7 +13,7 @@ from pyconsul_agent.structs.connect_ca import CAConfiguration, CAConsulProviderS
 
 def apply(txn: Txn, body: bytes) -> Any:
     """Apply one CA command, and return a bool, a serial number or None. Raises RPCError."""
-    request = read(txn, CARequest, body)
+    request = decode_noting_losses(txn, CARequest, body)
     txn.op = request.op
     config = request.config or CAConfiguration()
     state = request.provider_state or CAConsulProviderState()

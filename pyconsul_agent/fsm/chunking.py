@@ -13,7 +13,7 @@ from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.record import Record
 from pyconsul_agent.wire.raft import ChunkInfo
 
-PIECES_MAX = 65_536
+CHUNKS_MAX = 65_536
 """The maximum number of chunks in one operation, which corresponds to a 32 GiB command."""
 
 
@@ -34,7 +34,7 @@ class ChunkAssembler:
 
     def add(self, info: ChunkInfo, term: int, data: bytes) -> bytes | None:
         """Add a chunk, and return the whole command once it is complete. Raises DecodeError for an invalid position."""
-        if not 0 <= info.sequence_num < info.num_chunks <= PIECES_MAX:
+        if not 0 <= info.sequence_num < info.num_chunks <= CHUNKS_MAX:
             raise DecodeError(f"chunk {info.sequence_num} of {info.num_chunks}")
         if term != self._term:
             self._chunks_by_operation.clear()
@@ -77,7 +77,7 @@ class ChunkAssembler:
         data = piece.get(b"Data") or b""
         if not all(type(number) is int for number in (place, count, term)) or type(data) is not bytes:
             raise DecodeError("malformed chunk record")
-        if not 0 <= place < count <= PIECES_MAX:
+        if not 0 <= place < count <= CHUNKS_MAX:
             raise DecodeError(f"chunk {place} of {count}")
         self._term = term
         info = ChunkInfo(op_num, place, count)

@@ -33,7 +33,7 @@ DERIVED_TABLES = frozenset([GATEWAY_SERVICES, MESH_TOPOLOGY])
 """Tables that are derived from other tables."""
 
 
-Measure = Callable[[int, str, str, float], None]
+MeasureCommand = Callable[[int, str, str, float], None]
 """Called for each command with its type byte, its operation and object kind (if any), and the seconds it took."""
 
 
@@ -67,7 +67,7 @@ class StateMachine:
         now: Callable[[], float],
         *,
         warn: Callable[[str], None] = _discard_warning,
-        measure: Measure | None = None,
+        measure: MeasureCommand | None = None,
     ) -> None:
         self.store = store
         self.proposed = ProposedRequests()
@@ -111,7 +111,7 @@ class StateMachine:
 
     def _apply_command(self, index: int, data: bytes) -> object:
         kind = data[0]
-        handler = commands.find(kind)
+        handler = commands.find_handler(kind)
         if handler is None:
             if kind not in self._warned_types:
                 self._warned_types.add(kind)
@@ -136,7 +136,7 @@ class StateMachine:
                 return None
             handler = partial(commands.apply_decoded_kvs, request)
         txn = self.store.begin(index, started_at)
-        result = commands.run(txn, handler, body)
+        result = commands.run_command(txn, handler, body)
         if self._measure_command is not None:
             self._measure_command(kind & ~IGNORE_UNKNOWN, txn.op, txn.of, self._now() - started_at)
         if isinstance(result, commands.Defect):  # only the proposer receives the result, so log it on every server

@@ -48,12 +48,12 @@ from pyconsul_agent.wire.unknown_fields import build_noting_unknown
 T = TypeVar("T")
 RowT = TypeVar("RowT", Node, NodeService, HealthCheck)
 
-LOCAL_PEER = "peer.~:"
+LOCAL_PEER_PREFIX = "peer.~:"
 """The prefix of catalog index names since Consul 1.13, which also reads snapshots without it."""
 
 OPAQUE_FIRST = (CommandType.KIND_SERVICE_NAMES,)
 OPAQUE_LAST = tuple(kind for kind in CommandType if kind >= CommandType.PEERING_WRITE)
-OPAQUE = frozenset(OPAQUE_FIRST + OPAQUE_LAST)
+OPAQUE_TYPES = frozenset(OPAQUE_FIRST + OPAQUE_LAST)
 
 RARE_RECORD_TYPES = frozenset(
     [
@@ -219,7 +219,7 @@ class _Loader:
             from pyconsul_agent.fsm import snapshot_rows
 
             snapshot_rows.load_record(self.tables, kind, value, self._build)
-        elif kind in OPAQUE:
+        elif kind in OPAQUE_TYPES:
             self._restore_opaque(kind, value)
         else:
             raise DecodeError(f"Unrecognized msg type: {kind}")
@@ -228,7 +228,7 @@ class _Loader:
         from pyconsul_agent.fsm.opaque import commands
 
         try:
-            key, row = commands.record(kind, value)
+            key, row = commands.parse_snapshot_record(kind, value)
         except DecodeError:  # keep it under a key that no command can match
             self._opaque_counts[kind] += 1
             key = b"%d %010d" % (kind, self._opaque_counts[kind])
@@ -268,7 +268,7 @@ class _Loader:
 
     def _restore_index(self, value: Any) -> None:
         index = build(IndexEntry, value)
-        name, peer = index.key.removeprefix(LOCAL_PEER), ""
+        name, peer = index.key.removeprefix(LOCAL_PEER_PREFIX), ""
         if name.startswith("peer.") and ":" in name:
             peer, _, name = name.removeprefix("peer.").partition(":")
         name = name.lower() if name.startswith(node_index.PREFIX) else name

@@ -22,7 +22,7 @@ class NotApplied(RPCError):
     """Raised when a command is skipped entirely. The message describes what was skipped."""
 
 
-def read(txn: Txn, form: type[T], body: bytes) -> T:
+def decode_noting_losses(txn: Txn, form: type[T], body: bytes) -> T:
     """Decode a command, and note the fields that are lost. Raises DecodeError and NotApplied."""
     request, lost = build_noting_unknown(form, unpack(body), lost_only=True)
     for name in lost:

@@ -14,7 +14,7 @@ from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.wire.msgpack import build
 from pyconsul_agent.wire.raw_message import RawMessage
 
-PROTOBUF: dict[int, Callable[[Txn, RawMessage], None]] = {
+PROTOBUF_HANDLERS: dict[int, Callable[[Txn, RawMessage], None]] = {
     CommandType.PEERING_WRITE: peering.write,
     CommandType.PEERING_DELETE: peering.delete,
     CommandType.PEERING_TERMINATE: peering.terminate,
@@ -31,12 +31,12 @@ def apply(txn: Txn, kind: int, body: bytes) -> None:
     txn.met_unknown = kind == CommandType.RESOURCE
     txn.store.on_peerings_changed()
     try:
-        PROTOBUF[kind](txn, RawMessage(body))
+        PROTOBUF_HANDLERS[kind](txn, RawMessage(body))
     except DecodeError as error:
         raise NotApplied(f"commands of {type_name(kind)}") from error
 
 
-def record(kind: int, value: Any) -> tuple[bytes, OpaqueRecord]:
+def parse_snapshot_record(kind: int, value: Any) -> tuple[bytes, OpaqueRecord]:
     """Return the key and the row for a snapshot record. Raises DecodeError if the key cannot be determined."""
     if kind not in TABLES:
         raise DecodeError(f"no table is defined for {type_name(kind)}")

@@ -162,8 +162,8 @@ def test_t_unknown_entry_type():
 
 def test_every_command_type_is_classified():
     records = {CommandType.CONNECT_CA_CONFIG, CommandType.INDEX, CommandType.CHUNKING}
-    assert not commands.HANDLERS.keys() & commands.NO_OPERATION
-    assert commands.HANDLERS.keys() | commands.NO_OPERATION == set(CommandType) - records
+    assert not commands.HANDLERS.keys() & commands.UNIMPLEMENTED_COMMANDS
+    assert commands.HANDLERS.keys() | commands.UNIMPLEMENTED_COMMANDS == set(CommandType) - records
 
 
 @pytest.mark.parametrize("defect", [KeyError("x"), TypeError("x"), ZeroDivisionError()], ids=repr)
