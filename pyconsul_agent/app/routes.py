@@ -33,7 +33,7 @@ from pyconsul_agent.interfaces.http.kv import KV
 from pyconsul_agent.interfaces.http.metrics import MetricsEndpoints
 from pyconsul_agent.interfaces.http.node_operations import NodeOperationEndpoints
 from pyconsul_agent.interfaces.http.notifications import Notifications
-from pyconsul_agent.interfaces.http.operator import USAGE, Operator
+from pyconsul_agent.interfaces.http.operator import USAGE_PATH, Operator
 from pyconsul_agent.interfaces.http.params import Defaults
 from pyconsul_agent.interfaces.http.peering import PeeringEndpoints
 from pyconsul_agent.interfaces.http.query import PreparedQueries
@@ -109,7 +109,7 @@ def routes(
         *_enrollment_endpoints(options, delegate, defaults),
         *(_enrolled_ui(delegate, defaults, findings, uuid, monotonic) if options.enrolled else ()),
     )
-    absent = () if defaults.presented.operator_usage else (USAGE,)
+    absent = () if defaults.presented.operator_usage else (USAGE_PATH,)
     return [route for family in families for route in family.routes() if route.pattern not in absent]
 
 

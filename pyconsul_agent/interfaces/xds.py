@@ -30,23 +30,23 @@ from pyconsul_agent.xds.resources import ProxyResources
 from pyconsul_agent.xds.snapshot import ProxySnapshot
 
 FIRST_REQUEST_S = 30.0
-REVIEW_S = 30.0
+RESEND_INTERVAL_S = 30.0
 """The interval at which a stream resends rejected resources and certificate files' names.
 
 A proxy may also remain unregistered for this long.
 """
-ABSENT_S = 60.0
+NO_INSTANCES_GRACE_S = 60.0
 """How long a gateway's service may have no instances before a warning is logged."""
 UPSTREAMS_WAIT_S = 2.0
 """How long an update is held back for upstreams that are still being looked up."""
-UNSERVED_S = 20.0
+UNSERVED_GRACE_S = 20.0
 """How long a proxy may wait for its certificates and intentions before this is reported as a finding."""
 REFUSAL_SHOWN_S = 60.0
 """How long a rejected stream is reported as a finding.
 
 A running Envoy reconnects within 30 s, so a longer silence means that it was stopped.
 """
-EVIDENCE_MAX = 240
+ENVOY_ERROR_CHARS_MAX = 240
 """The maximum length of Envoy's error in a finding, whose summary also has a length limit."""
 
 Receive = Callable[[], Awaitable[bytes | None]]
@@ -182,11 +182,13 @@ class _ProxyStream:
 
     def faults(self) -> Iterator[ProxyFault]:
         """Yield the problems that prevent this Envoy from receiving its complete, current configuration."""
-        if self._waits_since is not None and self._loop.time() - self._waits_since >= UNSERVED_S:
+        if self._waits_since is not None and self._loop.time() - self._waits_since >= UNSERVED_GRACE_S:
             missing = "; ".join(self._watch.missing()) or "its central configuration, or the Connect CA roots"
             yield ProxyFault("proxy-not-served", self.proxy_id, f"the agent is waiting for {missing}")
         for name, error in self._delta.rejections().items():
-            yield ProxyFault("proxy-config-rejected", self.proxy_id, f"{name}: {rejection_reason(error, EVIDENCE_MAX)}")
+            yield ProxyFault(
+                "proxy-config-rejected", self.proxy_id, f"{name}: {rejection_reason(error, ENVOY_ERROR_CHARS_MAX)}"
+            )
         for problem in self._problems:
             yield ProxyFault("proxy-config-incomplete", self.proxy_id, problem)
 
@@ -195,7 +197,7 @@ class _ProxyStream:
         self._wake()
         self._discovery.state.watch(self._service_changed)
         incoming = asyncio.ensure_future(receive())
-        review_at = self._loop.time() + REVIEW_S
+        review_at = self._loop.time() + RESEND_INTERVAL_S
         try:
             while True:
                 awaited: list[asyncio.Future[Any]] = [incoming, self._changed]
@@ -207,7 +209,7 @@ class _ProxyStream:
                     self._receive(REQUEST.decode(message))
                     incoming = asyncio.ensure_future(receive())
                 if is_review := self._loop.time() >= review_at:
-                    review_at = self._loop.time() + REVIEW_S
+                    review_at = self._loop.time() + RESEND_INTERVAL_S
                 await self._respond(send, is_review=is_review)
         finally:
             self._discovery.state.unwatch(self._service_changed)
@@ -282,7 +284,7 @@ class _ProxyStream:
         self._problems = built.problems
         self._absent_since = {name: self._absent_since.get(name, now) for name in sorted(built.absent)}
         for name, since in self._absent_since.items():
-            if now - since >= ABSENT_S:
+            if now - since >= NO_INSTANCES_GRACE_S:
                 log.warn(
                     "A gateway cannot reach any instance of one of its services", proxy=self.proxy_id, service=name
                 )

@@ -14,7 +14,7 @@ import pytest
 from pyconsul_agent import Agent, Consul, ConsulError, Limits, NoAnswer, NoLeader, RateLimited, RequestTimeout, sync
 from pyconsul_agent.api.errors import error_for_response, is_passing
 from pyconsul_agent.api.transports import delivery, lanes
-from pyconsul_agent.interfaces.http.server.rendering import TOO_MANY
+from pyconsul_agent.interfaces.http.server.rendering import TOO_MANY_REQUESTS_RESPONSE
 
 PATIENCE_S = 30.0
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\ntrue"
@@ -169,7 +169,7 @@ async def test_agent_connection_limit_halves_watch_limit(connect, server, monkey
     client = connect()
     waiting = [client.ask("GET", WATCH) for _ in range(4)]
     await until(lambda: len(server.seen) == 4)
-    server.answers = [TOO_MANY]
+    server.answers = [TOO_MANY_REQUESTS_RESPONSE]
     await client.ask("PUT", "/write")
     waiting.append(client.ask("GET", WATCH))
     await until(lambda: len(server.seen) == 7)
@@ -192,10 +192,10 @@ def test_watch_limit_halves_to_minimum_and_recovers():
 
 async def test_rate_limit_429_is_retried_until_timeout(connect, server):
     client = connect()
-    server.answers = [TOO_MANY] * 3
+    server.answers = [TOO_MANY_REQUESTS_RESPONSE] * 3
     assert (await client.ask("PUT", "/write")).status == 200
     assert len(server.seen) == 4
-    server.answers = [TOO_MANY] * 1000
+    server.answers = [TOO_MANY_REQUESTS_RESPONSE] * 1000
     with pytest.raises((RateLimited, RequestTimeout)):  # the latter on a machine too slow for the last attempt
         await client.run(client.kv.get, "a", timeout=0.3)
     assert server.answers

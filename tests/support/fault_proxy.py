@@ -4,7 +4,7 @@ import asyncio
 import re
 from contextlib import closing, suppress
 
-from pyconsul_agent.interfaces.http.server.rendering import TOO_MANY
+from pyconsul_agent.interfaces.http.server.rendering import TOO_MANY_REQUESTS_RESPONSE
 
 MARK = "the-faulty-request"
 GONE = (asyncio.IncompleteReadError, ConnectionError)
@@ -14,7 +14,7 @@ def failure(text):
     return b"HTTP/1.1 500 Internal Server Error\r\nContent-Length: %d\r\n\r\n%s" % (len(text), text)
 
 
-REFUSALS = {"dropped-before": b"", "429": TOO_MANY, "no-leader": failure(b"No cluster leader")}
+REFUSALS = {"dropped-before": b"", "429": TOO_MANY_REQUESTS_RESPONSE, "no-leader": failure(b"No cluster leader")}
 """Faults in which the agent never sees the request. The client receives these bytes, and the connection closes."""
 DAMAGES = {
     "dropped-unanswered": lambda answer: b"",

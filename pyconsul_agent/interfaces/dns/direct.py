@@ -18,14 +18,14 @@ from pyconsul_agent.interfaces.dns import resolve
 from pyconsul_agent.interfaces.dns.config import DNSConfig
 from pyconsul_agent.interfaces.dns.finish import Instances, pack_udp_outcome
 from pyconsul_agent.interfaces.dns.plan import NodeLookup, ServiceLookup
-from pyconsul_agent.interfaces.dns.reply_cache import FixedReply, Source, random_indexes
+from pyconsul_agent.interfaces.dns.reply_cache import FixedReply, ReplySource, random_indexes
 from pyconsul_agent.interfaces.dns.resolve import AnswerRecords, RecordContext
 from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND
 from pyconsul_agent.structs.catalog import Node
 from pyconsul_agent.structs.health import CheckServiceNode
 from pyconsul_agent.wire.dns import AAAA, CNAME, NOERROR, NXDOMAIN, SRV, A, Query
 
-Answer = tuple[bytes, Source | None]
+Answer = tuple[bytes, ReplySource | None]
 """A DNS reply, paired with the data needed to build further replies to the same question."""
 
 _USUAL_TYPES = frozenset({A, AAAA, SRV})

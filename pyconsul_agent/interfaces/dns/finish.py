@@ -93,7 +93,7 @@ def pack_outcome_in_steps(
     query: Query, outcome: Outcome, config: DNSConfig, *, tcp: bool, may_trim: bool
 ) -> Steps[bytes]:
     """Pack an outcome like `pack_outcome`, but pause after each large batch of records."""
-    flags = own_flags(config) | _copied_flags(query) | outcome.rcode
+    flags = authoritative_flags(config) | _copied_flags(query) | outcome.rcode
     message = Message(query.id, flags, _question(query), outcome.answers, outcome.authority, outcome.additional)
     if query.edns is not None:
         scope = 0
@@ -125,7 +125,7 @@ def pack_udp_outcome(
     if query.question and count * ANSWER_BYTES_MIN < bytes_max and not config.disable_compression:
         additional = built.additional if query.edns is None else [*built.additional, opt_record(query.edns)]
         reply = pack_reply(
-            query, own_flags(config) | _copied_flags(query) | rcode, built.answers, authority, additional
+            query, authoritative_flags(config) | _copied_flags(query) | rcode, built.answers, authority, additional
         )
         if len(reply) <= bytes_max:
             return reply
@@ -153,7 +153,7 @@ def opt_section(query: Query) -> list[Record]:
     return [] if query.edns is None else [opt_record(query.edns)]
 
 
-def own_flags(config: DNSConfig) -> int:
+def authoritative_flags(config: DNSConfig) -> int:
     """Return the flags set on every reply from the agent's own zones."""
     return QR | AA | (RA if config.recursors else 0)
 

@@ -62,7 +62,7 @@ CHASED_HOSTS_MAX = 64
 """The maximum number of host names resolved for one reply. Further instances get a bare CNAME or no glue."""
 
 FAILOVERS_MAX = 8
-FAILOVER_S = 2.0
+FAILOVER_TIMEOUT_S = 2.0
 """The maximum number of other datacenters tried for a `nearest` name, and the timeout for each."""
 
 SERVERS_SERVICE = "consul"
@@ -256,7 +256,7 @@ class Lookups:
             # Put this node first, even if coordinates are inaccurate or not known yet.
             rows.sort(key=lambda row: not self._is_on_this_node(row))
         if plan.port:
-            rows = resolve.at_port(rows, plan.port)
+            rows = resolve.with_named_port(rows, plan.port)
         return resolve.healthy_instances(rows, only_passing=config.only_passing)
 
     def _is_on_this_node(self, row: CheckServiceNode) -> bool:
@@ -305,7 +305,7 @@ class Lookups:
         rcode = NXDOMAIN
         for name in [name for name in await self._datacenters() if name != plan.datacenter][:FAILOVERS_MAX]:
             try:
-                async with timeout(FAILOVER_S):
+                async with timeout(FAILOVER_TIMEOUT_S):
                     rows = await self._instances(replace(plan, datacenter=name, place=""))
             except (Failed, TimeoutError) as error:
                 if not isinstance(error, Failed) or error.rcode == SERVFAIL:

@@ -15,7 +15,7 @@ from pyconsul_agent import patterns
 from pyconsul_agent.interfaces.dns import resolve
 from pyconsul_agent.interfaces.dns.config import DNSConfig
 from pyconsul_agent.interfaces.dns.direct import node_suffixes
-from pyconsul_agent.interfaces.dns.finish import COPIED_FLAGS, own_flags
+from pyconsul_agent.interfaces.dns.finish import COPIED_FLAGS, authoritative_flags
 from pyconsul_agent.structs.catalog import Node
 from pyconsul_agent.wire.dns import TXT, USUAL_HEADER, CannotPack, owned_record, text_data
 
@@ -38,7 +38,7 @@ class NodeAddresses:
 
     def __init__(self, config: DNSConfig) -> None:
         self._config = config
-        self._reply_flags = own_flags(config)
+        self._reply_flags = authoritative_flags(config)
         is_usual = config.udp_answer_limit > 0 and not config.disable_compression and not config.use_cache
         self._node_suffixes = _pack_names(node_suffixes(config) if is_usual else ())
 

@@ -15,8 +15,8 @@ from pyconsul_agent.record import Record as BaseRecord
 from pyconsul_agent.record import replace
 from pyconsul_agent.wire.dns import AAAA, ANY, AXFR, DS, NS, SOA, SRV, A, Record
 
-KINDS = frozenset({"service", "connect", "ingress", "node", "query", "addr"})
-KINDS_WITH_VIRTUAL = KINDS | {"virtual"}
+LOOKUP_KINDS = frozenset({"service", "connect", "ingress", "node", "query", "addr"})
+KINDS_WITH_VIRTUAL = LOOKUP_KINDS | {"virtual"}
 LOCAL, NEAREST, TAGGED = PLACES = ("local", "nearest", "tagged")
 """The lookup kinds that pyconsul adds.
 
@@ -207,7 +207,7 @@ def _split_labels(body: str) -> list[str]:
 
 def _plan_by_kind(body: str, type_: int, config: DNSConfig) -> Plan:
     labels, later = _split_labels(body), config.presented.dns_later_names
-    kinds = KINDS_WITH_VIRTUAL if later else KINDS
+    kinds = KINDS_WITH_VIRTUAL if later else LOOKUP_KINDS
     datacenter = _take_qualifier(labels, "dc") if later else ""
     port = _take_qualifier(labels, "port") if config.presented.named_ports else ""
     for at in range(len(labels) - 1, -1, -1):
@@ -283,7 +283,7 @@ def _plan_partial_name(labels: list[str], config: DNSConfig) -> EmptyNonTerminal
         labels = _without_port(labels)
     if labels[:1] == ["_tcp"]:
         labels = labels[1:]
-    if labels and (labels[0] in (KINDS_WITH_VIRTUAL if later else KINDS) or labels[0] in PLACES):
+    if labels and (labels[0] in (KINDS_WITH_VIRTUAL if later else LOOKUP_KINDS) or labels[0] in PLACES):
         labels = labels[1:]
     if later and labels[-1:] == ["dc"]:
         labels = labels[:-1]

@@ -9,7 +9,7 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.record import Record
 from pyconsul_agent.telemetry.log_limits import OnceLog
 
-FAILURES_REPORTED = 3
+FAILURE_THRESHOLD = 3
 """The number of consecutive failures before a recursor is reported, so that a single lost packet is ignored."""
 FAILURE_REMEMBERED_S = 120.0
 """How long a failure is remembered. Without new queries, there is no way to know if the recursor has recovered."""
@@ -35,7 +35,7 @@ class RecursorHealth:
     def record_success(self, recursor: Address) -> None:
         """Record a usable response."""
         failures = self._failures.pop(recursor, None)
-        if failures is not None and failures.count >= FAILURES_REPORTED:
+        if failures is not None and failures.count >= FAILURE_THRESHOLD:
             self._log.info("recursor is responding again", recursor=_format_address(recursor))
 
     def record_failure(self, recursor: Address, error: str) -> None:
@@ -53,7 +53,7 @@ class RecursorHealth:
         found = {}
         for recursor in recursors:
             failures = self._failures.get(recursor)
-            if failures is None or failures.count < FAILURES_REPORTED:
+            if failures is None or failures.count < FAILURE_THRESHOLD:
                 continue
             if self._now() - failures.last_at < FAILURE_REMEMBERED_S:
                 found[_format_address(recursor)] = failures.error

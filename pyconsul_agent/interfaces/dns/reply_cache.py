@@ -63,7 +63,7 @@ BYTES_MAX = 32 * 1024 * 1024
 """The maximum combined size of cached replies and their keys."""
 
 PERMUTED_MAX = 4
-PREBUILT_MAX = 64
+PREBUILT_INSTANCES_MAX = 64
 """Up to this many instances, their records are kept instead of their rows."""
 _SERIAL = Struct("!I")
 _PERMUTATIONS = {count: tuple(itertools.permutations(range(count))) for count in range(PERMUTED_MAX + 1)}
@@ -124,11 +124,11 @@ class Reply(Protocol):
     def __call__(self) -> bytes: ...
 
 
-Build = Callable[[Sequence[int]], bytes]
+ReplyBuilder = Callable[[Sequence[int]], bytes]
 """Builds the reply from the instances at these indexes, like `Instances.reply`."""
 
 
-def _prebuilt_builder(instances: Instances, query: Query, grown: Callable[[int], None]) -> Build | None:
+def _prebuilt_builder(instances: Instances, query: Query, grown: Callable[[int], None]) -> ReplyBuilder | None:
     """Return a builder that only packs records, or None if an instance's records depend on the other instances."""
     asked = instances.asked
     parts = [resolve.service_answer([row], asked, {}) for row in instances.rows]
@@ -147,7 +147,7 @@ def _prebuilt_builder(instances: Instances, query: Query, grown: Callable[[int],
     return build
 
 
-def _permuted_builder(build: Build, instances: int, draw: random.Random, grown: Callable[[int], None]) -> Reply:
+def _permuted_builder(build: ReplyBuilder, instances: int, draw: random.Random, grown: Callable[[int], None]) -> Reply:
     orders = _PERMUTATIONS[instances]
     kept: list[bytes | None] = [None] * len(orders)
     uniform, count = draw.random, len(orders)
@@ -205,7 +205,7 @@ def _sampled_builder(
     return reply
 
 
-def _shortened_builder(build: Build, instances: Instances, query: Query, draw: random.Random) -> Reply | None:
+def _shortened_builder(build: ReplyBuilder, instances: Instances, query: Query, draw: random.Random) -> Reply | None:
     """Return a reply builder that uses only the first few instances.
 
     Return None unless only a few SRV records fit in the reply and each instance yields exactly one.
@@ -235,7 +235,7 @@ def _strategy(instances: Instances, query: Query, draw: random.Random, grown: Ca
         return sampled
     if enough := instances.enough:
         return lambda: instances.reply(query, random_indexes(draw, count, enough))[2:]
-    build = (_prebuilt_builder(instances, query, grown) if count <= PREBUILT_MAX else None) or partial(
+    build = (_prebuilt_builder(instances, query, grown) if count <= PREBUILT_INSTANCES_MAX else None) or partial(
         instances.reply, query
     )
     if count <= PERMUTED_MAX:
@@ -264,7 +264,7 @@ class FixedReply:
         return lambda: head + pack_serial(wall_ns() // NANOSECONDS_PER_SECOND & 0xFFFFFFFF) + tail
 
 
-Source = Instances | FixedReply | Reply
+ReplySource = Instances | FixedReply | Reply
 """What further replies to a question are built from."""
 
 
@@ -274,7 +274,7 @@ def reply_source(outcome: Outcome, reply: bytes) -> Instances | FixedReply | Non
 
 
 def prepare_reply(
-    source: Source, query: Query, draw: random.Random, clock: Clock, grown: Callable[[int], None]
+    source: ReplySource, query: Query, draw: random.Random, clock: Clock, grown: Callable[[int], None]
 ) -> Reply:
     """Return a reply builder, which calls `grown` with the number of bytes it retains. Raises CannotPack."""
     if isinstance(source, Instances):
@@ -291,7 +291,7 @@ def prepare_reply(
 class _Entry:
     __slots__ = ("bytes", "hits", "query", "reply", "source", "stamp", "used")
 
-    def __init__(self, stamp: ValidityStamp, query: Query, source: Source, hits: CacheHits) -> None:
+    def __init__(self, stamp: ValidityStamp, query: Query, source: ReplySource, hits: CacheHits) -> None:
         self.hits = hits
         self.stamp = stamp
         self.query = query
@@ -415,7 +415,9 @@ class PreparedReplies:
         entry.reply = prepare_reply(entry.source, entry.query, self._random, self._clock, grown)
         return entry.reply
 
-    def put(self, data: bytes, stamp: ValidityStamp, query: Query, source: Source, *, reverse: bool = False) -> None:
+    def put(
+        self, data: bytes, stamp: ValidityStamp, query: Query, source: ReplySource, *, reverse: bool = False
+    ) -> None:
         """Cache the data needed to build replies to this datagram."""
         key = data[2:]
         if not stamp.valid or len(data) > QUESTION_BYTES_MAX or key in self._entries:

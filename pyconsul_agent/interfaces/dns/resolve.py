@@ -37,7 +37,7 @@ from pyconsul_agent.wire.dns import (
 from pyconsul_agent.wire.go.gotypes import parse_duration
 
 NODE_TYPES = frozenset({A, AAAA, ANY, TXT})
-ADDRESS_TYPES = frozenset({ANY, SRV, NS, TXT})
+ANY_FAMILY_TYPES = frozenset({ANY, SRV, NS, TXT})
 """The query types that accept both address families. Otherwise, A accepts only IPv4 and AAAA only IPv6."""
 
 TYPE_BY_SIZE = {4: A, 16: AAAA}
@@ -81,7 +81,7 @@ def packed_address(address: str) -> bytes | None:
 def address_records(owner: str, packed: bytes, type_: int, ttl: int) -> list[Record]:
     """Return the address as an A or AAAA record, if the query type accepts it."""
     own = TYPE_BY_SIZE[len(packed)]
-    return [Record(owner, own, ttl, (packed,))] if type_ == own or type_ in ADDRESS_TYPES else []
+    return [Record(owner, own, ttl, (packed,))] if type_ == own or type_ in ANY_FAMILY_TYPES else []
 
 
 _IP_VERSION_BY_TYPE = {A: 4, AAAA: 6}
@@ -115,7 +115,7 @@ def service_address(row: CheckServiceNode, type_: int, datacenter: str, config: 
 
 
 @functools.lru_cache(maxsize=ADDRESS_CACHE_MAX)
-def is_name(name: str) -> bool:
+def is_encodable_name(name: str) -> bool:
     """Return True if the name can be encoded in a DNS record."""
     try:
         pack(Message(0, 0, (name, A, 1)), compress=False)
@@ -204,7 +204,7 @@ def healthy_instances(rows: Iterable[CheckServiceNode], *, only_passing: bool) -
     return kept
 
 
-def at_port(rows: Iterable[CheckServiceNode], name: str) -> list[CheckServiceNode]:
+def with_named_port(rows: Iterable[CheckServiceNode], name: str) -> list[CheckServiceNode]:
     """Return the instances that have a port with this lowercase name, using that port for all their addresses."""
     found = []
     for row in rows:
@@ -285,10 +285,10 @@ def _locate_instance(row: CheckServiceNode, asked: RecordContext) -> _Location:
     if packed is None:
         host = fqdn(address)
         node_packed = packed_address(at_node)
-        if own and host == asked.name and node_packed is not None and is_name(_node_fqdn(node, asked)):
+        if own and host == asked.name and node_packed is not None and is_encodable_name(_node_fqdn(node, asked)):
             return _Location(_node_fqdn(node, asked), node_packed)
-        return _Location(host if is_name(host) else "", None)
-    if not own and at_node == node.address and is_name(name := _node_fqdn(node, asked)):
+        return _Location(host if is_encodable_name(host) else "", None)
+    if not own and at_node == node.address and is_encodable_name(name := _node_fqdn(node, asked)):
         return _Location(name, packed)
     return _Location(f"{packed.hex()}.addr.{asked.datacenter}.{config.domain}", packed)
 
@@ -316,7 +316,7 @@ def answer_key(row: CheckServiceNode, asked: RecordContext) -> object:
     place = _locate_instance(row, asked)
     if (packed := place.packed) is None:
         return ALIAS_KEY if place.target else None
-    return packed if asked.type in ADDRESS_TYPES or asked.type == TYPE_BY_SIZE[len(packed)] else None
+    return packed if asked.type in ANY_FAMILY_TYPES or asked.type == TYPE_BY_SIZE[len(packed)] else None
 
 
 def service_answer(
@@ -377,7 +377,7 @@ def _srv_answer(
             built.additional += _resolved_host_records(place.target, asked, chased)
         else:
             built.additional += address_records(place.target, place.packed, SRV, asked.ttl)
-        if asked.config.node_meta_txt and node.meta and is_name(name := _node_fqdn(node, asked)):
+        if asked.config.node_meta_txt and node.meta and is_encodable_name(name := _node_fqdn(node, asked)):
             built.additional += meta_records(node, name, asked.ttl)
     return built
 
@@ -417,7 +417,7 @@ def name_server_records(nodes: Sequence[Node], zone: str, config: DNSConfig, cha
 def ptr_record(owner: str, name: str, kind: str, datacenter: str, config: DNSConfig) -> Record | None:
     """Return the PTR record for a reverse name, or None if `name` cannot be encoded in DNS."""
     target = f"{name}.{kind}.{datacenter}.{config.domain}"
-    return Record(owner, PTR, config.node_ttl_s, (target,)) if is_name(target) else None
+    return Record(owner, PTR, config.node_ttl_s, (target,)) if is_encodable_name(target) else None
 
 
 def same_address(text: str, address: str) -> bool:

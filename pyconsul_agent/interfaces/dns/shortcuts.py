@@ -25,11 +25,11 @@ from pyconsul_agent.interfaces.dns.lookup import Lookups
 from pyconsul_agent.interfaces.dns.node_addresses import NodeAddresses
 from pyconsul_agent.interfaces.dns.reply_cache import (
     ENTRY_BYTES,
-    PREBUILT_MAX,
+    PREBUILT_INSTANCES_MAX,
     QUESTION_BYTES_MAX,
     PreparedReplies,
     Reply,
-    Source,
+    ReplySource,
     prepare_reply,
     reply_source,
 )
@@ -297,7 +297,7 @@ class DNSShortcuts:
         key = plan, self._direct.covers(plan, query.type)
         return self._known_lookups.get(key) or _KnownLookup(*key, is_repeated=self._known_lookups.admits(key))
 
-    def _prepare_replies(self, lookup: _KnownLookup, query: Query, source: Source | None) -> Reply | None:
+    def _prepare_replies(self, lookup: _KnownLookup, query: Query, source: ReplySource | None) -> Reply | None:
         """Keep a repeated lookup, and prepare the further replies to its question. Raises CannotPack."""
         self._cache_lookup(lookup)
         question = _question_key(query)
@@ -310,7 +310,7 @@ class DNSShortcuts:
         )  # the lookup itself would form a reference cycle
         reply = lookup.replies[question] = prepare_reply(source, query, self._random, self._clock, grown)
         rows = len(source.rows) if isinstance(source, Instances) else 0
-        grown(ENTRY_BYTES + (INSTANCE_BYTES * rows if rows > PREBUILT_MAX else 0))
+        grown(ENTRY_BYTES + (INSTANCE_BYTES * rows if rows > PREBUILT_INSTANCES_MAX else 0))
         return reply
 
     def _add_lookup_bytes(self, key: Hashable, size: int) -> None:

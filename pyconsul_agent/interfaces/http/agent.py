@@ -8,7 +8,7 @@ from typing import Any, Protocol
 from pyconsul_agent.acl.access import ANY_VALID_TOKEN, ANYONE, needs
 from pyconsul_agent.acl.rules import READ
 from pyconsul_agent.agent.delegate import Delegate
-from pyconsul_agent.interfaces.http.agent_rights import on_node
+from pyconsul_agent.interfaces.http.agent_rights import needs_on_node
 from pyconsul_agent.interfaces.http.agent_view import AgentMember, member_json
 from pyconsul_agent.interfaces.http.filters import filter_rows
 from pyconsul_agent.interfaces.http.handlers import Handlers
@@ -71,7 +71,7 @@ class AgentEndpoints(Handlers):
 
     def routes(self) -> list[Route]:
         node = self._defaults.node_name
-        read, write = on_node("agent:read", node), on_node("agent:write", node)
+        read, write = needs_on_node("agent:read", node), needs_on_node("agent:write", node)
         return [
             Route("/v1/agent/self", (("GET", self.self_),), read),
             Route("/v1/agent/version", (("GET", self.version),), ANYONE),

@@ -30,7 +30,7 @@ SERF_HEALTH = "serfhealth"
 """The lowercase ID of the node health check that servers maintain in the catalog."""
 
 
-def on_node(permission: str, node: str) -> Access:
+def needs_on_node(permission: str, node: str) -> Access:
     """Return an access rule that requires a permission, such as `agent:read`, on this agent's node."""
     question = permission.replace(":", "_")
     return needs_predicate(
@@ -88,13 +88,13 @@ def require_check_definition(
     node, identity = state.node.name, check.check_id or check.name
     folded = identity.lower()
     if folded in (SERF_HEALTH, NODE_MAINTENANCE):
-        require_check(rights, state, node, "")
+        require_check_write(rights, state, node, "")
     if folded.startswith(SERVICE_MAINTENANCE):
         for maintained in _rows_with_id(state.live_services(), folded.removeprefix(SERVICE_MAINTENANCE)):
             _require_stored_write(rights, maintained)
     if not (rights.service_write_all() and rights.node_write(node)):
         for replaced in _rows_with_id(state.live_checks(), identity):
-            require_check(rights, state, node, replaced.service_id)
+            require_check_write(rights, state, node, replaced.service_id)
     if check.alias_service and not check.alias_node and check.alias_service not in coming:
         aliased = state.service(check.alias_service)
         if not (rights.service_read_all() if aliased is None else rights.service_read(aliased.service)):
@@ -120,7 +120,7 @@ def require_known_service(request: Request, state: LocalState, identity: str) ->
     _require_stored_write(request.rights, known, identity)
 
 
-def require_check(rights: Authorizer, state: LocalState, node: str, service_id: str) -> None:
+def require_check_write(rights: Authorizer, state: LocalState, node: str, service_id: str) -> None:
     """Require write access to a check's service, or to the node if there is no such service."""
     service = state.service(service_id) if service_id else None
     if service is not None:
@@ -136,7 +136,7 @@ def require_known_check(request: Request, state: LocalState, node: str, identity
     known = state.check(identity)
     if known is None:
         raise HTTPError(500, f"Unknown check {quote(identity)}")
-    require_check(request.rights, state, node, known.service_id)
+    require_check_write(request.rights, state, node, known.service_id)
 
 
 def can_see_local_check(rights: Authorizer, check: HealthCheck) -> bool:

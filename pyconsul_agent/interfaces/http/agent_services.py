@@ -16,16 +16,16 @@ from pyconsul_agent.env.notifier import Notifier
 from pyconsul_agent.errors import format_os_error, multi_error
 from pyconsul_agent.interfaces.http.agent_rights import (
     can_see_local_check,
-    on_node,
-    require_check,
+    needs_on_node,
     require_check_definition,
+    require_check_write,
     require_known_check,
     require_known_service,
     require_registration,
     require_service_write,
 )
 from pyconsul_agent.interfaces.http.agent_view import (
-    HEALTH_STATUS,
+    HTTP_STATUS_BY_HEALTH,
     aggregate_status,
     check_json,
     content_hash,
@@ -56,7 +56,7 @@ from pyconsul_agent.wire.go.gojson import Ordered
 from pyconsul_agent.wire.go.gojson_reader import parse, type_mismatch_error
 from pyconsul_agent.wire.go.gotypes import parse_bool, quote
 
-FAULTS: Mapping[FaultSubject, tuple[int, str]] = {
+FAULT_RESPONSES: Mapping[FaultSubject, tuple[int, str]] = {
     "name": (400, "Missing service name"),
     "address": (400, "{text}"),
     "meta": (400, "Invalid Service Meta: {text}"),
@@ -85,7 +85,7 @@ class AgentServices(Handlers):
             ANY_VALID_TOKEN.with_endpoint_check("service:write"),
             ANY_VALID_TOKEN.with_endpoint_check("service:write on the check's service, or node:write"),
         )
-        node = on_node("node:write", self._defaults.node_name)
+        node = needs_on_node("node:write", self._defaults.node_name)
         seen, checks_seen = (
             ANY_VALID_TOKEN.with_endpoint_check("service:read"),
             ANY_VALID_TOKEN.with_endpoint_check("service:read or node:read"),
@@ -178,8 +178,8 @@ class AgentServices(Handlers):
         reject_unsupported_fields(body, self._defaults)
         reworded = self._defaults.presented.reworded_registration_errors
         for fault in definition_faults(body, reworded=reworded):
-            if fault.about in FAULTS:
-                status, text = FAULTS[fault.about]
+            if fault.about in FAULT_RESPONSES:
+                status, text = FAULT_RESPONSES[fault.about]
                 if fault.about == "proxy" and reworded:
                     text = "Validation failed: {text}"
                 raise HTTPError(status, text.format(text=fault.text))
@@ -272,7 +272,7 @@ class AgentServices(Handlers):
             _refuse_negative_failures([body.check_type()])
         check, token = body.check_type(), request_secret(request.query, request.headers)
         state, node = self._registry.state, self._defaults.node_name
-        require_check(request.rights, state, node, body.service_id)
+        require_check_write(request.rights, state, node, body.service_id)
         if self._defaults.presented.unknown_id_is_404 and body.service_id and state.service(body.service_id) is None:
             raise HTTPError(404, f"ServiceID {quote(body.service_id)} does not exist")
         require_check_definition(request.rights, state, check)
@@ -390,8 +390,8 @@ class AgentServices(Handlers):
     def _health_response(self, request: Request, status: str, shown: Any) -> Response:
         headers = {"X-Consul-Reason": status}
         if _wants_text(request):
-            return Response(HEALTH_STATUS[status], status.encode(), "text/plain", headers)
-        return self._json(shown, request, status=HEALTH_STATUS[status], headers=headers)
+            return Response(HTTP_STATUS_BY_HEALTH[status], status.encode(), "text/plain", headers)
+        return self._json(shown, request, status=HTTP_STATUS_BY_HEALTH[status], headers=headers)
 
     def _empty_list_response(
         self, entries: Iterable[Any], request: Request, keep: Callable[[Request, Any], object]

@@ -183,4 +183,4 @@ def aggregate_status(checks: Sequence[HealthCheck]) -> str:
     return worst
 
 
-HEALTH_STATUS = {"passing": 200, "warning": 429, "critical": 503, "maintenance": 503}
+HTTP_STATUS_BY_HEALTH = {"passing": 200, "warning": 429, "critical": 503, "maintenance": 503}

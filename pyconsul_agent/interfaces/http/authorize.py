@@ -19,7 +19,7 @@ from pyconsul_agent.structs.methods import INTENTION_MATCH
 from pyconsul_agent.wire.go.gojson import Ordered
 from pyconsul_agent.wire.spiffe import parse_identity
 
-MATCHES = CacheType("intention-match", INTENTION_MATCH)
+INTENTION_MATCH_CACHE = CacheType("intention-match", INTENTION_MATCH)
 
 
 class ConnectAuthorizeRequest(GoStruct):
@@ -54,7 +54,7 @@ class Authorization:
             token=request_token(request, self._defaults),
             match=IntentionQueryMatch(type="destination", entries=(target,)),
         )
-        found = await self._cache.get(MATCHES, rpc_request)
+        found = await self._cache.get(INTENTION_MATCH_CACHE, rpc_request)
         rows = enforceable_intentions((found.value.matches or ((),))[0] or ())
         row = next((row for row in rows if row.source_name in ("*", source)), None)
         allowed, reason = self._decide_by_default(request) if row is None else _decide_by_intention(row)

@@ -55,7 +55,7 @@ from pyconsul_agent.wire.go.gojson_reader import UnknownField, decode, parse
 
 NODE_READ = checked_by_servers("node:read")
 SERVICE_READ = checked_by_servers("service:read")
-MERGE = "merge-central-config"
+MERGE_PARAMETER = "merge-central-config"
 NO_HEADERS: Mapping[str, str] = MappingProxyType({})
 
 
@@ -64,7 +64,7 @@ def service_json(service: NodeService) -> NodeService:
     return service if service.tags is not None else replace(service, tags=())
 
 
-ENTERPRISE = " - Namespaces are a Consul Enterprise feature"
+ENTERPRISE_ERROR_SUFFIX = " - Namespaces are a Consul Enterprise feature"
 
 
 def service_request(
@@ -81,13 +81,13 @@ def service_request(
         service_tags=tuple(tags) if tags else None,
         tag_filter=bool(tags),
         connect=connect,
-        merge_central_config=MERGE in request.query,
+        merge_central_config=MERGE_PARAMETER in request.query,
         peer_name=request_peer(request, defaults),
         **fields,
     )
 
 
-def known_peer(request: Request, defaults: Defaults) -> str:
+def parse_peer(request: Request, defaults: Defaults) -> str:
     """Return the value of `?peer=`. Raises HTTPError if a server would ignore it and return local data instead."""
     peer = request_peer(request, defaults)
     if peer:
@@ -147,7 +147,9 @@ class Catalog(CachingHandlers):
                 value = {name: item for name, item in value.items() if name.lower() != ignored}
             body = decode(form, value)
         except ValueError as error:
-            enterprise = ENTERPRISE if isinstance(error, UnknownField) and error.name == "Namespace" else ""
+            enterprise = (
+                ENTERPRISE_ERROR_SUFFIX if isinstance(error, UnknownField) and error.name == "Namespace" else ""
+            )
             raise HTTPError(400, f"Request decode failed: {error}{enterprise}") from None
         return replace(
             body,
@@ -271,15 +273,17 @@ class Catalog(CachingHandlers):
         return DCSpecificRequest(
             node_meta_filters=parse_node_meta(request),
             source=parse_source(request, self._defaults),
-            peer_name=known_peer(request, self._defaults),
+            peer_name=parse_peer(request, self._defaults),
             **fields,
         )
 
     def _node_request(self, request: Request, prefix: str) -> NodeSpecificRequest:
         fields = self._read_fields(request, discovery=True)
         node = name_in_path(request, prefix, "Missing node name")
-        peer = known_peer(request, self._defaults)
-        return NodeSpecificRequest(node=node, peer_name=peer, merge_central_config=MERGE in request.query, **fields)
+        peer = parse_peer(request, self._defaults)
+        return NodeSpecificRequest(
+            node=node, peer_name=peer, merge_central_config=MERGE_PARAMETER in request.query, **fields
+        )
 
     def _respond(
         self,

@@ -92,7 +92,7 @@ def _add_config_entry(shown: Ordered, change: Change, style: RenderOptions) -> N
             previous["Entry"] = entry(change.previous_value)
 
 
-def plan_json(reply: RollbackReply, values: bool) -> Ordered:
+def rollback_plan_json(reply: RollbackReply, values: bool) -> Ordered:
     """Return the JSON form of the response to a rollback."""
     steps = []
     for step in reply.steps or ():

@@ -12,7 +12,7 @@ from pyconsul_agent.agent.delegate import Caller
 from pyconsul_agent.env.pacing import Pacer
 from pyconsul_agent.error_codes import ErrorCode
 from pyconsul_agent.errors import ConsulError, RPCError, UnknownMethod
-from pyconsul_agent.interfaces.http.change_json import RenderOptions, change_json, plan_json
+from pyconsul_agent.interfaces.http.change_json import RenderOptions, change_json, rollback_plan_json
 from pyconsul_agent.interfaces.http.handlers import ServerHandlers, decode_body
 from pyconsul_agent.interfaces.http.params import Defaults, meta_headers, parse_limit, read_fields, refuse_namespaces
 from pyconsul_agent.interfaces.http.reads import read
@@ -50,21 +50,34 @@ from pyconsul_agent.wire.go.gotypes import parse_uint, quote
 
 EVENT_STREAM = "text/event-stream"
 HEARTBEAT = duration(15.0)
-REST_ROWS = 1000
+BUFFERED_ROWS_MAX = 1000
 """The maximum number of rows of a large commit held in memory for one reader."""
-FEW_ROWS = 16
+INLINE_ROWS_MAX = 16
 """The maximum number of rows that are rendered without yielding to the event loop."""
 NO_JOURNAL = "the server that responded keeps no journal: it runs Consul or an older pyconsul"
-OLD_LEADER = "the leader runs Consul or an older pyconsul"
+OLD_LEADER_ERROR = "the leader runs Consul or an older pyconsul"
 NO_SUCH_EVENT = "Last-Event-ID refers to a change that this query does not select or this token cannot read"
 STREAM_HEADERS = {"Cache-Control": "no-store", "X-Accel-Buffering": "no"}
-MARK_BYTES = 8
+CHANGE_HASH_BYTES = 8
 
-EARLIER_SERVER = "the server that responded runs an older release, whose journal cannot apply this filter"
-SELECTORS = ("key", "prefix", "service", "node", "type", "name", "op", "actor", "since", "until", "before", "history")
+OLD_SERVER_ERROR = "the server that responded runs an older release, whose journal cannot apply this filter"
+SELECTOR_PARAMETERS = (
+    "key",
+    "prefix",
+    "service",
+    "node",
+    "type",
+    "name",
+    "op",
+    "actor",
+    "since",
+    "until",
+    "before",
+    "history",
+)
 SECONDS_MAX = 2**33
 
-Form = Callable[[IndexedChanges, RenderOptions], bytes]
+Renderer = Callable[[IndexedChanges, RenderOptions], bytes]
 """A function that renders a journal reply as bytes."""
 
 
@@ -82,7 +95,7 @@ class Changes(ServerHandlers):
     def __init__(self, caller: Caller, defaults: Defaults) -> None:
         super().__init__(caller, defaults)
         self._pacer = Pacer()
-        self._last_rendered: dict[tuple[Form, bool, bool], tuple[IndexedChanges, bytes]] = {}
+        self._last_rendered: dict[tuple[Renderer, bool, bool], tuple[IndexedChanges, bytes]] = {}
 
     def routes(self) -> list[Route]:
         access = checked_by_servers("for each row, permission to read its subject; acl:read for actors")
@@ -123,7 +136,7 @@ class Changes(ServerHandlers):
         if reply.gone:
             return self._json(Ordered(Index=reply.index, History=reply.history, Reason=reply.gone), request, status=410)
         return self._json(
-            plan_json(reply, _is_flag_set(request, "values")), request, status=409 if reply.refusal else 200
+            rollback_plan_json(reply, _is_flag_set(request, "values")), request, status=409 if reply.refusal else 200
         )
 
     async def forget(self, request: Request) -> Response:
@@ -148,7 +161,7 @@ class Changes(ServerHandlers):
         try:
             reply = await read(self._caller, HISTORY_KEPT, rpc_request, error_headers=False)
         except UnknownMethod:
-            raise HTTPError(501, OLD_LEADER) from None
+            raise HTTPError(501, OLD_LEADER_ERROR) from None
         return self._json(_kept_values_json(reply), request)
 
     async def set_kept_prefixes(self, request: Request) -> Response:
@@ -162,7 +175,7 @@ class Changes(ServerHandlers):
         try:
             reply = await self._caller.call(HISTORY_KEEP, rpc_request)
         except UnknownMethod:
-            raise HTTPError(501, OLD_LEADER) from None
+            raise HTTPError(501, OLD_LEADER_ERROR) from None
         return self._json(_kept_values_json(reply), request, status=409 if reply.would_erase else 200)
 
     async def get(self, request: Request) -> Response:
@@ -192,9 +205,9 @@ class Changes(ServerHandlers):
             return Response(200, b"", JSON, headers, self._stream_document(rpc_request, reply, style), finite=True)
         return Response(200, await self._render(form, reply, style), JSON, headers)
 
-    async def _render(self, form: Form, reply: IndexedChanges, style: RenderOptions) -> bytes:
+    async def _render(self, form: Renderer, reply: IndexedChanges, style: RenderOptions) -> bytes:
         """Render a reply. Readers with the same query receive the same reply in turn, so it is rendered only once."""
-        if count_rows(reply.changes) > FEW_ROWS:
+        if count_rows(reply.changes) > INLINE_ROWS_MAX:
             await self._pacer.wait_turn()
         last = self._last_rendered.get(how := (form, style.values, style.histories))
         if last is None or last[0] is not reply:
@@ -205,7 +218,7 @@ class Changes(ServerHandlers):
         """Parse and validate the query parameters. Raises HTTPError."""
         refuse_namespaces(request)
         query, fields = request.query, read_fields(request, self._defaults)
-        _reject_repeated_params(request, SELECTORS)
+        _reject_repeated_params(request, SELECTOR_PARAMETERS)
         if fields["filter"]:
             raise bad_request(
                 "the filter parameter cannot be used here: select changes by kind, key, prefix, service or node"
@@ -259,13 +272,13 @@ class Changes(ServerHandlers):
         if (reply.gone or is_too_old or (is_earlier and asked.history)) and asked.allow_stale:
             return await self._call(replace(asked, allow_stale=False, max_stale_duration=Duration(0)))
         if is_too_old:
-            raise RPCError(EARLIER_SERVER)
+            raise RPCError(OLD_SERVER_ERROR)
         return reply
 
     async def _read_next_part(self, asked: ChangesRequest, cut: IndexedChanges) -> IndexedChanges:
         """Read the next part of a commit that deleted more keys than fit in one reply."""
         return await self._call(
-            replace(_request_after(asked, cut.index), history=cut.history, rest=cut.rest, limit=REST_ROWS)
+            replace(_request_after(asked, cut.index), history=cut.history, rest=cut.rest, limit=BUFFERED_ROWS_MAX)
         )
 
     async def _read_after(self, asked: ChangesRequest, index: int, mark: bytes) -> IndexedChanges:
@@ -474,14 +487,14 @@ def _change_hash(change: Change) -> bytes:
     """
     names = (change.type, change.name, change.id) if change.type else (change.node, change.service_id, change.check_id)
     text = change.key or ascii((change.kind, change.deleted, *names)).encode()
-    return hashlib.blake2s(text, digest_size=MARK_BYTES).hexdigest().encode()
+    return hashlib.blake2s(text, digest_size=CHANGE_HASH_BYTES).hexdigest().encode()
 
 
 def _parse_event_id(event_id: str) -> tuple[int, bytes]:
     """Parse an event ID into a commit index and a change hash, which may be empty."""
     number, has_mark, mark = event_id.partition("-")
     index = _parse_number(number, "Last-Event-ID")
-    if has_mark and not (index and len(mark) == 2 * MARK_BYTES and mark.isascii()):
+    if has_mark and not (index and len(mark) == 2 * CHANGE_HASH_BYTES and mark.isascii()):
         raise HTTPError(400, "Invalid Last-Event-ID")
     return index, mark.encode()
 

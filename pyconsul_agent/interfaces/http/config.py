@@ -45,7 +45,7 @@ from pyconsul_agent.wire.go.gotypes import parse_uint, quote
 
 PREFIX = "/v1/config/"
 BODY_BYTES_MAX = 1024 * 1024
-INDEXES = ("createindex", "modifyindex")
+INDEX_FIELDS = ("createindex", "modifyindex")
 WITHOUT_KIND = tuple(kind for kind, row in KINDS.items() if not row.has_kind_field)
 """The entry kinds whose struct has no `Kind` field."""
 UNSET_GATEWAY_KEYS: dict[str, Any] = {
@@ -93,7 +93,7 @@ def decode_entry(value: Any, presented: Presented = DEFAULT) -> ConfigEntry:
     if presented.unset_gateway_keys and kind in (API_GATEWAY, HTTP_ROUTE):
         value = _without_unset(value)
     entry, unused = mapstructure.decode(form, value, newer_fields=presented.later_entries)
-    foreign = sorted(name for name in unused if name.replace("_", "").lower() not in INDEXES)
+    foreign = sorted(name for name in unused if name.replace("_", "").lower() not in INDEX_FIELDS)
     if isinstance(entry, ProxyConfigEntry) and entry.logged_protocol is not None:
         foreign += [name for name in value if name.lower() == "protocol"]  # it belongs in `Config`
     if foreign:

@@ -26,8 +26,8 @@ from pyconsul_agent.wire.go.gojson_reader import parse
 
 SERVICE_READ = checked_by_servers("service:read")
 OPERATOR_READ = checked_by_servers("operator:read")
-CHAIN = "/v1/discovery-chain/"
-FEDERATION = "/v1/internal/federation-state/"
+CHAIN_PATH = "/v1/discovery-chain/"
+FEDERATION_PATH = "/v1/internal/federation-state/"
 GATEWAY_MODES = ("", "none", "local", "remote")
 
 
@@ -37,7 +37,7 @@ class Connect(ServerHandlers):
     def routes(self) -> list[Route]:
         chain = (("GET", self.chain), ("POST", self.chain))
         return [
-            Route(CHAIN, chain, SERVICE_READ, blocking=True),
+            Route(CHAIN_PATH, chain, SERVICE_READ, blocking=True),
             Route("/v1/internal/federation-states", (("GET", self.federation_states),), OPERATOR_READ, blocking=True),
             Route(
                 "/v1/internal/federation-states/mesh-gateways",
@@ -45,7 +45,7 @@ class Connect(ServerHandlers):
                 SERVICE_READ,
                 blocking=True,
             ),
-            Route(FEDERATION, (("GET", self.federation_state),), OPERATOR_READ, blocking=True),
+            Route(FEDERATION_PATH, (("GET", self.federation_state),), OPERATOR_READ, blocking=True),
         ]
 
     # --- chains ---------------------------------------------------------------------------------------------------
@@ -53,7 +53,7 @@ class Connect(ServerHandlers):
     async def chain(self, request: Request) -> Response:
         """Return the compiled discovery chain of a service, with overrides in the body of a POST."""
         fields = self._read_fields(request)
-        name = name_in_path(request, CHAIN, "Missing chain name", prefixed=True)
+        name = name_in_path(request, CHAIN_PATH, "Missing chain name", prefixed=True)
         rpc_request = DiscoveryChainRequest(
             name=name,
             evaluate_in_datacenter=request.query.get("compile-dc"),
@@ -83,7 +83,7 @@ class Connect(ServerHandlers):
     async def federation_state(self, request: Request) -> Response:
         """Read the federation state of one datacenter."""
         fields: ReadFields = read_fields(request, self._defaults)
-        name = name_in_path(request, FEDERATION, "Missing datacenter name", prefixed=True)
+        name = name_in_path(request, FEDERATION_PATH, "Missing datacenter name", prefixed=True)
         rpc_request = FederationStateQuery(target_datacenter=name, **fields)
         reply = await read(self._caller, FEDERATION_STATE_GET, rpc_request)
         if reply.state is None:

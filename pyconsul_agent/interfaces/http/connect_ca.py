@@ -27,7 +27,7 @@ from pyconsul_agent.structs.requests import DCSpecificRequest
 from pyconsul_agent.wire.go.gojson import Ordered
 from pyconsul_agent.wire.go.gotypes import parse_bool
 
-LEAF = "/v1/agent/connect/ca/leaf/"
+LEAF_PATH = "/v1/agent/connect/ca/leaf/"
 
 
 class LeafSource(Protocol):
@@ -51,7 +51,9 @@ class CAEndpoints(CachingHandlers):
             Route("/v1/connect/ca/roots", (("GET", self.roots),), ANYONE, blocking=True),
             Route("/v1/connect/ca/configuration", configuration, checked_by_servers("operator:write")),
             Route("/v1/agent/connect/ca/roots", (("GET", self.agent_roots),), ANYONE, blocking=True),
-            Route(LEAF, (("GET", self.leaf),), ANY_VALID_TOKEN.with_endpoint_check("service:write"), blocking=True),
+            Route(
+                LEAF_PATH, (("GET", self.leaf),), ANY_VALID_TOKEN.with_endpoint_check("service:write"), blocking=True
+            ),
         ]
 
     async def roots(self, request: Request) -> Response:
@@ -92,7 +94,7 @@ class CAEndpoints(CachingHandlers):
 
     async def leaf(self, request: Request) -> Response:
         """Return a service's certificate and private key."""
-        name, rpc_request = request.path.removeprefix(LEAF), datacenter_read(request, self._defaults)
+        name, rpc_request = request.path.removeprefix(LEAF_PATH), datacenter_read(request, self._defaults)
         if not name:
             raise HTTPError(500, "URI must be either service or agent")
         try:

@@ -20,7 +20,7 @@ from pyconsul_agent.structs.methods import INTERNAL_EVENT_FIRE
 from pyconsul_agent.structs.requests import EventFireRequest
 from pyconsul_agent.wire.go.gojson import Ordered
 
-FIRE = "/v1/event/fire/"
+FIRE_PATH = "/v1/event/fire/"
 
 
 class EventEndpoints(ServerHandlers):
@@ -39,7 +39,7 @@ class EventEndpoints(ServerHandlers):
 
     def routes(self) -> list[Route]:
         return [
-            Route(FIRE, (("PUT", self.fire),), checked_by_servers("event:write"), decodes_body=False),
+            Route(FIRE_PATH, (("PUT", self.fire),), checked_by_servers("event:write"), decodes_body=False),
             Route(
                 "/v1/event/list",
                 (("GET", self.list),),
@@ -50,7 +50,7 @@ class EventEndpoints(ServerHandlers):
 
     async def fire(self, request: Request) -> Response:
         """Broadcast an event; the response is the event with its ID."""
-        name = name_in_path(request, FIRE, "Missing name")
+        name = name_in_path(request, FIRE_PATH, "Missing name")
         query = request.query
         event = Event(
             id=self._new_uuid(),

@@ -9,7 +9,7 @@ from pyconsul_agent.agent import cache
 from pyconsul_agent.env.pacing import run_paced
 from pyconsul_agent.errors import UnknownMethod
 from pyconsul_agent.interfaces.http.agent_view import check_json
-from pyconsul_agent.interfaces.http.catalog import known_peer, service_json, service_request
+from pyconsul_agent.interfaces.http.catalog import parse_peer, service_json, service_request
 from pyconsul_agent.interfaces.http.empty_fields import full_instance_json
 from pyconsul_agent.interfaces.http.handlers import CachingHandlers, name_in_path
 from pyconsul_agent.interfaces.http.params import meta_headers, parse_node_meta, parse_source
@@ -42,7 +42,7 @@ SERVICE_READ = checked_by_servers("service:read")
 NO_EXTERNAL_CHECKS = (
     "the server that responded does not know which agents run checks: it runs Consul or an older pyconsul"
 )
-STREAMING = 1
+STREAMING_BACKEND = 1
 """The value of `QueryMeta.backend` for the streaming backend."""
 
 
@@ -75,13 +75,13 @@ class Health(CachingHandlers):
         """List the checks of a node."""
         fields = self._read_fields(request, discovery=True)
         node = name_in_path(request, "/v1/health/node/", "Missing node name")
-        rpc_request = NodeSpecificRequest(node=node, peer_name=known_peer(request, self._defaults), **fields)
+        rpc_request = NodeSpecificRequest(node=node, peer_name=parse_peer(request, self._defaults), **fields)
         return self._checks_response(request, await read(self._caller, HEALTH_NODE_CHECKS, rpc_request), rpc_request)
 
     async def checks(self, request: Request) -> Response:
         """List the checks of a service."""
         rpc_request = service_request(request, self._defaults, "/v1/health/checks/", with_tags=False)
-        rpc_request = replace(rpc_request, peer_name=known_peer(request, self._defaults))
+        rpc_request = replace(rpc_request, peer_name=parse_peer(request, self._defaults))
         return self._checks_response(request, await read(self._caller, HEALTH_SERVICE_CHECKS, rpc_request), rpc_request)
 
     async def state(self, request: Request) -> Response:
@@ -92,7 +92,7 @@ class Health(CachingHandlers):
             node_meta_filters=parse_node_meta(request),
             source=parse_source(request, self._defaults),
             state=state,
-            peer_name=known_peer(request, self._defaults),
+            peer_name=parse_peer(request, self._defaults),
             **fields,
         )
         return self._checks_response(
@@ -125,7 +125,7 @@ class Health(CachingHandlers):
             rendering, more, is_current = None, {}, None
         reply = translate_addresses(reply, translation_datacenter(asked), self._defaults)
         if streamed and not self._cache.streams:
-            reply = replace(reply, known_leader=False, last_contact=Duration(0), backend=STREAMING)
+            reply = replace(reply, known_leader=False, last_contact=Duration(0), backend=STREAMING_BACKEND)
         headers = {**meta_headers(reply, asked), **more}
         nodes = of_peer(reply.nodes or (), asked.peer_name)
         passing, pretty = _parse_passing(request, headers), self._defaults.pretty or "pretty" in request.query

@@ -59,7 +59,7 @@ Agents that would ignore `expire-after` do not have this route, so a key written
 permanent.
 """
 RAW_HEADERS = {"X-Content-Type-Options": "nosniff", "Content-Security-Policy": "sandbox"}
-OLD_LEADER = f"{UNSUPPORTED}: the leader runs Consul or an older pyconsul"
+OLD_LEADER_ERROR = f"{UNSUPPORTED}: the leader runs Consul or an older pyconsul"
 RowT = TypeVar("RowT")
 
 
@@ -102,7 +102,7 @@ class KV:
         try:
             reply = await read(self._caller, KVS_EXPIRIES, rpc_request, error_headers=False)
         except UnknownMethod:
-            raise HTTPError(501, OLD_LEADER, code=ErrorCode.UNSUPPORTED) from None
+            raise HTTPError(501, OLD_LEADER_ERROR, code=ErrorCode.UNSUPPORTED) from None
         # The response has no X-Consul-Index, because a renewal changes the expiry without changing any index.
         rows = [_expiry_json(expiry) for expiry in reply.expiries or ()]
         return json_response(rows, request, pretty=self._defaults.pretty)
@@ -203,7 +203,7 @@ class KV:
         try:
             changed = await self._caller.call(KVS_APPLY_EXPIRING, rpc_request)
         except UnknownMethod:
-            raise HTTPError(501, OLD_LEADER, code=ErrorCode.UNSUPPORTED) from None
+            raise HTTPError(501, OLD_LEADER_ERROR, code=ErrorCode.UNSUPPORTED) from None
         except Unsupported as error:
             raise HTTPError(501, strip_error_prefixes(str(error)), code=ErrorCode.UNSUPPORTED) from None
         return json_response(changed or operation == "set", request, pretty=self._defaults.pretty)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from typing import Any, Protocol
 
-from pyconsul_agent.interfaces.http.agent_rights import on_node
+from pyconsul_agent.interfaces.http.agent_rights import needs_on_node
 from pyconsul_agent.interfaces.http.params import Defaults
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response, json_response
 from pyconsul_agent.interfaces.http.server.routes import Route
@@ -15,7 +15,7 @@ from pyconsul_agent.wire.go import gojson
 from pyconsul_agent.wire.go.gojson import Ordered
 
 PROMETHEUS_OFF = "Prometheus is not enabled since its retention time is not positive"
-PROMETHEUS_TEXT = "text/plain; version=0.0.4; charset=utf-8"
+PROMETHEUS_CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
 
 class Metrics(Protocol):
@@ -41,11 +41,11 @@ def wants_prometheus(request: Request) -> bool:
     return "text/plain" in accept and "version=0.4.0" in accept.replace(" ", "")
 
 
-def in_order(value: Any) -> Any:
+def to_ordered(value: Any) -> Any:
     """Convert dictionaries to `Ordered`, so that fields keep their order. `Labels` remains a map."""
     if isinstance(value, dict):
-        return Ordered({key: item if key == "Labels" else in_order(item) for key, item in value.items()})
-    return [in_order(item) for item in value] if isinstance(value, list) else value
+        return Ordered({key: item if key == "Labels" else to_ordered(item) for key, item in value.items()})
+    return [to_ordered(item) for item in value] if isinstance(value, list) else value
 
 
 class MetricsEndpoints:
@@ -56,7 +56,7 @@ class MetricsEndpoints:
         self._defaults = defaults
 
     def routes(self) -> list[Route]:
-        read = on_node("agent:read", self._defaults.node_name)
+        read = needs_on_node("agent:read", self._defaults.node_name)
         return [
             Route("/v1/agent/metrics", (("GET", self.metrics),), read),
             Route("/v1/agent/metrics/stream", (("GET", self.stream),), read),
@@ -67,12 +67,12 @@ class MetricsEndpoints:
         """Return the metrics of the last complete 10 s interval, or all since startup in Prometheus format."""
         registry = self._metrics.registry
         if not wants_prometheus(request):
-            return json_response(in_order(registry.display()), request, pretty=self._defaults.pretty)
+            return json_response(to_ordered(registry.display()), request, pretty=self._defaults.pretty)
         if registry.retention_s <= 0:
             if self._defaults.presented.complete_empty_answers:
                 return Response(headers={"X-Consul-Reason": PROMETHEUS_OFF})
             raise HTTPError(415, PROMETHEUS_OFF)
-        return Response(200, registry.prometheus().encode("utf-8", "replace"), PROMETHEUS_TEXT)
+        return Response(200, registry.prometheus().encode("utf-8", "replace"), PROMETHEUS_CONTENT_TYPE)
 
     async def history(self, request: Request) -> Response:
         """Return this agent's metrics for the last hour: commit time, leader and loop lag at 10 s intervals."""
@@ -84,4 +84,4 @@ class MetricsEndpoints:
 
     async def _stream_json_lines(self) -> AsyncIterator[bytes]:
         async for interval in self._metrics.stream():
-            yield gojson.encode(in_order(interval_json(interval))) + b"\n"
+            yield gojson.encode(to_ordered(interval_json(interval))) + b"\n"

@@ -24,7 +24,7 @@ UI_DISABLED_TEXT = (
 )
 UNKNOWN_ROUTE = "Invalid URL path: not a recognized HTTP API endpoint\n"
 UNKNOWN_PATH = "Invalid URL path: if attempting to use the HTTP API, ensure the path starts with '/v1/'\n"
-PROFILES = needs("operator:read")
+PROFILES_ACCESS = needs("operator:read")
 """The permission required for profiles. With ACLs enabled, `enable_debug` is not needed."""
 
 
@@ -82,7 +82,7 @@ class NonAPIPaths:
                 if self._presented_version.disabled_profiles_404
                 else text_response(ACLS_DISABLED_ERROR, status=401)
             )
-        elif self._acl_gate is not None and not await self._acl_gate.admits(PROFILES, request):
+        elif self._acl_gate is not None and not await self._acl_gate.admits(PROFILES_ACCESS, request):
             response = Response(403)
         else:
             response = self._profiles.answer(request)

@@ -8,7 +8,7 @@ from pyconsul_agent.acl.own_tokens import OwnTokens
 from pyconsul_agent.agent.delegate import Caller
 from pyconsul_agent.error_codes import ErrorCode
 from pyconsul_agent.errors import NothingToDismiss, UnknownMethod, Unsupported
-from pyconsul_agent.interfaces.http.agent_rights import on_node
+from pyconsul_agent.interfaces.http.agent_rights import needs_on_node
 from pyconsul_agent.interfaces.http.handlers import ServerHandlers
 from pyconsul_agent.interfaces.http.params import Defaults
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response
@@ -18,7 +18,7 @@ from pyconsul_agent.structs.notifications import DismissRequest, NotificationTes
 from pyconsul_agent.structs.requests import NodeSpecificRequest
 from pyconsul_agent.wire.netrpc import strip_error_prefixes
 
-OLDER_LEADER = "the leader runs Consul or an older pyconsul: upgrade the servers first"
+OLD_LEADER_ERROR = "the leader runs Consul or an older pyconsul: upgrade the servers first"
 
 
 class Notifications(ServerHandlers):
@@ -33,7 +33,9 @@ class Notifications(ServerHandlers):
         return [
             Route("/v1/operator/notifications/test", (("POST", self.test),), checked_by_servers("operator:write")),
             Route("/v1/operator/notifications/dismiss", (("PUT", self.dismiss),), dismissing),
-            Route("/v1/status/problems", (("GET", self.problems),), on_node("agent:read", self._defaults.node_name)),
+            Route(
+                "/v1/status/problems", (("GET", self.problems),), needs_on_node("agent:read", self._defaults.node_name)
+            ),
         ]
 
     async def test(self, request: Request) -> Response:
@@ -42,7 +44,7 @@ class Notifications(ServerHandlers):
         try:
             tested = await self._caller.call(NOTIFICATION_TEST, rpc_request)
         except UnknownMethod:
-            raise Unsupported(OLDER_LEADER) from None
+            raise Unsupported(OLD_LEADER_ERROR) from None
         return self._json(tested, request)
 
     async def dismiss(self, request: Request) -> Response:
@@ -57,7 +59,7 @@ class Notifications(ServerHandlers):
                 HTTPStatus.NOT_FOUND, strip_error_prefixes(str(error)), code=ErrorCode.NOTHING_TO_DISMISS
             ) from None
         except UnknownMethod:
-            raise Unsupported(OLDER_LEADER) from None
+            raise Unsupported(OLD_LEADER_ERROR) from None
         return self._json(True, request)
 
     async def problems(self, request: Request) -> Response:

@@ -38,7 +38,7 @@ from pyconsul_agent.wire.go.gojson_reader import decode, parse
 from pyconsul_agent.wire.go.gotypes import format_duration, parse_uint
 
 OPERATOR_READ = checked_by_servers("operator:read")
-USAGE = "/v1/operator/usage"
+USAGE_PATH = "/v1/operator/usage"
 TOO_MANY_REQUESTS = 429
 
 
@@ -59,7 +59,7 @@ class Operator(ServerHandlers):
                 (("POST", self.transfer_leader),),
                 checked_by_servers("operator:write"),
             ),
-            Route(USAGE, (("GET", self.usage),), OPERATOR_READ, blocking=True),
+            Route(USAGE_PATH, (("GET", self.usage),), OPERATOR_READ, blocking=True),
             Route(
                 "/v1/operator/autopilot/configuration", autopilot, checked_by_servers("operator:read, operator:write")
             ),

@@ -25,7 +25,7 @@ from pyconsul_agent.version import REFERENCE, Presented
 from pyconsul_agent.wire.expectations import catalog_expectation_problem, cost_problem
 from pyconsul_agent.wire.go.gotypes import parse_duration, parse_uint, quote
 
-FILTERED = "X-Consul-Results-Filtered-By-Acls"
+ACL_FILTERED_HEADER = "X-Consul-Results-Filtered-By-Acls"
 
 
 class WriteFields(TypedDict):
@@ -264,7 +264,7 @@ def meta_headers(meta: QueryMeta, options: QueryOptions | None = None) -> dict[s
         "X-Consul-Query-Backend": "streaming" if meta.backend == 1 else "blocking-query",
     }
     if meta.results_filtered_by_acls:
-        headers[FILTERED] = "true"
+        headers[ACL_FILTERED_HEADER] = "true"
     if options is not None:
         headers["X-Consul-Effective-Consistency"] = effective_consistency(options)
     return headers
@@ -279,7 +279,7 @@ def filtered_headers(request: Request, defaults: Defaults, shown: int, total: in
         or request.caller.is_anonymous
     ):
         return {}
-    return {FILTERED: "true"}
+    return {ACL_FILTERED_HEADER: "true"}
 
 
 def effective_consistency(options: QueryOptions) -> str:

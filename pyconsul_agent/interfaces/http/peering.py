@@ -34,7 +34,7 @@ from pyconsul_agent.wire.go.gotypes import quote
 T = TypeVar("T")
 
 READ, WRITE = checked_by_servers("peering:read"), checked_by_servers("peering:write")
-OLD_SERVERS = "Cluster peering needs servers that run Consul 1.14 or later, or a pyconsul newer than 0.3.0."
+OLD_SERVERS_ERROR = "Cluster peering needs servers that run Consul 1.14 or later, or a pyconsul newer than 0.3.0."
 
 
 class PeeringArguments(GoStruct):
@@ -140,7 +140,7 @@ class PeeringEndpoints(ServerHandlers):
         try:
             return await self._delegate.call_peering(method, asked)
         except UnknownMethod:
-            raise HTTPError(501, OLD_SERVERS, code=ErrorCode.UNSUPPORTED) from None
+            raise HTTPError(501, OLD_SERVERS_ERROR, code=ErrorCode.UNSUPPORTED) from None
 
     def _parse_request(self, request: Request, doing: str) -> PeeringRequest:
         if not request.body:

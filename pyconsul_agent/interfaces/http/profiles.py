@@ -22,11 +22,11 @@ from pyconsul_agent.interfaces.http.server.message import TEXT, Request, Respons
 SECONDS_DEFAULT, SECONDS_MAX = 30.0, 300.0
 TRACE_SECONDS_DEFAULT, TRACE_STEP_S = 1.0, 0.02
 ROWS_MAX = 100
-NAMES_MAX = 8
+TASK_NAMES_MAX = 8
 FRAMES_MAX = 32
-BUSY = "Could not enable CPU profiling: cpu profiling already in use"
-INDEX = "cmdline\ngoroutine\nheap\nallocs\nprofile?seconds=30\nthreadcreate\ntrace?seconds=1\n"
-NOT_HERE = "no such profile: this agent runs on Python and has no Go runtime\n"
+PROFILER_BUSY_ERROR = "Could not enable CPU profiling: cpu profiling already in use"
+INDEX_PAGE = "cmdline\ngoroutine\nheap\nallocs\nprofile?seconds=30\nthreadcreate\ntrace?seconds=1\n"
+NO_SUCH_PROFILE = "no such profile: this agent runs on Python and has no Go runtime\n"
 
 
 class Profiles:
@@ -43,7 +43,7 @@ class Profiles:
         if name == "trace":
             return self._timed_response(request.query.get("seconds"), TRACE_SECONDS_DEFAULT, _sample_loop_delays)
         plain = {
-            "": lambda: INDEX,
+            "": lambda: INDEX_PAGE,
             "cmdline": _cmdline,
             "goroutine": _tasks,
             "heap": _heap_report,
@@ -52,7 +52,7 @@ class Profiles:
         }
         make = plain.get(name)
         if make is None:
-            return text_response(NOT_HERE, status=404)
+            return text_response(NO_SUCH_PROFILE, status=404)
         return Response(200, make().encode("utf-8", "replace"), TEXT, {"X-Content-Type-Options": "nosniff"})
 
     def _timed_response(self, text: str, default_s: float, record: Callable[[float], AsyncIterator[bytes]]) -> Response:
@@ -63,13 +63,13 @@ class Profiles:
         if not 0 < seconds <= SECONDS_MAX:
             return text_response(f"seconds must be a number from 0 to {SECONDS_MAX:g}", status=400)
         if self._is_profiling:
-            return text_response(BUSY, status=500)
+            return text_response(PROFILER_BUSY_ERROR, status=500)
         return Response(200, content_type=TEXT, stream=record(seconds))
 
     async def _profile_loop(self, seconds: float) -> AsyncIterator[bytes]:
         """Profile the event loop's thread for `seconds`, and yield the report."""
         if self._is_profiling:  # another profile started between the request and the first byte
-            yield BUSY.encode()
+            yield PROFILER_BUSY_ERROR.encode()
             return
         self._is_profiling = True
         import cProfile
@@ -118,7 +118,7 @@ def _tasks() -> str:
     for task in tasks:
         by_stack.setdefault(tuple(islice(_await_chain(task.get_coro()), FRAMES_MAX)), []).append(task.get_name())
     for stack, names in sorted(by_stack.items(), key=lambda group: -len(group[1])):
-        print(f"{len(names)} @ {', '.join(list(dict.fromkeys(names))[:NAMES_MAX])}", file=out)
+        print(f"{len(names)} @ {', '.join(list(dict.fromkeys(names))[:TASK_NAMES_MAX])}", file=out)
         out.writelines(traceback.format_list([(*place, None) for place in stack]))
     return out.getvalue() + _thread_stacks()
 

@@ -47,8 +47,8 @@ from pyconsul_agent.wire.go.gojson import Ordered
 from pyconsul_agent.wire.go.gotypes import parse_bool, parse_int
 
 PREFIX = "/v1/query/"
-EXECUTE = "/execute"
-EXPLAIN = "/explain"
+EXECUTE_SUFFIX = "/execute"
+EXPLAIN_SUFFIX = "/explain"
 
 
 class PreparedQueries(CachingHandlers):
@@ -85,11 +85,11 @@ class PreparedQueries(CachingHandlers):
 
     async def dispatch_by_id(self, request: Request) -> Response:
         """Dispatch a request under the prefix. The allowed methods depend on the path's suffix."""
-        action = next((end for end in (EXECUTE, EXPLAIN) if request.path.endswith(end)), "")
+        action = next((end for end in (EXECUTE_SUFFIX, EXPLAIN_SUFFIX) if request.path.endswith(end)), "")
         handlers = {
             "": {"GET": self.get, "PUT": self.update, "DELETE": self.delete},
-            EXECUTE: {"GET": self.execute},
-            EXPLAIN: {"GET": self.explain},
+            EXECUTE_SUFFIX: {"GET": self.execute},
+            EXPLAIN_SUFFIX: {"GET": self.explain},
         }[action]
         if request.method == "OPTIONS":
             headers = {"Allow": ",".join(["OPTIONS", *handlers])}
@@ -119,7 +119,7 @@ class PreparedQueries(CachingHandlers):
 
     async def execute(self, request: Request) -> Response:
         """Execute a query and return the instances it finds."""
-        rpc_request = self._build_execute_request(request, EXECUTE)
+        rpc_request = self._build_execute_request(request, EXECUTE_SUFFIX)
         if connect := request.query.get("connect"):
             rpc_request = replace(
                 rpc_request, connect=parse_parameter(parse_bool, connect, 500, "Error parsing 'connect' value: ")
@@ -144,7 +144,7 @@ class PreparedQueries(CachingHandlers):
 
     async def explain(self, request: Request) -> Response:
         """Return the query that would run for a name."""
-        rpc_request = self._build_execute_request(request, EXPLAIN)
+        rpc_request = self._build_execute_request(request, EXPLAIN_SUFFIX)
         reply = await self._read_or_404(PREPARED_QUERY_EXPLAIN, rpc_request)
         return self._respond(
             request,

@@ -7,7 +7,7 @@ from typing import Protocol
 
 from pyconsul_agent.acl.access import ANYONE
 from pyconsul_agent.agent.delegate import Caller
-from pyconsul_agent.interfaces.http.agent_rights import on_node
+from pyconsul_agent.interfaces.http.agent_rights import needs_on_node
 from pyconsul_agent.interfaces.http.params import Defaults, datacenter_read
 from pyconsul_agent.interfaces.http.server.message import Request, Response, json_response
 from pyconsul_agent.interfaces.http.server.routes import Route
@@ -40,7 +40,11 @@ class Status:
         return [
             Route("/v1/status/leader", (("GET", self.leader),), ANYONE, shows=self._leader_address),
             Route("/v1/status/peers", (("GET", self.peers),), ANYONE),
-            Route("/v1/status/diagnosis", (("GET", self.diagnosis),), on_node("agent:read", self._defaults.node_name)),
+            Route(
+                "/v1/status/diagnosis",
+                (("GET", self.diagnosis),),
+                needs_on_node("agent:read", self._defaults.node_name),
+            ),
         ]
 
     def _leader_address(self) -> str | None:

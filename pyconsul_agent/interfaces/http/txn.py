@@ -34,13 +34,13 @@ from pyconsul_agent.wire.go.gotypes import quote
 
 OPERATIONS_MAX = 64
 LONG_OPERATIONS_MAX = 128
-OPERATION_BYTES = 4096
+OPERATION_OVERHEAD_BYTES = 4096
 """The allowance for the JSON around a value: the operation's verb, key and session."""
 KV_CREATES = frozenset({"set", "cas", "lock"})
 KV_WRITES = frozenset({*KV_CREATES, "unlock", "delete", "delete-cas", "delete-tree"})
-UNREAD = ("Must provide key", "Permission denied")
+PRE_READ_ERRORS = ("Must provide key", "Permission denied")
 """The errors detected before any state is read. For these, later versions omit the index and leader metadata."""
-BODY_SETTING = "txn_max_req_len"
+BODY_LIMIT_SETTING = "txn_max_req_len"
 
 
 class KVBody(GoStruct):
@@ -72,14 +72,18 @@ class Transactions:
         self._defaults = defaults
         self._value_bytes_max = value_bytes_max
         # The body limit must fit the largest allowed value, base64-encoded and wrapped in its operation.
-        room = value_bytes_max if defaults.presented.strict_txn_size else value_bytes_max * 4 // 3 + OPERATION_BYTES
+        room = (
+            value_bytes_max
+            if defaults.presented.strict_txn_size
+            else value_bytes_max * 4 // 3 + OPERATION_OVERHEAD_BYTES
+        )
         self._body_bytes_max = max(body_bytes_max, room)
 
     def routes(self) -> list[Route]:
         methods = (("PUT", self.put),)
         limit = self._body_bytes_max
         access = checked_by_servers("by operation").with_large_access(*TXN_WRITES, *TXN_READS)
-        return [Route("/v1/txn", methods, access, body_bytes_max=limit, body_setting=BODY_SETTING)]
+        return [Route("/v1/txn", methods, access, body_bytes_max=limit, body_setting=BODY_LIMIT_SETTING)]
 
     async def put(self, request: Request) -> Response:
         """Run the operations atomically; if any fails, respond with 409 and a list of all failures."""
@@ -96,7 +100,7 @@ class Transactions:
         if (
             self._defaults.presented.rejected_txn_read_has_no_meta
             and read.errors
-            and read.errors[0].what.startswith(UNREAD)
+            and read.errors[0].what.startswith(PRE_READ_ERRORS)
         ):
             read = replace(read, index=0, known_leader=False)
         shown = Ordered(

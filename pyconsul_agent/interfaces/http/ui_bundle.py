@@ -14,7 +14,7 @@ from collections.abc import Callable
 
 from pyconsul_agent import patterns
 
-Read = Callable[[str], str]
+FileReader = Callable[[str], str]
 """A callable that returns a file's text, given its path in the web interface's directory."""
 
 _IMPORT = patterns.pattern(r'^import (?:\{([^}]*)\} from )?"(\.[^"]+)";$', re.MULTILINE)
@@ -30,7 +30,7 @@ _INDENTATION = patterns.pattern(r"^\s+", re.MULTILINE)
 _STYLE_IMPORT = patterns.pattern(r'^@import "([^"]+)";$', re.MULTILINE)
 
 
-def bundle_script(entry: str, read: Read) -> str:
+def bundle_script(entry: str, read: FileReader) -> str:
     r"""Bundle the module `entry` and everything that it imports into one script.
 
     >>> files = {"a.js": 'import { b as c } from "./b.js";\nc();', "b.js": "export function b() {}"}
@@ -51,7 +51,7 @@ def bundle_script(entry: str, read: Read) -> str:
     return "".join(parts)
 
 
-def _add(path: str, read: Read, names: dict[str, str], parts: list[str], above: tuple[str, ...]) -> str:
+def _add(path: str, read: FileReader, names: dict[str, str], parts: list[str], above: tuple[str, ...]) -> str:
     """Add the module at `path` to `parts` if it is new, and return the name of the variable with its exports."""
     if path in names:
         return names[path]
@@ -91,7 +91,7 @@ def _without_comments(text: str) -> str:
     return _LINE_COMMENT.sub("", _BLOCK_COMMENT.sub("", text))
 
 
-def bundle_styles(entry: str, read: Read) -> str:
+def bundle_styles(entry: str, read: FileReader) -> str:
     r"""Return the style sheet `entry` with its imports inlined.
 
     >>> bundle_styles("a.css", {"a.css": '@import "b.css";\n', "b.css": "a { top: 0 }\n"}.__getitem__)

@@ -22,7 +22,7 @@ from pyconsul_agent.structs.base import Duration
 
 PREFIX = "/v1/internal/ui/"
 CODE_TTL_S = 300
-CODES_MAX = 64
+LOGIN_CODES_MAX = 64
 CODE_BYTES_MAX = 256
 PERSON_CHARACTERS_MAX = 128
 LOGIN_TOKEN = ACLToken(
@@ -50,7 +50,7 @@ class EnrolledUI(ServerHandlers):
         self._new_uuid = uuid
         self._monotonic = monotonic
         self._certificate_expiry = certificate_ends
-        self._login_codes: BoundedCache[bytes, tuple[float, str, str]] = BoundedCache(CODES_MAX)
+        self._login_codes: BoundedCache[bytes, tuple[float, str, str]] = BoundedCache(LOGIN_CODES_MAX)
         """For each code's hash: its expiry time, the token that created it, and the user's name."""
 
     def routes(self) -> list[Route]:

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 HTML = "text/html; charset=utf-8"
-PAGE = "index.html"
+INDEX_FILE = "index.html"
 CONTENT_TYPES = {".js": "text/javascript", ".mjs": "text/javascript", ".css": "text/css", ".svg": "image/svg+xml"}
 """The content types that the system's MIME table may lack or get wrong."""
 SECURITY_HEADERS = {
@@ -35,7 +35,7 @@ SECURITY_HEADERS = {
     "Content-Security-Policy": "default-src 'none'; style-src 'unsafe-inline'",
 }
 """The security headers for a file that is opened directly. `style-src` is needed for SVG images."""
-FOR_EVER = "public, max-age=31536000, immutable"
+CACHE_FOREVER = "public, max-age=31536000, immutable"
 
 _PLACEHOLDER = patterns.pattern(r"\{\{base\}\}([\w.-]*)")
 
@@ -69,15 +69,15 @@ class UIFiles:
         name = request.path.removeprefix(self.content_path)
         if self._folder is not None:
             return self._serve_from_directory(self._folder, name)
-        file = built_in().get(name)
+        file = built_in_files().get(name)
         if file is None:
-            self._index_html = self._index_html or self._fill_placeholders(_read_ui_file(PAGE), versions=True)
+            self._index_html = self._index_html or self._fill_placeholders(_read_ui_file(INDEX_FILE), versions=True)
             return self._response(self._index_html, HTML, "no-cache")
         is_current = request.query.get("v") == file.version
         if not accepts_gzip(request.headers.get("accept-encoding", "")):
-            response = self._response(file.body, file.content_type, FOR_EVER if is_current else "no-cache")
+            response = self._response(file.body, file.content_type, CACHE_FOREVER if is_current else "no-cache")
         else:
-            response = self._response(file.packed, file.content_type, FOR_EVER if is_current else "no-cache")
+            response = self._response(file.packed, file.content_type, CACHE_FOREVER if is_current else "no-cache")
             response.headers["Content-Encoding"] = "gzip"
         response.headers["Vary"] = "Accept-Encoding"
         response.headers.update(SECURITY_HEADERS)
@@ -85,7 +85,7 @@ class UIFiles:
 
     def _serve_from_directory(self, folder: Path, name: str) -> Response | None:
         """Read a file on every request, so that changes show immediately. Nothing outside the directory is read."""
-        for wanted in (name, PAGE):
+        for wanted in (name, INDEX_FILE):
             try:
                 path = (folder / wanted).resolve()
                 body = path.read_bytes() if path.is_relative_to(folder) and path != folder else None
@@ -94,7 +94,7 @@ class UIFiles:
                 continue
             if body is None:
                 continue
-            if path.name == PAGE:
+            if path.name == INDEX_FILE:
                 body = self._fill_placeholders(body.decode("utf-8", "surrogateescape"), versions=False)
             return Response(
                 200, body, _content_type_of(path.name), {"Last-Modified": changed, "Cache-Control": "no-cache"}
@@ -107,20 +107,20 @@ class UIFiles:
         base, settings = escape(quote(self.content_path, safe="/")), escape(self._settings)
 
         def address(found: re.Match[str]) -> str:
-            file = built_in().get(found[1]) if versions else None
+            file = built_in_files().get(found[1]) if versions else None
             return f"{base}{found[1]}" + (f"?v={file.version}" if file else "")
 
         return _PLACEHOLDER.sub(address, page).replace("{{settings}}", settings).encode("utf-8", "surrogateescape")
 
     def _response(self, body: bytes, content_type: str, kept: str) -> Response:
         headers = {"Accept-Ranges": "bytes", **self.dated}
-        if self.dated or kept == FOR_EVER:  # browsers only cache heuristically if there is a Last-Modified date
+        if self.dated or kept == CACHE_FOREVER:  # browsers only cache heuristically if there is a Last-Modified date
             headers["Cache-Control"] = kept
         return Response(200, body, content_type, headers)
 
 
 @cache
-def built_in() -> dict[str, File]:
+def built_in_files() -> dict[str, File]:
     """Return the built-in files other than the HTML page. The first call takes about 40 ms."""
     from pyconsul_agent.interfaces.http import ui_bundle
 

@@ -19,7 +19,7 @@ from pyconsul_agent.wire.go.gojson import Ordered
 OUTPUT_CHARS_MAX = 1000
 """The maximum output shown for each failing check. The service and node pages show all of it."""
 
-Place = tuple[str, str, str]
+InstanceKey = tuple[str, str, str]
 """Node, service name and instance ID. An empty ID stands for every instance of that name on the node."""
 Instance = tuple[str, NodeService, tuple[HealthCheck, ...]]
 """The node's name, the service, and the non-passing checks of both."""
@@ -49,8 +49,8 @@ class _SummaryBuilder:
         self.instances: list[Instance] = []
         self.proxies: list[Instance] = []
         self.failing: list[Ordered] = []
-        self._instance_keys: set[Place] = set()
-        self._sidecar_checks: dict[Place, list[HealthCheck]] = {}
+        self._instance_keys: set[InstanceKey] = set()
+        self._sidecar_checks: dict[InstanceKey, list[HealthCheck]] = {}
 
     def gather(self, row: CheckServiceNode) -> None:
         if row.service is None or row.node is None:

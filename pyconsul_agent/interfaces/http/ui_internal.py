@@ -48,7 +48,7 @@ from pyconsul_agent.wire.go.gotypes import quote
 
 PREFIX = "/v1/internal/ui/"
 EXTERNAL_SOURCE = "external-source"
-LEADERLESS_S = 0.5
+LEADERLESS_TIMEOUT_S = 0.5
 """The timeout for a stale read on a server without a leader. A server that never joined a cluster cannot serve one."""
 
 T = TypeVar("T")
@@ -238,7 +238,7 @@ class InternalUI(ServerHandlers):
     async def _read_stale(self, method: Method[RequestT, ReplyT], asked: RequestT, reason: str) -> ReplyT:
         try:
             # A blocking query waits for a change, but a client's first request must not wait.
-            async with timeout(None if asked.min_query_index else LEADERLESS_S):
+            async with timeout(None if asked.min_query_index else LEADERLESS_TIMEOUT_S):
                 return await read(self._delegate, method, asked)
         except TimeoutError:
             text = f"{NoLeader()}: {reason}" if reason else str(NoLeader())

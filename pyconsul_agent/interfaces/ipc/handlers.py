@@ -29,7 +29,7 @@ from pyconsul_agent.wire.ipc import (
     member_row,
 )
 
-LEVELS = ("TRACE", "DEBUG", "INFO", "WARN", "ERR")
+LOG_LEVELS = ("TRACE", "DEBUG", "INFO", "WARN", "ERR")
 """The log levels that a `monitor` request may specify."""
 
 NO_KEYRING = "No keyring to modify (encryption not enabled)"

@@ -23,8 +23,8 @@ from pyconsul_agent.errors import ConsulError, DecodeError, NetError
 from pyconsul_agent.interfaces.ipc.gate import CommandGate, Peer
 from pyconsul_agent.interfaces.ipc.handlers import (
     AGENT_READ,
-    LEVELS,
     LIST_KEYS,
+    LOG_LEVELS,
     CommandResult,
     Handlers,
     IPCActions,
@@ -56,7 +56,7 @@ CLOSE_TIMEOUT_S = 1.0
 STALL_REPORT_S = 10.0
 """The interval at which a stalled monitor is checked for dropped lines."""
 READ_BYTES = 64 * 1024
-UNIX = "unix://"
+UNIX_SCHEME = "unix://"
 UNIX_MODE = 0o600
 """The Unix socket's file mode. Without ACLs no credentials are required, so only the owner may connect."""
 
@@ -92,8 +92,10 @@ class IPCServer:
         Raises NetError if an address cannot be bound.
         """
         for host, port in addresses:
-            if host.startswith(UNIX):
-                listener = await self._net.listen_unix(self._new_unix_protocol, host.removeprefix(UNIX), mode=UNIX_MODE)
+            if host.startswith(UNIX_SCHEME):
+                listener = await self._net.listen_unix(
+                    self._new_unix_protocol, host.removeprefix(UNIX_SCHEME), mode=UNIX_MODE
+                )
             else:
                 listener = await self._net.listen(self._connection, host, port)
             self._listeners.append(listener)
@@ -296,7 +298,7 @@ class Session:
             await self._respond(CommandResult(error=str(error)))
             return
         problem = ""
-        if level not in LEVELS:
+        if level not in LOG_LEVELS:
             problem = f"Unknown log level: {level}"
         elif self._stream is not None:
             problem = "Monitor already exists"

@@ -113,7 +113,7 @@ def test_large_deletion_is_returned_whole_and_stream_resumes(monkeypatch, from_f
         monkeypatch.setattr(journal, "TAIL_BYTES", 0)
         monkeypatch.setattr(blocks, "BLOCK_BYTES", 1000)
     monkeypatch.setattr(pages, "LIMIT_DEFAULT", 550)  # so that a reply ends with the commit's last key
-    monkeypatch.setattr(handler, "REST_ROWS", 550)
+    monkeypatch.setattr(handler, "BUFFERED_ROWS_MAX", 550)
 
     async def scenario(site):
         api = await site.server(disable_http_unprintable_char_filter=True)

@@ -11,7 +11,7 @@ import pytest
 from pyconsul_agent.interfaces.dns.server import DNSServer
 from pyconsul_agent.interfaces.http.server.connection import Connection
 from pyconsul_agent.interfaces.http.server.reader import RequestReader
-from pyconsul_agent.interfaces.http.server.response_batch import ANSWERS_MAX
+from pyconsul_agent.interfaces.http.server.response_batch import RESPONSES_MAX
 from pyconsul_agent.runtime.rpc.session import BATCH_CALLS_MAX
 from pyconsul_agent.server import read_shortcuts
 from pyconsul_agent.server.dispatch import Dispatcher
@@ -374,7 +374,7 @@ def test_reads_beyond_batch_size_get_correct_responses(counts):
 
 def test_responses_beyond_batch_size_reach_correct_clients():
     async def scenario(site):
-        lines = [await site.line(site.leader) for _ in range(2 * ANSWERS_MAX + 3)]
+        lines = [await site.line(site.leader) for _ in range(2 * RESPONSES_MAX + 3)]
         for number in range(len(lines)):
             await site.api.ok(f"PUT /v1/kv/many/{number}", b"%d" % number)
         await lines[0].warm("/v1/kv/a?raw")

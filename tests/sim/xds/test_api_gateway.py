@@ -7,7 +7,7 @@ import pytest
 
 from pyconsul_agent.capabilities import VersionGate
 from pyconsul_agent.interfaces.http.config import decode_entry
-from pyconsul_agent.interfaces.xds import REVIEW_S
+from pyconsul_agent.interfaces.xds import RESEND_INTERVAL_S
 from pyconsul_agent.record import replace
 from pyconsul_agent.server.endpoints.shared import propose
 from pyconsul_agent.structs.commands import CommandType
@@ -202,7 +202,7 @@ def test_listener_applies_tls_versions_and_requires_certificate():
             assert bytes_field(1, b"/k.pem").decode() in stream.held["file-system-certificate/disk"]
             stream.rejects = bytes_field(1, b"/new.pem").decode()  # as Envoy does while the file is missing
             await write(api, FILES | {"Certificate": "/new.pem"})
-            await asyncio.sleep(REVIEW_S)
+            await asyncio.sleep(RESEND_INTERVAL_S)
             assert "/./new.pem" in stream.held["file-system-certificate/disk"], "it is offered in another spelling"
         async with subscribed(site, api, "edge", token) as stream:
             assert bytes_field(1, number_field(1, 4) + number_field(2, 4)).decode() in stream.held["http:0.0.0.0:443"]
@@ -230,7 +230,7 @@ def test_certificate_files_are_resent_for_envoy_to_reload():
         async with subscribed(site, api, "edge", kind=xds.SECRETS, more=bytes_field(3, name.encode())) as stream:
             for _ in range(3):
                 before = stream.held[name]
-                await asyncio.sleep(REVIEW_S)
+                await asyncio.sleep(RESEND_INTERVAL_S)
                 assert stream.held[name] != before
 
     simulate(scenario)

@@ -7,7 +7,7 @@ import pytest
 from conformance.dns.cases import Catalog
 from conformance.dns.replies import packet
 from pyconsul_agent.interfaces.dns.config import DNSConfig
-from pyconsul_agent.interfaces.dns.recursor_health import FAILURE_REMEMBERED_S, FAILURES_REPORTED, RecursorHealth
+from pyconsul_agent.interfaces.dns.recursor_health import FAILURE_REMEMBERED_S, FAILURE_THRESHOLD, RecursorHealth
 from pyconsul_agent.record import replace
 from pyconsul_agent.wire import dns
 from tests.support.memory_net import Recorder
@@ -25,7 +25,7 @@ def silence(reply):
 )
 def test_failing_recursor_is_reported_until_it_responds(options, error):
     async def work(setup, upstream):
-        for _ in range(FAILURES_REPORTED):
+        for _ in range(FAILURE_THRESHOLD):
             assert setup.server.failing_recursors() == {}
             await setup.ask("www.example.com.")
         assert setup.server.failing_recursors() == {f"{UPSTREAM}:53": error}
@@ -38,7 +38,7 @@ def test_failing_recursor_is_reported_until_it_responds(options, error):
 
 def test_broken_domain_does_not_mark_recursor_failed():
     async def work(setup, upstream):
-        for _ in range(2 * FAILURES_REPORTED):
+        for _ in range(2 * FAILURE_THRESHOLD):
             await setup.ask("broken.example.com.")
         assert setup.server.failing_recursors() == {}
 
@@ -61,7 +61,7 @@ def test_failures_are_logged_once_and_expire():
 def test_self_recursion_fails_fast_and_is_reported(transport):
     async def work(setup, upstream):
         began = asyncio.get_running_loop().time()
-        for _ in range(FAILURES_REPORTED):
+        for _ in range(FAILURE_THRESHOLD):
             reply = await getattr(setup, transport)(packet({"name": "www.example.com."}))
             assert dns.parse_message(reply).rcode == dns.SERVFAIL
         assert asyncio.get_running_loop().time() - began < 0.5

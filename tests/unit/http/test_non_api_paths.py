@@ -10,7 +10,7 @@ import pytest
 from pyconsul_agent.env import inline
 from pyconsul_agent.interfaces.http import ui_bundle
 from pyconsul_agent.interfaces.http.non_api_paths import NonAPIPaths
-from pyconsul_agent.interfaces.http.profiles import BUSY, Profiles
+from pyconsul_agent.interfaces.http.profiles import PROFILER_BUSY_ERROR, Profiles
 from pyconsul_agent.interfaces.http.server.message import Query, Request
 from pyconsul_agent.interfaces.http.ui_files import UIFiles
 
@@ -191,8 +191,8 @@ def test_profiles_report_objects_tasks_and_time():
         second = await asked(outside, "/debug/pprof/profile", query="seconds=0.01")
         first = asyncio.ensure_future(anext(running.stream))
         await asyncio.sleep(0)
-        assert (await asked(outside, "/debug/pprof/profile")).body.decode() == BUSY
-        assert (await anext(second.stream)).decode() == BUSY, "asked before the first began"
+        assert (await asked(outside, "/debug/pprof/profile")).body.decode() == PROFILER_BUSY_ERROR
+        assert (await anext(second.stream)).decode() == PROFILER_BUSY_ERROR, "asked before the first began"
         assert b"function calls" in await first
         for each in (running, second):
             await each.stream.aclose()

@@ -13,7 +13,7 @@ from pyconsul_agent.record import replace
 
 @pytest.fixture(autouse=True)
 def _none_kept(monkeypatch):
-    monkeypatch.setattr(rendering, "_heads", BoundedCache(rendering.HEADS_MAX))
+    monkeypatch.setattr(rendering, "_heads", BoundedCache(rendering.CACHED_HEADS_MAX))
 
 
 def whole(response, *, keep_alive=True, accepts="", method="GET"):
@@ -59,9 +59,9 @@ def test_head_cache_is_bounded_and_skips_long_or_varying_heads():
     whole(Response(301, headers={"Location": "/" + "a" * rendering.HEAD_BYTES_MAX}))
     whole(Response(400, bare=True))
     assert not rendering._heads
-    for number in range(3 * rendering.HEADS_MAX):
+    for number in range(3 * rendering.CACHED_HEADS_MAX):
         whole(Response(200, headers={"Allow": str(number)}))
-        assert 1 <= len(rendering._heads) <= rendering.HEADS_MAX
+        assert 1 <= len(rendering._heads) <= rendering.CACHED_HEADS_MAX
 
 
 @pytest.mark.parametrize(("size", "packed"), [(1399, False), (1400, True)])

@@ -9,7 +9,7 @@ from pyconsul_agent.wire.go.gojson_reader import decode, parse
 
 FormT = TypeVar("FormT")
 
-ENTERPRISE = "Namespaces are a Consul Enterprise feature"
+ENTERPRISE_ERROR = "Namespaces are a Consul Enterprise feature"
 
 
 def decode_acl_body(request: Request, form: type[FormT], title: str, *, may_be_empty: bool = False) -> FormT:
@@ -20,5 +20,5 @@ def decode_acl_body(request: Request, form: type[FormT], title: str, *, may_be_e
         return decode(form, parse(request.body))
     except ValueError as error:
         text = str(error)
-        hint = f" - {ENTERPRISE}" if text.lower().endswith('unknown field "namespace"') else ""
+        hint = f" - {ENTERPRISE_ERROR}" if text.lower().endswith('unknown field "namespace"') else ""
         raise bad_request(f"{title} decoding failed: {text}{hint}") from None

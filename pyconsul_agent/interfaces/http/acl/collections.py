@@ -26,7 +26,7 @@ from pyconsul_agent.structs.methods import Method
 from pyconsul_agent.wire.go.gojson import Ordered, render
 
 READ, WRITE = checked_by_servers("acl:read"), checked_by_servers("acl:write")
-BOTH = checked_by_servers("acl:read, acl:write")
+ACL_READ_WRITE = checked_by_servers("acl:read, acl:write")
 
 
 class Collection(Record, kw_only=True):
@@ -158,7 +158,7 @@ class CollectionHandlers(ServerHandlers):
         found = [
             Route(f"/v1/acl/{kind.many}", (("GET", self.all),), READ, blocking=True),
             Route(f"/v1/acl/{kind.one}", (("PUT", self.create),), WRITE),
-            Route(self._item_path, single, BOTH, blocking=True),
+            Route(self._item_path, single, ACL_READ_WRITE, blocking=True),
         ]
         if kind.by_name:
             found.append(Route(f"{self._item_path}name/", (("GET", self.get_by_name),), READ, blocking=True))

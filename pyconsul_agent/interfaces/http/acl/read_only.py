@@ -25,8 +25,8 @@ from pyconsul_agent.structs.requests import DCSpecificRequest
 from pyconsul_agent.wire.go.gojson import Ordered, render
 from pyconsul_agent.wire.go.gojson_reader import decode, parse, type_mismatch_error
 
-TRANSLATE = "/v1/acl/rules/translate"
-QUESTIONS_MAX = 64
+TRANSLATE_PATH = "/v1/acl/rules/translate"
+AUTHORIZATION_CHECKS_MAX = 64
 """The maximum number of authorization checks in one request."""
 
 
@@ -36,8 +36,8 @@ class ReadOnlyRoutes(ServerHandlers):
     def routes(self) -> list[Route]:
         decisions = ANY_VALID_TOKEN.with_endpoint_check("nothing: the response lists the caller's own permissions")
         return [
-            Route(TRANSLATE, (("POST", self.translate),), needs("acl:read")),
-            Route(f"{TRANSLATE}/", (("GET", self.translate_token),), READ),
+            Route(TRANSLATE_PATH, (("POST", self.translate),), needs("acl:read")),
+            Route(f"{TRANSLATE_PATH}/", (("GET", self.translate_token),), READ),
             Route("/v1/internal/acl/authorize", (("POST", self.authorize),), decisions),
             Route("/v1/acl/replication", (("GET", self.replication),), checked_by_servers("nothing")),
         ]
@@ -49,7 +49,7 @@ class ReadOnlyRoutes(ServerHandlers):
 
     async def translate_token(self, request: Request) -> Response:
         """Translate a legacy token's rules to the current syntax."""
-        accessor = accessor_in_path(request, f"{TRANSLATE}/", self._defaults)
+        accessor = accessor_in_path(request, f"{TRANSLATE_PATH}/", self._defaults)
         rpc_request = ACLTokenGetRequest(
             token_id=accessor, token_id_type=BY_ACCESSOR, **read_fields(request, self._defaults)
         )
@@ -70,8 +70,8 @@ class ReadOnlyRoutes(ServerHandlers):
             asked = [decode(ACLAuthorizationRequest, item) for item in body or ()]
         except ValueError as error:
             raise bad_request(f"Failed to decode request body: {error}") from None
-        if len(asked) > QUESTIONS_MAX:
-            raise bad_request(f"Refusing to process more than {QUESTIONS_MAX} authorizations at once")
+        if len(asked) > AUTHORIZATION_CHECKS_MAX:
+            raise bad_request(f"Refusing to process more than {AUTHORIZATION_CHECKS_MAX} authorizations at once")
         datacenter = request_datacenter(request, self._defaults)
         if datacenter != self._defaults.datacenter:
             there = RemoteACLAuthorizationRequest(

@@ -16,8 +16,8 @@ from pyconsul_agent.interfaces.http.server.routes import Route
 from pyconsul_agent.structs.acl import ACLPolicy, ACLTemplatedPolicyVariables
 from pyconsul_agent.wire.go.gojson import Ordered
 
-BY_NAME = "/v1/acl/templated-policy/name/"
-PREVIEW = "/v1/acl/templated-policy/preview/"
+BY_NAME_PATH = "/v1/acl/templated-policy/name/"
+PREVIEW_PATH = "/v1/acl/templated-policy/preview/"
 
 
 class TemplatedPolicies(Handlers):
@@ -27,8 +27,8 @@ class TemplatedPolicies(Handlers):
         access = needs("acl:read")
         return [
             Route("/v1/acl/templated-policies", (("GET", self.all),), access),
-            Route(BY_NAME, (("GET", self.get),), access),
-            Route(PREVIEW, (("POST", self.preview),), access),
+            Route(BY_NAME_PATH, (("GET", self.get),), access),
+            Route(PREVIEW_PATH, (("POST", self.preview),), access),
         ]
 
     async def all(self, request: Request) -> Response:
@@ -37,11 +37,11 @@ class TemplatedPolicies(Handlers):
 
     async def get(self, request: Request) -> Response:
         """Read a templated policy."""
-        return self._json(_template_json(_find_template(request, BY_NAME)), request)
+        return self._json(_template_json(_find_template(request, BY_NAME_PATH)), request)
 
     async def preview(self, request: Request) -> Response:
         """Render a templated policy with the variables in the body."""
-        name = _find_template(request, PREVIEW).name
+        name = _find_template(request, PREVIEW_PATH).name
         variable = decode_acl_body(request, ACLTemplatedPolicyVariables, "Variables", may_be_empty=True).name
         try:
             rules = templates.render(validate_template(name, variable), variable)

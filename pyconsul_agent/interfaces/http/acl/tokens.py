@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pyconsul_agent.errors import BootstrapOver, TokenNotFound
 from pyconsul_agent.interfaces.http.acl.bodies import decode_acl_body
-from pyconsul_agent.interfaces.http.acl.collections import BOTH, READ, WRITE, translate_delete_errors
+from pyconsul_agent.interfaces.http.acl.collections import ACL_READ_WRITE, READ, WRITE, translate_delete_errors
 from pyconsul_agent.interfaces.http.handlers import ServerHandlers, name_in_path
 from pyconsul_agent.interfaces.http.params import Defaults, meta_headers, read_fields, request_token
 from pyconsul_agent.interfaces.http.reads import read
@@ -29,8 +29,8 @@ from pyconsul_agent.structs.requests import QueryMeta
 from pyconsul_agent.wire.go.gojson import Ordered, render
 
 ITEM_PATH = "/v1/acl/token/"
-CLONE = "/clone"
-FILTERS = ("policy", "role", "authmethod", "servicename")
+CLONE_SUFFIX = "/clone"
+FILTER_PARAMETERS = ("policy", "role", "authmethod", "servicename")
 
 
 class Tokens(ServerHandlers):
@@ -44,7 +44,12 @@ class Tokens(ServerHandlers):
             Route(
                 f"{ITEM_PATH}self", (("GET", self.read_self),), checked_by_servers("the token itself"), blocking=True
             ),
-            Route(ITEM_PATH, (("GET", self.get), ("PUT", self.put), ("DELETE", self.delete)), BOTH, blocking=True),
+            Route(
+                ITEM_PATH,
+                (("GET", self.get), ("PUT", self.put), ("DELETE", self.delete)),
+                ACL_READ_WRITE,
+                blocking=True,
+            ),
         ]
 
     async def bootstrap(self, request: Request) -> Response:
@@ -63,7 +68,10 @@ class Tokens(ServerHandlers):
     async def all(self, request: Request) -> Response:
         """List tokens, optionally filtered by policy, role, auth method or service."""
         query = request.query
-        if self._defaults.presented.token_list_takes_one_filter and sum(bool(query.get(name)) for name in FILTERS) > 1:
+        if (
+            self._defaults.presented.token_list_takes_one_filter
+            and sum(bool(query.get(name)) for name in FILTER_PARAMETERS) > 1
+        ):
             text = "can only filter by one of policy, role, serviceName, or methodName at a time"
             raise HTTPError(500, text, headers=meta_headers(QueryMeta()))
         rpc_request = ACLTokenListRequest(
@@ -110,8 +118,8 @@ class Tokens(ServerHandlers):
     async def put(self, request: Request) -> Response:
         """Replace a token's permissions and description, or clone it with `/clone`."""
         accessor = request.path.removeprefix(ITEM_PATH)
-        if accessor.endswith(CLONE):
-            return await self._clone(request, accessor.removesuffix(CLONE))
+        if accessor.endswith(CLONE_SUFFIX):
+            return await self._clone(request, accessor.removesuffix(CLONE_SUFFIX))
         token = decode_acl_body(request, ACLToken, "Token")
         if token.accessor_id and token.accessor_id != accessor:
             raise bad_request("Token Accessor ID in URL and payload do not match")

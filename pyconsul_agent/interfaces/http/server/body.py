@@ -10,7 +10,7 @@ from pyconsul_agent.errors import ConnectionLost, ConsulError
 
 WAITING_BYTES_MAX = 256 * 1024
 """The buffer size above which reading from the client pauses until the handler catches up."""
-BODY_UNREAD = "failed to read the request body: "
+BODY_ERROR_PREFIX = "failed to read the request body: "
 
 
 class BodyStream:

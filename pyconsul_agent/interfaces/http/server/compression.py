@@ -21,8 +21,8 @@ _GZIP_HEADER = b"\x1f\x8b\x08\0\0\0\0\0\x04\xff"
 _LAST_BLOCK = b"\x03\0"
 """An empty final deflate block (RFC 1951)."""
 
-Pack = Callable[[bytes], bytes]
-OffLoop = Callable[[Callable[[], bytes]], Awaitable[bytes]]
+CompressFunction = Callable[[bytes], bytes]
+RunInWorker = Callable[[Callable[[], bytes]], Awaitable[bytes]]
 
 
 def compress_body(body: bytes) -> bytes:
@@ -39,11 +39,11 @@ def deflate_chunk(piece: bytes) -> bytes:
 class Compressor:
     """Compresses the responses of one HTTP server. Equal bodies are compressed once, and large ones on `worker`."""
 
-    def __init__(self, worker: OffLoop | None) -> None:
+    def __init__(self, worker: RunInWorker | None) -> None:
         self._worker = worker
-        self._compressed_cache = ShortLivedCache[tuple[Pack, bytes], bytes](KEPT_BYTES_MAX)
+        self._compressed_cache = ShortLivedCache[tuple[CompressFunction, bytes], bytes](KEPT_BYTES_MAX)
 
-    async def packed(self, data: bytes, pack: Pack = compress_body) -> bytes:
+    async def packed(self, data: bytes, pack: CompressFunction = compress_body) -> bytes:
         """Return `pack(data)`, from the cache if possible."""
 
         async def make() -> bytes:

@@ -25,7 +25,7 @@ from pyconsul_agent.env.deadlines import Deadlines
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.errors import ConsulError, RPCError
-from pyconsul_agent.interfaces.http.server.body import BODY_UNREAD, BodyStream, truncated_body_error
+from pyconsul_agent.interfaces.http.server.body import BODY_ERROR_PREFIX, BodyStream, truncated_body_error
 from pyconsul_agent.interfaces.http.server.compression import Compressor
 from pyconsul_agent.interfaces.http.server.forwarded import DECLINED, PENDING, LastResponse, Outcome
 from pyconsul_agent.interfaces.http.server.head import (
@@ -40,11 +40,11 @@ from pyconsul_agent.interfaces.http.server.pipeline import AGENT_CACHE_PARAMETER
 from pyconsul_agent.interfaces.http.server.reader import RequestReader
 from pyconsul_agent.interfaces.http.server.rendering import (
     CONTINUE,
-    TOO_MANY,
+    TOO_MANY_REQUESTS_RESPONSE,
     close_stream,
     encode_chunks,
-    is_packed,
     render_response,
+    should_gzip,
 )
 from pyconsul_agent.interfaces.http.server.request_cache import RequestCache
 from pyconsul_agent.interfaces.http.server.request_log import FinishCallback, RequestLog, status_of_rendered
@@ -160,7 +160,7 @@ class Connection(TimedProtocol):
         self._admitted = self._server.admit(self, self._client_address)
         if not self._admitted:
             self._closing = True
-            self._transport.write(TOO_MANY)
+            self._transport.write(TOO_MANY_REQUESTS_RESPONSE)
             self._transport.close()
             return
         self._set_deadline(self._server.timeouts.idle_s)
@@ -268,7 +268,7 @@ class Connection(TimedProtocol):
             self._set_deadline(server.timeouts.head_s)
         refusal = reader.feed(data, first=first)
         if refusal is not None:
-            self._refuse(refusal, RPCError(BODY_UNREAD + "malformed chunked encoding"))
+            self._refuse(refusal, RPCError(BODY_ERROR_PREFIX + "malformed chunked encoding"))
         elif reader.between:
             # Only line endings arrived, which some clients send after a body.
             if first and not reader.complete:
@@ -438,7 +438,7 @@ class Connection(TimedProtocol):
                         stamp = None
                     if item.uses_agent_cache and response.is_current is None:
                         stamp = None
-                    if response.stream is None and is_packed(response, item.headers.get("accept-encoding", "")):
+                    if response.stream is None and should_gzip(response, item.headers.get("accept-encoding", "")):
                         response.packed = await server.compressor.packed(response.body)
                 assert isinstance(response, Response)
                 self._in_progress = response
@@ -572,6 +572,6 @@ class Connection(TimedProtocol):
             # A pipelined request is waiting for the server, so the delay is not the client's fault.
             return
         if reader is not None and not reader.between:
-            self._refuse(Response(408, b"408 Request Timeout", TEXT), RPCError(BODY_UNREAD + "i/o timeout"))
+            self._refuse(Response(408, b"408 Request Timeout", TEXT), RPCError(BODY_ERROR_PREFIX + "i/o timeout"))
         else:
             self._close()

@@ -27,7 +27,7 @@ from pyconsul_agent.errors import ConsulError, RPCError
 from pyconsul_agent.interfaces.http.server.head import CACHED_STATUSES, CachedResponse, Head
 from pyconsul_agent.interfaces.http.server.message import TOKEN_HEADERS, HTTPError, Query, Response, request_secret
 from pyconsul_agent.interfaces.http.server.pipeline import CACHED_PARAMETERS, Pipeline, Target
-from pyconsul_agent.interfaces.http.server.rendering import is_packed, render_response
+from pyconsul_agent.interfaces.http.server.rendering import render_response, should_gzip
 from pyconsul_agent.interfaces.http.server.request_cache import HEADER_BLOCKS_MAX, RequestCache
 from pyconsul_agent.interfaces.http.server.routes import Handler
 from pyconsul_agent.record import Record, replace
@@ -37,10 +37,10 @@ from pyconsul_agent.wire.read_shortcuts import CachedReply, split_at_token
 
 DoneCallback = Callable[[bytes | Head], None]
 """Receives the response, or the request if it must take the general path after all."""
-Handlers = Callable[[Caller], Mapping[str, Handler]]
+HandlerFactory = Callable[[Caller], Mapping[str, Handler]]
 """Creates the GET handlers of the routes with plain reads, by pattern, for a caller."""
 
-PARAMETERS = CACHED_PARAMETERS | {"consistent"}
+SUPPORTED_PARAMETERS = CACHED_PARAMETERS | {"consistent"}
 BYTES_MAX = 48 * MIB
 REQUEST_BYTES = 2048
 """The approximate memory of a parsed request and its RPC."""
@@ -124,7 +124,7 @@ class ForwardedReads:
         self,
         reads: ReadFastPath,
         servers: Caller,
-        handlers: Handlers,
+        handlers: HandlerFactory,
         pipeline: Pipeline,
         cache: RequestCache,
         date: Callable[[], bytes],
@@ -172,7 +172,7 @@ class ForwardedReads:
         if not isinstance(target, Target) or target.route is None or not head.keep_alive:
             return None
         request, handler = head.request(target, ""), self._handlers.get(target.route.pattern)
-        if target.query is None or handler is None or not pipeline.is_cacheable(target, request, PARAMETERS):
+        if target.query is None or handler is None or not pipeline.is_cacheable(target, request, SUPPORTED_PARAMETERS):
             return None
         if target.route.access.uses_token or pipeline.refuse(target, head.method, "") is not None:
             return None
@@ -263,7 +263,9 @@ class ForwardedReads:
             return None
         except Exception as error:  # as in `Pipeline.answer`
             response = self._pipeline.error_response(Head.for_get(query.target, {}).request(query.target, ""), error)
-        if response.stream is not None or (len(response.body) > GZIP_BYTES_MAX and is_packed(response, query.accepts)):
+        if response.stream is not None or (
+            len(response.body) > GZIP_BYTES_MAX and should_gzip(response, query.accepts)
+        ):
             self._lower_limits(query, rows * 9 // 10, reply_bytes)
             return None
         self._pipeline.with_common_headers(response)

@@ -14,7 +14,7 @@ from pyconsul_agent.env.tls import AgentTLS
 from pyconsul_agent.env.tls_stream import UNRECOGNIZED_NAME, NotTLS, TLSLayer
 from pyconsul_agent.telemetry.log_limits import ThrottledLog
 
-PLAIN_HTTP = b"HTTP/1.0 400 Bad Request\r\n\r\nClient sent an HTTP request to an HTTPS server.\n"
+PLAIN_HTTP_RESPONSE = b"HTTP/1.0 400 Bad Request\r\n\r\nClient sent an HTTP request to an HTTPS server.\n"
 HANDSHAKES_MAX = 4096
 """The limit on concurrent handshakes across all clients."""
 
@@ -78,7 +78,7 @@ class Handshakes:
                 layer.abort()
             return
         if isinstance(error, NotTLS) and error.data[:1].isupper():
-            layer.send_plaintext(PLAIN_HTTP)
+            layer.send_plaintext(PLAIN_HTTP_RESPONSE)
         self._fail(layer, tls_reason(error))
 
     def _fail(self, connection: asyncio.BaseTransport, reason: str) -> None:

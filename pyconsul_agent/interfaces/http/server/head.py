@@ -21,9 +21,11 @@ STREAMED_METHODS = frozenset({"PUT", "POST"})
 UNROUTED_BYTES_MAX = 512 * 1024
 """The maximum body size read for an unknown path. Reading the body ensures that the client receives the 404."""
 
-ODD_METHOD = patterns.pattern(rb"^([!#$%&'*+\-.^_`|~0-9A-Za-z]{1,32}) (\S{1,8192}) HTTP/1\.[01]\r?\n")
+UNKNOWN_METHOD_LINE = patterns.pattern(rb"^([!#$%&'*+\-.^_`|~0-9A-Za-z]{1,32}) (\S{1,8192}) HTTP/1\.[01]\r?\n")
 """A well-formed request line with a method that the parser does not know."""
-OTHER_VERSION = patterns.pattern(rb"[!#$%&'*+\-.^_`|~0-9A-Za-z]{1,32} \S{1,8192} HTTP/(?!1\.[01])\d\.\d\r?\n")
+UNSUPPORTED_VERSION_LINE = patterns.pattern(
+    rb"[!#$%&'*+\-.^_`|~0-9A-Za-z]{1,32} \S{1,8192} HTTP/(?!1\.[01])\d\.\d\r?\n"
+)
 """A well-formed request line with a version that the parser does not accept."""
 
 WHITESPACE = b" \t"

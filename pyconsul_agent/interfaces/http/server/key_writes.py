@@ -30,7 +30,7 @@ from pyconsul_agent.wire import netrpc
 from pyconsul_agent.wire.write_shortcuts import FALSE, TRUE, WriteTemplate, encode_write, template_of
 
 ROUTE = "/v1/kv/"
-FORMS_MAX = 512
+SHAPES_MAX = 512
 
 _PATH_SEGMENT = rb"[\w~@:,=+-][\w.~@:,=+-]*+"
 _PARAMETER = rb"(?:flags|dc|token|cas|acquire|release)=[\w-]*+"
@@ -81,7 +81,7 @@ class KeyWrites:
         self._cache = cache
         self._date_header = date
         self._reload_count = pipeline.reloads
-        self._request_shapes = BoundedCache[bytes, _RequestShape | None](FORMS_MAX)
+        self._request_shapes = BoundedCache[bytes, _RequestShape | None](SHAPES_MAX)
         """The cached templates by parameters and headers.
 
         None marks a combination that this fast path cannot handle.

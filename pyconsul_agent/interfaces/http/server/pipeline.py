@@ -80,7 +80,7 @@ SECRET_PATHS = ("/v1/acl/info/", "/v1/acl/clone/", "/v1/acl/destroy/")
 """Routes from before Consul 1.4, whose paths end with a secret."""
 SECRET_PARAMETERS = frozenset({"token", "secret", "code"})
 
-Observe = Callable[[str, str, int, float], None]
+MetricsCallback = Callable[[str, str, int, float], None]
 """A metrics callback that receives the route pattern, method, status and duration in seconds."""
 
 
@@ -116,7 +116,7 @@ class Pipeline:
         fallback: Callable[[Request], Awaitable[Response | None]] | None = None,
         gate: ACLGate | None = None,
         datacenter: str | None = None,
-        observe: Observe | None = None,
+        observe: MetricsCallback | None = None,
         now: Callable[[], float] = lambda: 0.0,
         cache_hits: dict[str, int] | None = None,
     ) -> None:

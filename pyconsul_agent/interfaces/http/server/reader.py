@@ -20,9 +20,9 @@ from pyconsul_agent.error_codes import ErrorCode, find_code
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.interfaces.http.server.body import BodyStream
 from pyconsul_agent.interfaces.http.server.head import (
-    ODD_METHOD,
-    OTHER_VERSION,
     STREAMED_METHODS,
+    UNKNOWN_METHOD_LINE,
+    UNSUPPORTED_VERSION_LINE,
     WHITESPACE,
     Head,
     Refused,
@@ -167,7 +167,7 @@ class RequestReader:
         self._log.debug("Malformed request", from_=self._client_address, error=error[:200])
         if (whole := self._as_go_reads(data, first)) is not None:
             return self.feed(whole, first=first)
-        if OTHER_VERSION.match(data):
+        if UNSUPPORTED_VERSION_LINE.match(data):
             return bad_version().response
         named = find_code(error, ErrorCode.INVALID_HEADER_NAME)
         return bad_request_error("400 Bad Request: invalid header name" if named else "400 Bad Request").response
@@ -187,7 +187,7 @@ class RequestReader:
 
         This requires `at_start`. Otherwise `data` starts with an earlier request or its body, which must not be run.
         """
-        line = ODD_METHOD.match(data) if at_start else None
+        line = UNKNOWN_METHOD_LINE.match(data) if at_start else None
         if line is None:
             self._log.debug("Malformed request", from_=self._client_address, error="no request line")
             return bad_request_error().response

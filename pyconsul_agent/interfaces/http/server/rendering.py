@@ -16,7 +16,7 @@ from pyconsul_agent.interfaces.http.server.compression import (
 )
 from pyconsul_agent.interfaces.http.server.message import JSON, Response
 
-TOO_MANY = (
+TOO_MANY_REQUESTS_RESPONSE = (
     b"HTTP/1.1 429 Too Many Requests\r\nContent-Type: text/plain\r\nContent-Length: 81\r\nConnection: close\r\n\r\n"
     b"Your IP is issuing too many concurrent connections, please rate limit your calls\n"
 )
@@ -25,20 +25,20 @@ SHUTDOWN_RESPONSE = (
     b"Connection: close\r\n\r\nthe agent is shutting down"
 )
 CONTINUE = b"HTTP/1.1 100 Continue\r\n\r\n"
-REASONS = {status.value: status.phrase for status in HTTPStatus}
-REASONS[413] = "Request Entity Too Large"
+REASON_PHRASES = {status.value: status.phrase for status in HTTPStatus}
+REASON_PHRASES[413] = "Request Entity Too Large"
 
-HEADS_MAX = 256
+CACHED_HEADS_MAX = 256
 HEAD_BYTES_MAX = 1024
 """The limits of the cache of response heads. There are few distinct heads."""
 INDEX_HEADER = "X-Consul-Index"
 """The header that excludes a response head from the cache, because its value changes with every write."""
 
-_heads = BoundedCache[Hashable, bytes](HEADS_MAX)
+_heads = BoundedCache[Hashable, bytes](CACHED_HEADS_MAX)
 """Encoded heads, keyed by everything that determines their bytes."""
 
 
-def is_packed(response: Response, accepts: str) -> bool:
+def should_gzip(response: Response, accepts: str) -> bool:
     """Return whether a response is sent with gzip. `accepts` is the request's Accept-Encoding."""
     if not accepts or (response.stream is None and len(response.body) < GZIP_BYTES_MIN):
         return False
@@ -53,9 +53,9 @@ def render_response(response: Response, *, keep_alive: bool, accepts: str, metho
     body = response.body if method != "HEAD" else b""
     if response.stream is not None:
         extra, body = b"" if response.http10 else b"Transfer-Encoding: chunked\r\n", b""
-        if is_packed(response, accepts):
+        if should_gzip(response, accepts):
             extra += b"Content-Encoding: gzip\r\n"
-    elif is_packed(response, accepts):
+    elif should_gzip(response, accepts):
         packed = response.packed or compress_body(response.body)
         extra = b"Content-Encoding: gzip\r\nContent-Length: %d\r\n" % len(packed)
         body = packed if body else b""
@@ -75,7 +75,7 @@ async def encode_chunks(response: Response, accepts: str, compressor: Compressor
     """Yield a streamed body in its wire format, including its end. Closing this generator closes the stream."""
     assert response.stream is not None
     packer: GzipPieces | GzipStream | None = None
-    if is_packed(response, accepts):
+    if should_gzip(response, accepts):
         packer = GzipPieces(compressor) if response.finite and response.content_type == JSON else GzipStream()
     try:
         async for chunk in response.stream:
@@ -100,7 +100,7 @@ async def close_stream(response: Response) -> None:
 
 def _status_line(response: Response) -> str:
     """Return the status line. For invalid HTTP, the reason phrase is the error text, as in Go."""
-    reason = REASONS.get(response.status, "")
+    reason = REASON_PHRASES.get(response.status, "")
     if response.bare and response.body.startswith(b"%d " % response.status):
         reason = response.body[4:].decode("latin-1")
     return f"HTTP/1.{0 if response.http10 else 1} {response.status} {reason}\r\n"

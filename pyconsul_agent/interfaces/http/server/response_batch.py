@@ -13,7 +13,7 @@ from pyconsul_agent.env.inline import PendingResult
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.interfaces.http.server.forwarded import DoneCallback
 
-ANSWERS_MAX = 12
+RESPONSES_MAX = 12
 """The batch size that triggers an early write, so that clients can continue while more requests are read."""
 
 
@@ -26,7 +26,7 @@ class ResponseBatch:
 
     def add(self, done: DoneCallback, answer: bytes) -> None:
         """Queue a response. `done` receives it after this call returns, at the latest in the next loop iteration."""
-        if len(self._unsent) >= ANSWERS_MAX:
+        if len(self._unsent) >= RESPONSES_MAX:
             self._send()
         if not self._unsent:
             asyncio.get_running_loop().call_soon(self._send)

@@ -25,7 +25,7 @@ TREE_ROWS_MAX = 262_144
 
 Each KiB of values counts as an additional row.
 """
-VIEWS_MAX = 4
+RESULTS_PER_QUERY_MAX = 4
 """The maximum number of equally long results cached per query. Different tokens may see different rows."""
 
 
@@ -99,7 +99,7 @@ class SharedJSON:
                 made = b"".join(pieces)
             else:
                 made = gojson.encode(rows if each is None else list(map(each, rows)), pretty=pretty)
-            views = ((rows, made), *views)[: min(VIEWS_MAX, ROWS_MAX // size)]
+            views = ((rows, made), *views)[: min(RESULTS_PER_QUERY_MAX, ROWS_MAX // size)]
             self._rendered_by_query.put(key, views, size * len(views))
         return made if isinstance(made, bytes) else self._stream(made)
 

@@ -11,7 +11,13 @@ from collections.abc import Callable
 
 from pyconsul_agent.agent.delegate import Caller
 from pyconsul_agent.agent.read_shortcuts import ReadFastPath
-from pyconsul_agent.interfaces.http.server.forwarded import DECLINED, DoneCallback, ForwardedReads, Handlers, Outcome
+from pyconsul_agent.interfaces.http.server.forwarded import (
+    DECLINED,
+    DoneCallback,
+    ForwardedReads,
+    HandlerFactory,
+    Outcome,
+)
 from pyconsul_agent.interfaces.http.server.key_reads import KeyReads
 from pyconsul_agent.interfaces.http.server.key_writes import KeyWrites, WritePath
 from pyconsul_agent.interfaces.http.server.pipeline import Pipeline
@@ -25,7 +31,7 @@ class ShortcutParts(Record):
 
     reads: ReadFastPath
     servers: Caller
-    handlers: Handlers
+    handlers: HandlerFactory
     writes: WritePath
 
 

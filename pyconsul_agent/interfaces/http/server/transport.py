@@ -14,7 +14,7 @@ from pyconsul_agent.env.deadlines import Deadlines
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.peer_quotas import PeerQuotas
 from pyconsul_agent.env.tls import AgentTLS
-from pyconsul_agent.interfaces.http.server.compression import Compressor, OffLoop
+from pyconsul_agent.interfaces.http.server.compression import Compressor, RunInWorker
 from pyconsul_agent.interfaces.http.server.connection import Connection, Recorder
 from pyconsul_agent.interfaces.http.server.handshakes import Handshakes
 from pyconsul_agent.interfaces.http.server.head import Head
@@ -28,7 +28,7 @@ from pyconsul_agent.interfaces.http.server.shortcuts import ShortcutParts, Short
 from pyconsul_agent.interfaces.http.server.timeouts import Timeouts
 from pyconsul_agent.telemetry.log_limits import LimitLog
 
-UNIX = "unix://"
+UNIX_SCHEME = "unix://"
 UNIX_MODE = 0o600
 CONNECTIONS_PER_CLIENT = 200
 CONNECTIONS_MAX = 16_384
@@ -50,7 +50,7 @@ class HTTPServer:
         handshake_timeout_s: float = HANDSHAKE_TIMEOUT_S,
         timeouts: Timeouts | None = None,
         shortcuts: ShortcutParts | None = None,
-        worker: OffLoop | None = None,
+        worker: RunInWorker | None = None,
     ) -> None:
         """Create a server. A `head_bytes_max` of 0 means HEAD_BYTES_MAX.
 
@@ -108,8 +108,8 @@ class HTTPServer:
 
             factory = secured
         for host, port in addresses:
-            if host.startswith(UNIX):
-                path = host.removeprefix(UNIX)
+            if host.startswith(UNIX_SCHEME):
+                path = host.removeprefix(UNIX_SCHEME)
                 listener = await self._net.listen_unix(factory, path, mode=unix_mode, owner=unix_owner)
             else:
                 listener = await self._net.listen(factory, host, port)
