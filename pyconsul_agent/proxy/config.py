@@ -11,7 +11,7 @@ from pyconsul_agent.errors import ConfigError
 from pyconsul_agent.record import Record
 
 LOOPBACK = "127.0.0.1"
-EVERY_ADDRESS = "0.0.0.0"  # noqa: S104 -- the public listener's default
+WILDCARD_ADDRESS = "0.0.0.0"  # noqa: S104 -- the public listener's default
 PORT_MAX = 65535
 TIMEOUT_MS_MAX = 24 * 3600 * 1000
 
@@ -72,7 +72,7 @@ def _public_listener(service: Mapping[str, Any], proxy: Mapping[str, Any]) -> Li
         local = (proxy.get("LocalServiceAddress") or LOOPBACK, proxy.get("LocalServicePort", 0))
     if not (port := config.get("bind_port") or service.get("Port")):
         return None
-    host = str(config.get("bind_address") or service.get("Address") or EVERY_ADDRESS)
+    host = str(config.get("bind_address") or service.get("Address") or WILDCARD_ADDRESS)
     timeouts = (
         _parse_timeout_s(config, "local_connect_timeout_ms", 1000),
         _parse_timeout_s(config, "handshake_timeout_ms", 10_000),
@@ -110,7 +110,7 @@ def from_flags(service: str, listen: str, local: str, upstreams: Sequence[str], 
     listeners = [_parse_upstream_flag(text, datacenter) for text in upstreams]
     if listen:
         target = LocalService(host_and_port("-service-addr", local, LOOPBACK))
-        listeners.append(Listener(host_and_port("-listen", listen, EVERY_ADDRESS), target))
+        listeners.append(Listener(host_and_port("-listen", listen, WILDCARD_ADDRESS), target))
     return ProxyConfig(service, tuple(listeners))
 
 

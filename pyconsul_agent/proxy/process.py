@@ -17,7 +17,7 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.loops import loop_factory
 from pyconsul_agent.env.signals import on_signals
 from pyconsul_agent.env.tasks import run_until_first_done
-from pyconsul_agent.proxy.config import EVERY_ADDRESS, ProxyConfig
+from pyconsul_agent.proxy.config import WILDCARD_ADDRESS, ProxyConfig
 from pyconsul_agent.proxy.running import Proxy, registered_config
 from pyconsul_agent.record import Record
 
@@ -83,7 +83,7 @@ def _registration(caller: Caller, config: ProxyConfig, proxy_id: str) -> Registr
         "ID": proxy_id,
         "Name": f"{config.service}-proxy",
         "Port": bind[1],
-        "Address": "" if bind[0] in (EVERY_ADDRESS, "::") else bind[0],
+        "Address": "" if bind[0] in (WILDCARD_ADDRESS, "::") else bind[0],
         "Proxy": {"DestinationServiceName": config.service},
     }
     return Registration(caller, definition, TTL_S)
