@@ -20,9 +20,9 @@ Kind = Literal["text", "integer", "boolean", "list", "map", "struct"]
 
 EQUALITY_OPERATORS = frozenset({"Equal", "Not Equal"})
 CONTAINMENT_OPERATORS = frozenset({"In", "Not In"})
-EMPTY = frozenset({"Is Empty", "Is Not Empty"})
-MATCH = frozenset({"Matches", "Not Matches"})
-INDEXES = frozenset({"CreateIndex", "ModifyIndex"})
+EMPTINESS_OPERATORS = frozenset({"Is Empty", "Is Not Empty"})
+MATCH_OPERATORS = frozenset({"Matches", "Not Matches"})
+INDEX_FIELDS = frozenset({"CreateIndex", "ModifyIndex"})
 HIDDEN_FIELDS: Mapping[str, frozenset[str]] = {
     "NodeService": frozenset({"LocallyRegisteredAsSidecar"}),
     "ServiceConnect": frozenset({"SidecarService"}),
@@ -47,7 +47,7 @@ class Field(Record):
     attribute: str = ""
 
 
-TEXT = Field("text", EQUALITY_OPERATORS | CONTAINMENT_OPERATORS | MATCH, "text", {})
+TEXT = Field("text", EQUALITY_OPERATORS | CONTAINMENT_OPERATORS | MATCH_OPERATORS, "text", {})
 INTEGER = Field("integer", EQUALITY_OPERATORS, "integer", {})
 BOOLEAN = Field("boolean", EQUALITY_OPERATORS, "boolean", {})
 
@@ -56,7 +56,7 @@ BOOLEAN = Field("boolean", EQUALITY_OPERATORS, "boolean", {})
 def fields_of(form: type) -> Mapping[str, Field]:
     """Return a struct type's fields by JSON name. The cache is bounded by the number of types in the program."""
     hints = typing.get_type_hints(form)
-    hidden = HIDDEN_FIELDS.get(form.__name__, frozenset()) | INDEXES
+    hidden = HIDDEN_FIELDS.get(form.__name__, frozenset()) | INDEX_FIELDS
     found: dict[str, Field] = {}
     for field in fields(form):
         name = field.metadata["wire"]
@@ -78,7 +78,7 @@ def _field_for_type(hint: Any) -> Field | None:
         return _list(_field_for_type(hint.__args__[0]))
     if origin is Mapping:
         inner = _field_for_type(hint.__args__[1])
-        return Field("map", EMPTY | CONTAINMENT_OPERATORS, "text", {} if inner is None else {"": inner})
+        return Field("map", EMPTINESS_OPERATORS | CONTAINMENT_OPERATORS, "text", {} if inner is None else {"": inner})
     if is_record(hint) and hint is not GoTime:
         return Field("struct", frozenset(), None, fields_of(typing.cast(type, hint)))
     return None
@@ -86,5 +86,5 @@ def _field_for_type(hint: Any) -> Field | None:
 
 def _list(item: Field | None) -> Field:
     if item is not None and item.value is not None and not item.inner:
-        return Field("list", CONTAINMENT_OPERATORS | EMPTY, item.value, {})
-    return Field("list", EMPTY, None, {} if item is None else item.inner)
+        return Field("list", CONTAINMENT_OPERATORS | EMPTINESS_OPERATORS, item.value, {})
+    return Field("list", EMPTINESS_OPERATORS, None, {} if item is None else item.inner)

@@ -11,7 +11,7 @@ _TOKEN_PATTERN = patterns.pattern(
     r"""\\(?P<simple>[abfnrtv\\"])|\\x(?P<byte>[0-9a-fA-F]{2})|\\(?P<octal>[0-7]{3})"""
     r"""|\\u(?P<short>[0-9a-fA-F]{4})|\\U(?P<long>[0-9a-fA-F]{8})|(?P<plain>[^\\\n]+)"""
 )
-CODE_MAX = 0x10FFFF
+CODE_POINT_MAX = 0x10FFFF
 
 
 def unquote(quoted: str) -> str:
@@ -41,6 +41,6 @@ def _unescape(piece: re.Match[str]) -> bytes:
         if code > 0xFF:
             raise ValueError("invalid syntax")
         return bytes([code])
-    if code > CODE_MAX or 0xD800 <= code <= 0xDFFF:
+    if code > CODE_POINT_MAX or 0xD800 <= code <= 0xDFFF:
         raise ValueError("invalid syntax")
     return chr(code).encode()
