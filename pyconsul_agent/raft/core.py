@@ -370,7 +370,7 @@ class Raft:
         membership.step(s, now)
         if not s.log_id and (proposal := identity.propose_missing_id(s)):
             replication.append(s, EntryType.NOOP, proposal)
-        replication.release(s)
+        replication.release_entries(s)
         handover.step(s, now)
         transfer.step(s, now)
         replication.flush(s, now)

@@ -12,10 +12,10 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from pyconsul_agent.raft import messages, replication
-from pyconsul_agent.raft.quorum import find, is_voter, quorum_size, servers_of, voters
+from pyconsul_agent.raft.quorum import find_server, is_voter, quorum_size, servers_of, voters
 from pyconsul_agent.raft.roles import become_follower, clear_leader, set_term
 from pyconsul_agent.raft.state import PreVote, State
-from pyconsul_agent.raft.types import LEAVING, UNEXPECTED_COMMAND, Role, VoteRejection
+from pyconsul_agent.raft.types import LEAVING_ERROR, UNEXPECTED_COMMAND, Role, VoteRejection
 from pyconsul_agent.structs.raft import (
     LogState,
     RaftResponse,
@@ -31,9 +31,9 @@ from pyconsul_agent.structs.raft import (
 
 EVIDENCE_DELAY_S = 0.005
 """The delay that allows for a leader's last message reaching its followers at slightly different times."""
-TURN_S = 0.05
+CAMPAIGN_STAGGER_S = 0.05
 """The interval between the campaigns of followers that detected the same leader failure."""
-SILENCE_SPREAD = 0.15
+TIMER_JITTER_FRACTION = 0.15
 """The random spread of the followers' timers, as a fraction of the heartbeat timeout.
 
 A follower that still has a leader refuses to vote, so an election waits for the slowest member of a quorum. Pre-votes
@@ -71,7 +71,7 @@ def tick(s: State, now: float) -> None:
         return
     contact, timeout = s.trusted_contact, s.config.heartbeat_timeout_s
     if contact is not None and now - contact < timeout:
-        s.timer_at = max(contact + timeout * (1.0 + SILENCE_SPREAD * s.rng.random()), now)
+        s.timer_at = max(contact + timeout * (1.0 + TIMER_JITTER_FRACTION * s.rng.random()), now)
         return
     if contact is not None and (s.hard_dirty or s.hard_storing) and now - contact < STALL_TIMEOUT_S:
         s.timer_at = _quick_retry_deadline(
@@ -287,7 +287,7 @@ def _tally_votes(s: State, now: float) -> None:
         s.vote_requests.clear()
         s.event("raft_election_won", tally=tally)
         s.event("raft_leader", address=s.me.address)
-        replication.start(s, now)
+        replication.become_leader(s, now)
 
 
 def handle_vote_request(s: State, token: int, request: RequestVoteRequest, now: float) -> None:
@@ -350,7 +350,7 @@ def _find_candidate(s: State, candidate_id: str) -> Server | None:
     A former leader may have replicated the candidate's removal only to us. If another voter is down, this candidate may
     be the only one that can win, and it needs our vote.
     """
-    found = (find(configuration, candidate_id) for _, configuration in reversed(s.configurations))
+    found = (find_server(configuration, candidate_id) for _, configuration in reversed(s.configurations))
     return next((server for server in found if server is not None), None)
 
 
@@ -415,7 +415,7 @@ def handle_timeout_now(s: State, token: int, request: TimeoutNowRequest, now: fl
     """Handle a TimeoutNow: campaign immediately, with the flag that lets voters ignore their current leader."""
     sender = (request.addr or b"").decode("utf-8", "replace")
     if s.leaving and sender:  # raft 1.3 would not try another server, so we accept from it and transfer again
-        s.reply(token, TimeoutNowResponse(**messages.header(s)), LEAVING)
+        s.reply(token, TimeoutNowResponse(**messages.header(s)), LEAVING_ERROR)
         return
     # A delayed request from an earlier leader must not depose the current one. Raft 1.3 omits the sender, so we obey
     # it.
@@ -445,7 +445,7 @@ def on_peer_refused(s: State, server_id: str, now: float) -> None:
     # heartbeat after ours.
     all_free = max(safe, min(now + s.config.read_lease_s, s.bound_until + 2 * replication.HEARTBEAT_S))
     turn = sum(server.id < s.me.id for server in s.current_voters() if server.id != server_id)
-    s.timer_at = all_free + EVIDENCE_DELAY_S + turn * TURN_S
+    s.timer_at = all_free + EVIDENCE_DELAY_S + turn * CAMPAIGN_STAGGER_S
     if safe <= now:
         s.trusted_contact = None
         clear_leader(s)
@@ -453,7 +453,7 @@ def on_peer_refused(s: State, server_id: str, now: float) -> None:
 
 def on_peer_reachable(s: State, server_id: str, now: float) -> None:
     """Retry the election soon, because a server that may hold the missing vote is reachable again."""
-    if _is_campaigning(s) and not s.quick_tries and find(s.latest, server_id) is not None:
+    if _is_campaigning(s) and not s.quick_tries and find_server(s.latest, server_id) is not None:
         s.quick_tries = TRIES_AT_RETURN
         s.timer_at = min(s.timer_at, _quick_retry_deadline(s, now))
 

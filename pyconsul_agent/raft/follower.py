@@ -49,7 +49,7 @@ def append_entries(s: State, token: int, request: AppendEntriesRequest, now: flo
         return
     if lost_writes.should_reject_leader(s, request):
         record_leader_contact(s, now)
-        s.reply(token, _append_response(s, last, success=False), lost_writes.CONFLICT)
+        s.reply(token, _append_response(s, last, success=False), lost_writes.CONFLICT_ERROR)
         return
     shared = _leader_has_restore(s, request, entries) if s.unproven else True
     if shared is False:
@@ -64,7 +64,7 @@ def append_entries(s: State, token: int, request: AppendEntriesRequest, now: flo
         s.reply(token, _append_response(s, last, success=False), UNCOMMITTED_RESTORE_ERROR)
         return
     if not _append_entries(s, entries, configurations):
-        s.reply(token, _append_response(s, last, success=False), lost_writes.CONFLICT)
+        s.reply(token, _append_response(s, last, success=False), lost_writes.CONFLICT_ERROR)
         return
     vouched = request.prev_log_entry + len(entries)
     commit = min(request.leader_commit_index, vouched, s.log.last)
@@ -226,7 +226,7 @@ def install_snapshot(s: State, token: int, request: InstallSnapshotRequest, now:
         return
     record_leader_contact(s, now)
     if lost_writes.should_reject_leader(s, request):
-        refuse_snapshot(s, token, lost_writes.CONFLICT)
+        refuse_snapshot(s, token, lost_writes.CONFLICT_ERROR)
         return
     if s.unproven and (index < s.unproven or (index == s.unproven and term != s.log.snapshot_term)):
         if request.term > s.log.snapshot_term:

@@ -34,22 +34,22 @@ PATIENCE_S, PATIENCE_S_MAX = 8.0, 300.0
 """How long a leader may commit nothing: at first, and after repeated handovers for that reason."""
 STALLS_REMEMBERED_S = 3 * PATIENCE_S_MAX
 
-NO_COMMITS = "the leader cannot commit, although a quorum of the other servers respond"
-SLOW_DISK = "the leader's disk is stalled or much slower than the disks of the other servers"
-UNREACHABLE = "the other servers cannot connect to the leader's server port"
+REASON_NO_COMMITS = "the leader cannot commit, although a quorum of the other servers respond"
+REASON_SLOW_DISK = "the leader's disk is stalled or much slower than the disks of the other servers"
+REASON_UNREACHABLE = "the other servers cannot connect to the leader's server port"
 
 
 def step(s: State, now: float) -> None:
     """Measure this leader's progress, and start a leadership transfer if another server would do better."""
     stalled_s = _stalled_s(s, now)
     if _slow_writes_s(s, now) >= max(STALL_S, s.config.leader_lease_timeout_s):
-        _start_transfer(s, SLOW_DISK, now)
+        _start_transfer(s, REASON_SLOW_DISK, now)
     elif s.fitness.has_complaints and _is_unreachable(s, now):
-        _start_transfer(s, UNREACHABLE, now)
+        _start_transfer(s, REASON_UNREACHABLE, now)
     elif stalled_s >= PATIENCE_S and stalled_s >= _commit_timeout_s(s, now) and _may_hand_over(s, now):
         s.stalls, s.stalled_at = _recent_stalls(s, now) + 1, now
         s.fitness.stalled_since = now
-        _start_transfer(s, NO_COMMITS, now, target=max(_successors(s, now), key=attrgetter("match")).server.id)
+        _start_transfer(s, REASON_NO_COMMITS, now, target=max(_successors(s, now), key=attrgetter("match")).server.id)
 
 
 def _stalled_s(s: State, now: float) -> float:

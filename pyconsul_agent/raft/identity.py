@@ -16,7 +16,7 @@ from collections.abc import Iterable
 from pyconsul_agent.raft.quorum import is_voter, servers_of, voters
 from pyconsul_agent.raft.roles import become_follower
 from pyconsul_agent.raft.state import State
-from pyconsul_agent.raft.types import ANOTHER_LEADER, ANOTHER_LOG, Role
+from pyconsul_agent.raft.types import ANOTHER_LEADER_ERROR, ANOTHER_LOG_ERROR, Role
 from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND
 from pyconsul_agent.structs.raft import (
     AppendEntriesRequest,
@@ -109,7 +109,7 @@ def rejection_reason(s: State, request: RaftRequest, now: float) -> str | None:
         return _refuse_foreign_log(s, request, now)
     if (request.addr or request.leader or b"").decode("utf-8", "replace") == s.leader_address:
         return None
-    return ANOTHER_LEADER if _has_live_leader(s, now) and not _is_known_voter(s, request) else None
+    return ANOTHER_LEADER_ERROR if _has_live_leader(s, now) and not _is_known_voter(s, request) else None
 
 
 def _has_diverged(s: State, request: AppendEntriesRequest) -> bool:
@@ -158,7 +158,7 @@ def _refuse_foreign_log(s: State, request: RaftRequest, now: float) -> str:
     elif isinstance(request, RequestVoteRequest | RequestPreVoteRequest) and _is_sole_voter(s):
         # The other cluster has no leader that could send a claim, perhaps because it needs this server for a quorum.
         _resolve_cluster_conflict(s, request, Claim(voters=2, last_index=request.last_log_index), now)
-    return ANOTHER_LOG
+    return ANOTHER_LOG_ERROR
 
 
 def record_foreign_server(s: State, server_id: str, address: str, now: float) -> None:

@@ -11,7 +11,7 @@ from pyconsul_agent.raft.state import State
 from pyconsul_agent.raft.types import LostWrites
 from pyconsul_agent.structs.raft import AppendEntriesRequest, InstallSnapshotRequest
 
-CONFLICT = "entry conflicts with a committed one"
+CONFLICT_ERROR = "entry conflicts with a committed one"
 
 
 def should_reject_leader(s: State, request: AppendEntriesRequest | InstallSnapshotRequest) -> bool:

@@ -25,7 +25,7 @@ def is_voter(configuration: Configuration, server_id: str) -> bool:
     return any(server.id == server_id for server in voters(configuration))
 
 
-def find(configuration: Configuration, server_id: str) -> Server | None:
+def find_server(configuration: Configuration, server_id: str) -> Server | None:
     """Return the voter or non-voter with this ID, or None."""
     return next((server for server in servers_of(configuration) if server.id == server_id), None)
 

@@ -18,7 +18,7 @@ from pyconsul_agent.raft import identity, lease, messages
 from pyconsul_agent.raft.quorum import is_voter, quorum_size, quorum_value, servers_of
 from pyconsul_agent.raft.roles import become_follower
 from pyconsul_agent.raft.state import HEARTBEATS_IN_FLIGHT_MAX, InflightRequest, LeaderHealth, Peer, State
-from pyconsul_agent.raft.types import ANOTHER_LEADER, ANOTHER_LOG, Role
+from pyconsul_agent.raft.types import ANOTHER_LEADER_ERROR, ANOTHER_LOG_ERROR, Role
 from pyconsul_agent.structs.base import GoTime
 from pyconsul_agent.structs.raft import (
     AppendEntriesResponse,
@@ -36,7 +36,7 @@ BACKOFF_FAILURES_MAX = 12
 
 
 # -- leadership -------------------------------------------------------------------------------------------------
-def start(s: State, now: float) -> None:
+def become_leader(s: State, now: float) -> None:
     """Become the leader: set up the peers, then append the no-op entry that lets this term commit."""
     assert s.role is Role.CANDIDATE and not s.hard_dirty, s.role
     s.role = Role.LEADER
@@ -109,7 +109,7 @@ def advance_commit(s: State) -> bool:
 
 
 # -- sending ----------------------------------------------------------------------------------------------------
-def release(s: State) -> None:
+def release_entries(s: State) -> None:
     """Release new entries for sending, unless many earlier ones are in flight and can commit without them.
 
     This is group commit: a disk sync and a message cost far more than an entry. Held entries are released when the
@@ -257,10 +257,10 @@ def _drop_if_refused(s: State, peer: Peer, reply: RaftResponse | str | None, now
     """Treat the response of a server that rejects us as lost, so that it does not count as contact with the quorum."""
     if not isinstance(reply, str):
         return reply
-    if reply == ANOTHER_LOG:
+    if reply == ANOTHER_LOG_ERROR:
         peer.is_foreign, peer.match = True, 0
         identity.record_foreign_server(s, peer.server.id, peer.server.address, now)
-    return None if reply in (ANOTHER_LOG, ANOTHER_LEADER) else reply
+    return None if reply in (ANOTHER_LOG_ERROR, ANOTHER_LEADER_ERROR) else reply
 
 
 def _on_heartbeat_response(s: State, peer: Peer, sequence: int, reply: RaftResponse | str | None, now: float) -> None:

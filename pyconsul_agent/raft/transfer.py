@@ -10,7 +10,7 @@ from pyconsul_agent.errors import LeadershipTransferInProgress, NoSuccessor, Not
 from pyconsul_agent.raft import messages, replication
 from pyconsul_agent.raft.quorum import is_voter, voters
 from pyconsul_agent.raft.state import State, Transfer
-from pyconsul_agent.raft.types import LEAVING, Role
+from pyconsul_agent.raft.types import LEAVING_ERROR, Role
 
 
 def start(s: State, target: str, now: float) -> int:
@@ -60,7 +60,7 @@ def handle_reply(s: State, sequence: int, error: str | None, now: float) -> bool
     """Handle the response to our TimeoutNow. If it was lost, keep waiting: the target may still have acted on it."""
     if s.transfer is None or s.transfer.sequence != sequence:
         return False
-    if error == LEAVING:
+    if error == LEAVING_ERROR:
         _try_next_target(s, s.transfer, now)
     elif error:
         _fail(s, f"failed to make TimeoutNow RPC to {s.transfer.target}: {error}")
@@ -72,7 +72,7 @@ def _try_next_target(s: State, transfer: Transfer, now: float) -> None:
     if able:
         s.transfer = Transfer(transfer.ticket, able[0], transfer.until, others=able[1:], stalls=transfer.stalls)
     else:
-        _fail(s, f"cannot transfer leadership to {transfer.target}: {LEAVING}", NoSuccessor)
+        _fail(s, f"cannot transfer leadership to {transfer.target}: {LEAVING_ERROR}", NoSuccessor)
 
 
 def _fail(s: State, reason: str, kind: type[RaftError] = RaftError) -> None:

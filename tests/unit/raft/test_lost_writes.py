@@ -2,7 +2,7 @@
 
 import pytest
 
-from pyconsul_agent.raft.lost_writes import CONFLICT
+from pyconsul_agent.raft.lost_writes import CONFLICT_ERROR
 from pyconsul_agent.record import replace
 from tests.unit.raft.core_support import One, append, snapshot
 
@@ -26,9 +26,9 @@ CONTRADICTIONS = {
 @pytest.mark.parametrize("evidence", CONTRADICTIONS)
 def test_committed_entry_conflict_blocks_replication_from_that_leader(evidence):
     one = follower(commit=4)
-    assert one.ask(CONTRADICTIONS[evidence]).error == CONFLICT
+    assert one.ask(CONTRADICTIONS[evidence]).error == CONFLICT_ERROR
     assert one.raft.lost_writes.is_own_cluster
-    assert one.ask(snapshot(100, term=3)).error == CONFLICT
+    assert one.ask(snapshot(100, term=3)).error == CONFLICT_ERROR
     assert (one.raft.last_index, one.raft.last_term) == (5, 2)
 
 
@@ -40,7 +40,7 @@ def test_conflict_with_an_uncommitted_entry_is_no_loss():
 
 def test_leader_with_foreign_log_id_cannot_replace_log():
     one = follower(commit=4)
-    assert one.ask(append(3, (2, 2), [(3, 3)])).error == CONFLICT
+    assert one.ask(append(3, (2, 2), [(3, 3)])).error == CONFLICT_ERROR
     assert not one.raft.lost_writes.is_own_cluster
 
 
@@ -55,4 +55,4 @@ def test_loss_is_noticed_after_a_restart(monkeypatch):
     disk = follower(commit=4).disk
     stored = replace(disk.initial(), committed=4)
     monkeypatch.setattr(type(disk), "initial", lambda disk: stored)
-    assert One(disk=disk).ask(CONTRADICTIONS["an entry"]).error == CONFLICT
+    assert One(disk=disk).ask(CONTRADICTIONS["an entry"]).error == CONFLICT_ERROR

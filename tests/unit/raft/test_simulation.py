@@ -47,13 +47,13 @@ def test_checker_detects_ack_before_fsync(monkeypatch):
 
 
 def test_checker_detects_commit_of_older_term(monkeypatch):
-    original = replication.start
+    original = replication.become_leader
 
     def careless(s, now):
         original(s, now)
         s.term_start = 0
 
-    monkeypatch.setattr(replication, "start", careless)
+    monkeypatch.setattr(replication, "become_leader", careless)
     assert broken_within(40)
 
 
