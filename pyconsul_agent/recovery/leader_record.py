@@ -15,10 +15,10 @@ from pyconsul_agent.wire.go.gojson_reader import decode, parse
 RECORD_FILE = "enrollment.seen"
 FILE_BYTES_MAX = 64 * 1024
 SPANS_MAX = 16
-BRIDGED_MS = 30_000
+IGNORED_GAP_MS = 30_000
 """Gaps shorter than this, such as elections, do not interrupt a period with a leader unless the agent restarts."""
 UNSAVED_MS_MAX = 60_000
-UNSAVED_SHARE = 10
+UNSAVED_TIME_DIVISOR = 10
 """The divisor that bounds unsaved time: a crash loses at most a tenth of the current period, up to UNSAVED_MS_MAX."""
 
 
@@ -72,7 +72,7 @@ class LeaderRecord:
         # Drop spans that start in the future. They were recorded while the clock was ahead.
         spans = [span for span in self.spans if span.first_ms <= now_ms]
         continues = self._has_own_span and len(spans) == len(self.spans)
-        if spans and now_ms - spans[-1].last_ms < (BRIDGED_MS if continues else 0):
+        if spans and now_ms - spans[-1].last_ms < (IGNORED_GAP_MS if continues else 0):
             spans[-1] = replace(spans[-1], last_ms=now_ms)
         else:
             spans.append(Span(first_ms=now_ms, last_ms=now_ms))
@@ -86,5 +86,5 @@ class LeaderRecord:
         current = self.spans[-1]
         if not self.has_leader or not self._stored or self._stored[-1].first_ms != current.first_ms:
             return True
-        allowed_ms = min((current.last_ms - current.first_ms) // UNSAVED_SHARE, UNSAVED_MS_MAX)
+        allowed_ms = min((current.last_ms - current.first_ms) // UNSAVED_TIME_DIVISOR, UNSAVED_MS_MAX)
         return abs(current.last_ms - self._stored[-1].last_ms) >= allowed_ms

@@ -17,7 +17,7 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import ConfigError, format_os_error
 from pyconsul_agent.record import replace
 from pyconsul_agent.recovery import recoverable_data, rules
-from pyconsul_agent.recovery.restore import AWAITED_S, Awaited
+from pyconsul_agent.recovery.restore import AWAIT_MACHINES_S, AwaitedMachines
 from pyconsul_agent.runtime.enrollment import certificates, grants
 from pyconsul_agent.runtime.enrollment.identity_store import write_identity
 from pyconsul_agent.runtime.enrollment.server_prober import ServerProber
@@ -89,9 +89,11 @@ async def _prepare(
     trust = rules.restored_trust(trust, certificates.fingerprint(public), now, found_down=found_down, recovery=recovery)
     grant = grants.make_grant(trust, SERVER, public, now, int(options.enrollment.certificate_ttl))
     servers = tuple(dict.fromkeys((*(survivor.address for survivor in survivors), *identity.servers)))
-    files.write_atomic(f"{data_dir}/{RESTORE_FILE}", gojson.encode(Awaited(until=now + AWAITED_S, is_unlisted=True)))
+    files.write_atomic(
+        f"{data_dir}/{RESTORE_FILE}", gojson.encode(AwaitedMachines(until=now + AWAIT_MACHINES_S, is_unlisted=True))
+    )
     write_identity(
         files, f"{data_dir}/{IDENTITY_FILE}", replace(identity, grant=grant, servers=servers, is_recovering=True)
     )
     if not found_down:
-        log.warn(rules.UNCONFIRMED)
+        log.warn(rules.UNCONFIRMED_WARNING)

@@ -32,7 +32,7 @@ from pyconsul_agent.wire.go.gotime import format_time
 
 NEXT_FILE = "enrollment.next"
 """The file that contains the identity for a surviving server's next start."""
-AWAITED_S = 7 * 86400
+AWAIT_MACHINES_S = 7 * 86400
 CLOCK_TOLERANCE_MS = 60_000
 SETTLE_S = 3.0
 """How long to wait before querying the surviving servers.
@@ -42,7 +42,7 @@ existed after the restore.
 """
 
 
-class Awaited(GoStruct):
+class AwaitedMachines(GoStruct):
     """The contents of RESTORE_FILE.
 
     It lists the archive's machines that have not rejoined, their hosts, and the deadline (`until`) for contacting them.
@@ -87,9 +87,9 @@ async def restore_from_archive(
             "-restore: this machine's clock is set to before the archive's cluster was created: correct the clock"
         )
     others = {node_name: node.address for node_name, node in saved.nodes.items() if node_name != name}
-    awaited = Awaited(until=now + AWAITED_S, names=tuple(others), hosts=tuple(others.values()))
+    awaited = AwaitedMachines(until=now + AWAIT_MACHINES_S, names=tuple(others), hosts=tuple(others.values()))
     if asked.is_trial:
-        awaited = Awaited()
+        awaited = AwaitedMachines()
     try:
         env.files.write_atomic(f"{options.data_dir}/{RESTORE_FILE}", gojson.encode(awaited))
         # Reuse the node ID, or the catalog would treat the name as belonging to another node.
@@ -113,7 +113,7 @@ async def restore_from_archive(
     if asked.is_trial:
         trust, servers = rules.trial_trust(trust, env.token_bytes(grants.SECRET_BYTES)), ()
     elif not found_down:
-        log.warn(rules.UNCONFIRMED)
+        log.warn(rules.UNCONFIRMED_WARNING)
     elif others:
         log.warn(
             "The earlier servers are down, so their machines will join this server. If this is a rehearsal, stop it "

@@ -23,7 +23,7 @@ from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.record import replace
 from pyconsul_agent.recovery import rules
 from pyconsul_agent.recovery.leader_record import LeaderRecord
-from pyconsul_agent.recovery.restore import Awaited
+from pyconsul_agent.recovery.restore import AwaitedMachines
 from pyconsul_agent.runtime.enrollment.certificates import ca_fingerprints
 from pyconsul_agent.runtime.enrollment.exchange import ServerGreeting
 from pyconsul_agent.runtime.enrollment.grants import SECRET_BYTES
@@ -43,15 +43,15 @@ from pyconsul_agent.wire.go.gojson_reader import decode, parse
 CALL_S, CALL_S_MAX = 1.0, 10.0
 CALLS_AT_ONCE = 32
 KNOCK_S_MAX = 2.0
-KNOCKING_ROUNDS = 3
+CONTACT_ROUNDS = 3
 """The number of contact rounds before the gossip pools are merged.
 
 This gives machines in a cluster that is still running time to object.
 """
 PROBE_CACHE_S = 1.0
-RIVALS_S = 5.0
+RIVAL_POLL_S = 5.0
 NAMED_AFTER_S = 120.0
-CONTESTED_S = 45.0
+RIVAL_FINDING_TTL_S = 45.0
 """How long the finding that the previous cluster is still running remains visible.
 
 It is longer than a round of calls to unreachable hosts.
@@ -95,21 +95,21 @@ class RestoreRejoin:
         self._rival_addresses: list[str] = []
         self._removed_rival, self._removed_rival_until = "", -math.inf
 
-    def _load_awaited(self) -> Awaited:
+    def _load_awaited(self) -> AwaitedMachines:
         """Read RESTORE_FILE.
 
         A server without it has joined an established cluster, or has finished contacting the previous cluster's
         machines.
         """
         try:
-            return decode(Awaited, parse(self._env.files.read(self._path)))
+            return decode(AwaitedMachines, parse(self._env.files.read(self._path)))
         except FileNotFoundError:
             pass
         except (OSError, ValueError, DecodeError) as error:
             self._log.warn(
                 "cannot read the list of machines to contact: configure them with -retry-join", error=str(error)
             )
-        return Awaited(has_followers=True)
+        return AwaitedMachines(has_followers=True)
 
     @property
     def has_followers(self) -> bool:
@@ -167,7 +167,7 @@ class RestoreRejoin:
     def note_removed_rival(self, name: str) -> None:
         """Handle a removed server's report that it still has a leader. Such a server must never stop this one."""
         if self._rival_addresses:  # a removed machine's word alone is not evidence
-            self._removed_rival, self._removed_rival_until = name, self._env.clock.monotonic() + CONTESTED_S
+            self._removed_rival, self._removed_rival_until = name, self._env.clock.monotonic() + RIVAL_FINDING_TTL_S
 
     async def watch_for_rivals(self) -> None:
         """Prompt removed servers that have returned with a leader to contact this server, until cancelled.
@@ -176,7 +176,7 @@ class RestoreRejoin:
         gossip key. When prompted, it either stops or objects.
         """
         while True:
-            await sleep(RIVALS_S)
+            await sleep(RIVAL_POLL_S)
             trust = self._identity_store.trust
             if not (trust.restored and trust.removed):
                 continue
@@ -200,7 +200,7 @@ class RestoreRejoin:
             if rival := await self._earlier_leader():
                 self._on_rival_cluster(f"at {rival}")
             else:
-                await self._prompt_all(merges=rounds >= KNOCKING_ROUNDS)
+                await self._prompt_all(merges=rounds >= CONTACT_ROUNDS)
             await self._store()
             await self._pause(backoff_s(rounds, CALL_S, CALL_S_MAX))
             rounds += 1
@@ -260,7 +260,7 @@ class RestoreRejoin:
         if not self._awaited_machines.names:
             return
         if not rules.is_authorized(self._identity_store.trust.takeover):
-            self._log.warn(rules.UNCONFIRMED)
+            self._log.warn(rules.UNCONFIRMED_WARNING)
             return
         self._log.warn(
             "machines have not returned since the restore: check their logs. If they are lost, or the CA was replaced "
@@ -275,7 +275,7 @@ class RestoreRejoin:
         """
         cause = f"the cluster from before the restore still has a leader, or has had one since the restore ({source})"
         if self.has_followers or self._returned_members():
-            self._contested_by, self._contested_until = source, self._env.clock.monotonic() + CONTESTED_S
+            self._contested_by, self._contested_until = source, self._env.clock.monotonic() + RIVAL_FINDING_TTL_S
             fix = "to keep this cluster, stop the earlier servers, run `cluster takeover`, and start them one at a time"
             self._throttled_log.emit(self._log.error, f"{cause}, and some machines have left it: {fix}")
         else:

@@ -17,7 +17,7 @@ from pyconsul_agent.structs.enrollment import GENERATIONS_SKIPPED, Span, Takeove
 
 ROUNDING_MS = 1000
 """The allowance for rounding, because servers report their time in whole seconds."""
-UNCONFIRMED = (
+UNCONFIRMED_WARNING = (
     "The earlier servers are unreachable, but may be running, so this server is not taking over any machine. "
     "If they are lost, run `cluster recover` on this server"
 )

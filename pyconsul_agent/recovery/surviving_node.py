@@ -33,9 +33,9 @@ from pyconsul_agent.structs.member import MemberStatus
 from pyconsul_agent.telemetry.log_limits import ThrottledLog
 
 TICK_S = 1.0
-SEARCH_S = 5.0
+SEARCH_INTERVAL_S = 5.0
 """The interval between searches. A newly seen server is contacted at the next tick."""
-WAITING_S = 45.0
+WAITING_REPORT_TTL_S = 45.0
 """How long this machine keeps reporting that it is waiting to join a restored server.
 
 It is longer than a search among unreachable hosts.
@@ -93,7 +93,7 @@ class SurvivingNode:
             if clock() >= due or is_recovering or callers - earlier_callers:
                 with_seeds = not self._leader_record.has_leader and searches % SEARCHES_PER_LOOKUP == 1
                 await self._find_restored_cluster(callers | self._missing_servers(), with_seeds)
-                due, searches = clock() + SEARCH_S, searches + 1
+                due, searches = clock() + SEARCH_INTERVAL_S, searches + 1
 
     def _restore_candidates(self) -> set[str]:
         """Return the servers that may have been restored.
@@ -192,7 +192,7 @@ class SurvivingNode:
         self._waits_for = ""
         if verdict is Verdict.WAIT:
             if offer.greeting.has_leader and not offer.greeting.takeover.confirmed:
-                self._waits_for, self._waits_until = server, self._env.clock.monotonic() + WAITING_S
+                self._waits_for, self._waits_until = server, self._env.clock.monotonic() + WAITING_REPORT_TTL_S
             message = (
                 "not joining a restored cluster while the current cluster may have a quorum; if it does not, run "
                 "`cluster recover` on the restored server"
