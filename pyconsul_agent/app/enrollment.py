@@ -27,8 +27,8 @@ from pyconsul_agent.recovery.leader_record import LeaderRecord
 from pyconsul_agent.recovery.restored_server import RestoreRejoin
 from pyconsul_agent.recovery.service import RecoveryService
 from pyconsul_agent.recovery.surviving_node import SurvivingNode
-from pyconsul_agent.runtime.enrollment.final_stop import STOPPED_FILE, recording_stops
-from pyconsul_agent.runtime.enrollment.identity_store import IdentityStore, own_key
+from pyconsul_agent.runtime.enrollment.final_stop import STOPPED_FILE, with_stop_recording
+from pyconsul_agent.runtime.enrollment.identity_store import IdentityStore, load_machine_key
 from pyconsul_agent.runtime.enrollment.peers import PeerAuthorizer
 from pyconsul_agent.runtime.enrollment.renewal import Renewal
 from pyconsul_agent.runtime.enrollment.server_prober import ServerProber
@@ -86,7 +86,7 @@ class Enrollment:
         self._fatal: Callable[[BaseException], None] | None = None
         self._renewal: Renewal | None = None
         self._survivor: SurvivingNode | None = None
-        key, path = own_key(env.files, options.data_dir, make=False), f"{options.data_dir}/{IDENTITY_FILE}"
+        key, path = load_machine_key(env.files, options.data_dir, make=False), f"{options.data_dir}/{IDENTITY_FILE}"
         self._identity_store = IdentityStore(identity, key, path, env.files, env.blocking, env.clock, self._apply_grant)
         self.is_founding = identity.founding
         if options.server:
@@ -148,7 +148,7 @@ class Enrollment:
         """Start the background tasks. The node's gossip pool must already be running."""
         options, env, identity_store, log = self._options, self._env, self._identity_store, self._log
         self._lan = lan = node.lan
-        self._fatal = fatal = recording_stops(env.files, options.data_dir, log, fatal)
+        self._fatal = fatal = with_stop_recording(env.files, options.data_dir, log, fatal)
         seeds, exchange = (
             configured_seeds(options, env, find),
             create_enrollment_client(options, env, identity_store.key),
@@ -205,7 +205,7 @@ class Enrollment:
             f"If this machine is a copy, empty {data_dir} and enroll it under another name. If this is the original, "
             f"stop the other agent and delete {data_dir}/{STOPPED_FILE}"
         )
-        recording_stops(self._env.files, data_dir, self._log, fatal)(Removed(f"{cause} {advice}"))
+        with_stop_recording(self._env.files, data_dir, self._log, fatal)(Removed(f"{cause} {advice}"))
 
     async def _serve_recovery(self, request: RecoveryRequest) -> ServerReport:
         if self._recovery is None or self._fatal is None:

@@ -26,8 +26,13 @@ from pyconsul_agent.recovery.earlier_cluster import check_no_running_servers, cl
 from pyconsul_agent.runtime.enrollment import certificates, grants
 from pyconsul_agent.runtime.enrollment.exchange import EnrollmentClient, Unfit
 from pyconsul_agent.runtime.enrollment.final_stop import refuse_if_stopped
-from pyconsul_agent.runtime.enrollment.identity_store import own_key, write_identity
-from pyconsul_agent.runtime.enrollment.init_secret import FILE_BYTES_MAX, read_prepared, token_rows, with_prepared_ca
+from pyconsul_agent.runtime.enrollment.identity_store import load_machine_key, write_identity
+from pyconsul_agent.runtime.enrollment.init_secret import (
+    FILE_BYTES_MAX,
+    parse_init_secret,
+    token_rows,
+    with_prepared_ca,
+)
 from pyconsul_agent.runtime.enrollment.renewal import Seeds
 from pyconsul_agent.runtime.enrollment.server_prober import ServerProber
 from pyconsul_agent.runtime.raft.storage import RaftStorage
@@ -56,7 +61,7 @@ async def enroll(options: Options, env: Env, log: Log, storage: Callable[[Option
         raise ConfigError("a join token needs -retry-join with the address of a server")
     unlock = lock_data_dir(env.files, options.data_dir)
     try:
-        key = own_key(env.files, options.data_dir, make=True)
+        key = load_machine_key(env.files, options.data_dir, make=True)
         restore.clear_unfinished(env.files, options.data_dir)
         census = _make_server_prober(options, env, log, key)
         if token is not None:
@@ -109,7 +114,7 @@ async def _start_enrolled(options: Options, env: Env, log: Log, storage: Callabl
         seeds = configured_seeds(options, env, cloud_resolver(options, env, log))
         await reenrollment.reenroll(options, env, log, seeds, partial(create_enrollment_client, options, env))
     elif options.server and recovered_start.is_requested(env.files, options.data_dir):
-        key = own_key(env.files, options.data_dir, make=False)
+        key = load_machine_key(env.files, options.data_dir, make=False)
         await recovered_start.prepare(
             options, env, log, key, _make_server_prober(options, env, log, key), storage(options)
         )
@@ -194,7 +199,7 @@ async def _founded_as_prepared(
     options: Options, env: Env, log: Log, key: issuing.Key, path: str, census: ServerProber
 ) -> Identity:
     try:
-        prepared = read_prepared(env.files.read(path, bytes_max=FILE_BYTES_MAX))
+        prepared = parse_init_secret(env.files.read(path, bytes_max=FILE_BYTES_MAX))
     except OSError as error:
         raise ConfigError(f"-init-file: open {format_os_error(error)}; `cluster prepare` creates the file") from None
     except DecodeError as error:

@@ -19,7 +19,7 @@ from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.enrollment import certificates, vouchers
 from pyconsul_agent.runtime.enrollment.exchange import EnrollmentClient
-from pyconsul_agent.runtime.enrollment.identity_store import KEY_FILE, own_key, write_identity
+from pyconsul_agent.runtime.enrollment.identity_store import KEY_FILE, load_machine_key, write_identity
 from pyconsul_agent.runtime.enrollment.peers import accepts_server
 from pyconsul_agent.runtime.enrollment.renewal import Seeds
 from pyconsul_agent.runtime.enrollment.server_prober import parse_address
@@ -60,7 +60,7 @@ async def reenroll(
     try:
         identity, token = stored_identity(files, data_dir) or Identity(), _join_token(options, files)
         next_key = f"{data_dir}/{NEXT_KEY_FILE}"
-        key = _read_key(files, next_key) if files.exists(next_key) else own_key(files, data_dir, make=False)
+        key = _read_key(files, next_key) if files.exists(next_key) else load_machine_key(files, data_dir, make=False)
         request = GrantRequest(
             name=identity.name,
             secret=parse_join_token(token).secret,

@@ -10,7 +10,7 @@ from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import ConfigError, ConsulError, NetError, NoLeader, RPCError
 from pyconsul_agent.recovery.plan import Plan, make_plan
 from pyconsul_agent.runtime.enrollment.exchange import EnrollmentClient, Foreign, OlderServer, Unfit
-from pyconsul_agent.runtime.enrollment.identity_store import own_key
+from pyconsul_agent.runtime.enrollment.identity_store import load_machine_key
 from pyconsul_agent.runtime.enrollment.server_prober import parse_address
 from pyconsul_agent.structs.enrollment import CLIENT, SERVER, MachineProgress
 from pyconsul_agent.structs.recovery import BEGIN, CONFIRM, RecoveryRequest, ServerReport
@@ -43,7 +43,7 @@ class RecoveryOperation:
         self.identity = identity
         self._trust = trust = identity.grant.trust
         self._now = env.clock.monotonic
-        key = own_key(env.files, data_dir, make=False)
+        key = load_machine_key(env.files, data_dir, make=False)
         self._exchange = EnrollmentClient(env.net, env.clock, key, f"server.{trust.datacenter}.{trust.domain}")
 
     async def survey(self, stopped: ServerReport | None = None) -> Plan:

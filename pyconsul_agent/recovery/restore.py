@@ -82,7 +82,7 @@ async def restore_from_archive(
     survivors, found_down = ([], False) if asked.is_trial else await _probe_survivors(saved, census)
     now_ms, public = env.clock.wall_ns() // 10**6, key.public_key()
     now = now_ms // 1000
-    if now < certificates.start_of(saved.trust.authorities[0].certificate):
+    if now < certificates.valid_from(saved.trust.authorities[0].certificate):
         raise ConfigError(
             "-restore: this machine's clock is set to before the archive's cluster was created: correct the clock"
         )

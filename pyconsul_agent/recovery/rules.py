@@ -38,7 +38,7 @@ def restored_trust(trust: Trust, own_key: str, now: int, *, found_down: bool, re
         generation=trust.generation + GENERATIONS_SKIPPED,
         restored=trust.generation + GENERATIONS_SKIPPED,
         authorities=(authority,),
-        succession=succession[-certificates.SUCCESSION_MAX :],
+        succession=succession[-certificates.CA_SUCCESSION_MAX :],
         takeover=Takeover(
             authority=certificates.ca_fingerprint(authority),
             recovery=recovery,

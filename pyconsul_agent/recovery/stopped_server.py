@@ -16,7 +16,7 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import ConfigError
 from pyconsul_agent.record import Record
 from pyconsul_agent.recovery import recoverable_data, rules
-from pyconsul_agent.runtime.raft.storage import LOG_FILE, MARK_FILE, SqliteRaftStorage
+from pyconsul_agent.runtime.raft.storage import HIGH_WATER_FILE, LOG_FILE, SqliteRaftStorage
 from pyconsul_agent.structs.enrollment import Identity
 from pyconsul_agent.structs.raft import Suffrage
 from pyconsul_agent.structs.recovery import DataCopy, ServerReport
@@ -53,7 +53,7 @@ class Survivor(Record):
 async def inspect_data_dir(env: Env, data_dir: str, log: Log) -> Survivor:
     """Read a stopped server's data directory. Raises ConfigError, StorageError."""
     files, directory = env.files, f"{data_dir}/raft"
-    if not any(files.exists(f"{directory}/{name}") for name in (LOG_FILE, MARK_FILE)) or not files.exists(
+    if not any(files.exists(f"{directory}/{name}") for name in (LOG_FILE, HIGH_WATER_FILE)) or not files.exists(
         f"{data_dir}/node-id"
     ):
         raise ConfigError(f"{data_dir} is not a server's data directory")

@@ -15,7 +15,7 @@ from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import ConsulError
 
-REVIEW_S = 1.0
+RECHECK_INTERVAL_S = 1.0
 
 T = TypeVar("T")
 
@@ -40,7 +40,7 @@ class TokenWatch:
     async def run_while_authorized(self, secret: str, holds: PermissionCheck, work: Awaitable[T]) -> T:
         """Await `work`, but cancel it and raise PermissionRevoked if the token stops satisfying `holds`."""
         loop = asyncio.get_running_loop()
-        self._timer = self._timer or loop.call_later(REVIEW_S, self._recheck_all)
+        self._timer = self._timer or loop.call_later(RECHECK_INTERVAL_S, self._recheck_all)
         try:
             async with timeout(None) as limit:
 
@@ -74,7 +74,9 @@ class TokenWatch:
 
     def _recheck_all(self) -> None:
         self._timer = (
-            asyncio.get_running_loop().call_later(REVIEW_S, self._recheck_all) if self._waiters_by_secret else None
+            asyncio.get_running_loop().call_later(RECHECK_INTERVAL_S, self._recheck_all)
+            if self._waiters_by_secret
+            else None
         )
         for secret in [secret for secret in self._waiters_by_secret if secret not in self._resolving]:
             try:

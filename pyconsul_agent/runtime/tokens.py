@@ -34,10 +34,10 @@ ACLS_OFF_S = 120.0
 
 ATTEMPTS_MAX = 3
 """The maximum number of attempts to read a token whose links change while it is being resolved."""
-ASYNC = "async-cache"
-CACHE_EXTENDING_POLICIES = frozenset({"extend-cache", ASYNC})
+ASYNC_CACHE_POLICY = "async-cache"
+CACHE_EXTENDING_POLICIES = frozenset({"extend-cache", ASYNC_CACHE_POLICY})
 
-PROMPT_S = 0.25
+RECHECK_TIMEOUT_S = 0.25
 """How long cached responses and streams wait for a token to be looked up again."""
 
 LookUp = Callable[[str], Awaitable[ResolvedToken | None]]
@@ -93,7 +93,11 @@ class RemoteTokens:
         if now < self._acls_off_until:
             return UNRESTRICTED
         known = self._token_cache.get_fresh(wanted, now)
-        if known is None and self._down_policy == ASYNC and (known := self._token_cache.get(wanted)) is not None:
+        if (
+            known is None
+            and self._down_policy == ASYNC_CACHE_POLICY
+            and (known := self._token_cache.get(wanted)) is not None
+        ):
             self._start_lookup(wanted)
         return None if known is None else self._unwrap_outcome(known)
 
@@ -116,7 +120,7 @@ class RemoteTokens:
         if stand_in is None:
             return self._unwrap_outcome(await asyncio.shield(answer))
         with suppress(TimeoutError):
-            async with timeout(max(0.0, since + PROMPT_S - self._clock.monotonic())):
+            async with timeout(max(0.0, since + RECHECK_TIMEOUT_S - self._clock.monotonic())):
                 return self._unwrap_outcome(await asyncio.shield(answer))
         return self._unwrap_outcome(stand_in)
 

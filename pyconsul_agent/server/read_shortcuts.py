@@ -120,7 +120,7 @@ class ServerReads:
     # --- for other agents -----------------------------------------------------------------------------------------
 
     def serve(self, name: str, body: bytes, answered: ReplyCallback) -> None:
-        """Serve or forward a call that came over the network. A `runtime.rpc.served_streams.ServePlain`."""
+        """Serve or forward a call that came over the network. A `runtime.rpc.served_streams.FastPathHandler`."""
         outcome: bytes | RPCError | None = None
         request = None
         if name in METHODS and len(body) <= CALL_BYTES_MAX and NOT_BLOCKING in body:

@@ -11,7 +11,7 @@ from pyconsul_agent.acl.access import CALL_BYTES_FREE
 from pyconsul_agent.acl.methods import may_set_key
 from pyconsul_agent.acl.resolved import TokenResolver
 from pyconsul_agent.errors import DecodeError, QuotaExceeded, Retryable, RPCError
-from pyconsul_agent.runtime.rpc.served_streams import ServePlain
+from pyconsul_agent.runtime.rpc.served_streams import FastPathHandler
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.dispatch import Dispatcher
 from pyconsul_agent.server.endpoints.kvs import APPLY_FAILED, held_by_another
@@ -41,7 +41,7 @@ class ServerWrites:
         limiter: RequestLimiter,
         tokens: TokenResolver,
         quota: Quota,
-        others: ServePlain,
+        others: FastPathHandler,
     ) -> None:
         self.datacenter = core.config.datacenter
         self._raft = core.raft
@@ -65,7 +65,7 @@ class ServerWrites:
         return self._propose(msgpack.decode(KVSRequest, body), body, partial(self._on_proposal_done, answered, True))
 
     def serve(self, name: str, body: bytes, answered: ReplyCallback) -> None:
-        """Serve a call that came over the network: a `runtime.rpc.served_streams.ServePlain`."""
+        """Serve a call that came over the network: a `runtime.rpc.served_streams.FastPathHandler`."""
         if name != KVS_APPLY.name:
             self._serve_other_calls(name, body, answered)
         elif len(body) <= CALL_BYTES_FREE and self.is_open() and self._serve_write(body, answered):

@@ -328,7 +328,7 @@ MUTANTS = (
     Mutant("server_does_not_renew_itself", "server/enrollment/service.py", "elif own.renewal_in_s == 0:", "elif False:", "storms"),
     Mutant("client_does_not_renew_in_time", "runtime/enrollment/renewal.py", "waits = is_fresh or self._identity_store.renewal_in_s > 0", "waits = True", "storms"),
     Mutant("ended_ca_is_not_extended", "runtime/enrollment/grants.py", "if certificates.expiry_time(authority.certificate) >= until:", "if True:", "storms"),
-    Mutant("succession_lacks_the_new_ca", "server/enrollment/stages.py", "succession=succession[-certificates.SUCCESSION_MAX :]", "succession=trust.succession", "storms"),
+    Mutant("succession_lacks_the_new_ca", "server/enrollment/stages.py", "succession=succession[-certificates.CA_SUCCESSION_MAX :]", "succession=trust.succession", "storms"),
     Mutant("removal_keeps_the_gossip_key", "server/enrollment/stages.py", "gossip=True, ca=of_server", "gossip=False, ca=of_server", "storms"),
     Mutant("removed_machine_keeps_its_token", "server/enrollment/tokens.py", "        spare = [\n            token.accessor_id for token in table.scan() if token.secret_id not in wanted and is_of_enrollment(token)\n        ]\n", "        spare = [token.accessor_id for token in table.scan() if False]\n", "storms"),
     Mutant("removed_server_keeps_its_ca", "server/enrollment/stages.py", "gossip=True, ca=of_server", "gossip=True, ca=False", "rotation"),

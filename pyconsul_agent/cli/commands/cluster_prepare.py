@@ -17,7 +17,7 @@ from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.env.durable import fsync
 from pyconsul_agent.env.pem import normalize_text
 from pyconsul_agent.errors import DecodeError, add_path_to_errors
-from pyconsul_agent.runtime.enrollment.init_secret import Prepared, generate_init_secret, read_prepared
+from pyconsul_agent.runtime.enrollment.init_secret import InitSecret, generate_init_secret, parse_init_secret
 from pyconsul_agent.structs.base import seconds
 from pyconsul_agent.structs.enrollment import JOIN_TOKEN_TTL_S_MAX
 from pyconsul_agent.wire.go import gojson
@@ -61,13 +61,13 @@ Prepared a cluster. Until {ends}, start each agent with -retry-join for every se
     return 0
 
 
-def _complete_directory(folder: Path, datacenter: str, domain: str) -> Prepared:
+def _complete_directory(folder: Path, datacenter: str, domain: str) -> InitSecret:
     """Read the directory's prepared secret, and write any missing token files. Raises Failure, OSError."""
     cure = "this command never overwrites files, so choose another directory"
     if not (folder / SECRET_FILE).exists():
         raise Failure(f"{folder} contains a join token but no {SECRET_FILE}: {cure}")
     try:
-        prepared = read_prepared((folder / SECRET_FILE).read_bytes())
+        prepared = parse_init_secret((folder / SECRET_FILE).read_bytes())
     except DecodeError as error:
         raise Failure(f"{folder / SECRET_FILE} {error.reason}: {cure}") from None
     if (prepared.datacenter, prepared.domain) != (datacenter, domain):

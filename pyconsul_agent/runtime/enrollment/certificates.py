@@ -19,7 +19,7 @@ from pyconsul_agent.structs.enrollment import AUDIENCE, Authority, Trust
 YEAR_S = 365 * 86400
 AUTHORITY_LIFE_S = 5 * YEAR_S
 BACKDATED_S = 86400
-SUCCESSION_MAX = 64
+CA_SUCCESSION_MAX = 64
 """The maximum length of the chain of successive CAs. A machine can catch up if it missed fewer rotations than this."""
 
 
@@ -38,7 +38,7 @@ def expiry_time(certificate: str) -> int:
     return int(issuing.load_certificate(certificate).not_valid_after_utc.timestamp())
 
 
-def start_of(certificate: str) -> int:
+def valid_from(certificate: str) -> int:
     """Return when a certificate becomes valid."""
     return int(issuing.load_certificate(certificate).not_valid_before_utc.timestamp())
 
@@ -76,14 +76,14 @@ def sign(trust: Trust, role: str, key: PublicKey, ends: int, extra_names: Sequen
         serial=x509.random_serial_number(),
         subject=issuing.common_name(f"pyconsul {role} {fingerprint(key)[:16]}"),
         public_key=key,
-        validity=_validity_period(min(trust.begins, start_of(signer.certificate)), ends),
+        validity=_validity_period(min(trust.begins, valid_from(signer.certificate)), ends),
         names=[_alternative_name(name) for name in names],
         purposes=[ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH],
     )
     return issuing.issue(template, issuing.load_key(signer.key), issuing.load_certificate(signer.certificate))
 
 
-def read_peer(der: bytes) -> tuple[str, list[str]]:
+def read_peer_identity(der: bytes) -> tuple[str, list[str]]:
     """Return the key fingerprint and the DNS names of a peer's certificate."""
     try:
         found = x509.load_der_x509_certificate(der)
@@ -96,7 +96,7 @@ def read_peer(der: bytes) -> tuple[str, list[str]]:
 def is_signed_by_known_ca(der: bytes, succession: Sequence[str], known: Collection[str]) -> bool:
     """Return whether a certificate was signed by a `known` CA or one of its successors, ignoring dates."""
     vouched: list[x509.Certificate] = []
-    for certificate in map(issuing.load_certificate, succession[-SUCCESSION_MAX:]):
+    for certificate in map(issuing.load_certificate, succession[-CA_SUCCESSION_MAX:]):
         constraints = issuing.find_extension(certificate, x509.BasicConstraints)
         if (
             constraints

@@ -168,7 +168,7 @@ class EnrollmentClient:
         """Verify the server's certificate. Raises Unfit."""
         der = writer.get_extra_info("ssl_object").getpeercert(binary_form=True) or b""
         try:
-            server, names = certificates.read_peer(der)
+            server, names = certificates.read_peer_identity(der)
             is_vouched = certificates.is_signed_by_known_ca(der, greeting.succession, known)
         except ValueError as error:
             raise Unfit(str(error)) from None

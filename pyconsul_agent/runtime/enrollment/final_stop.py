@@ -22,7 +22,7 @@ class WasRetired(StartAgain):
     """The cluster has retired this ephemeral machine."""
 
 
-def recording_stops(
+def with_stop_recording(
     files: Files, data_dir: str, log: Log, fatal: Callable[[BaseException], None]
 ) -> Callable[[BaseException], None]:
     """Wrap the `fatal` callback so that the reason for a `Removed` error is first written to disk."""

@@ -104,7 +104,7 @@ def with_valid_cas(trust: Trust, now: int) -> Trust:
     """Return the trust record with any CA that is not valid yet backdated. Keys and expiration times are unchanged."""
     authorities = []
     for authority in trust.authorities:
-        if certificates.start_of(authority.certificate) > now:
+        if certificates.valid_from(authority.certificate) > now:
             created = certificates.expiry_time(authority.certificate) - certificates.AUTHORITY_LIFE_S
             authority = certificates.make_authority(now - BACKDATED_S, created, issuing.load_key(authority.key))
         authorities.append(authority)
@@ -119,7 +119,7 @@ def _extend_authority(authority: Authority, now: int, until: int) -> Authority:
     if certificates.expiry_time(authority.certificate) >= until:
         return authority
     return certificates.make_authority(
-        certificates.start_of(authority.certificate), now, issuing.load_key(authority.key)
+        certificates.valid_from(authority.certificate), now, issuing.load_key(authority.key)
     )
 
 

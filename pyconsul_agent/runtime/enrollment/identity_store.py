@@ -19,7 +19,7 @@ KEY_FILE = "enrollment.key"
 ADMIN_FILE = "admin.token"
 
 
-def own_key(files: Files, data_dir: str, *, make: bool) -> issuing.Key:
+def load_machine_key(files: Files, data_dir: str, *, make: bool) -> issuing.Key:
     """Load the machine's key. If `make` is true, first create a missing one durably. Raises ConfigError."""
     path = f"{data_dir}/{KEY_FILE}"
     try:

@@ -21,7 +21,7 @@ from pyconsul_agent.wire.join_token import ID_CHARACTERS, SECRET_BYTES, JoinToke
 FILE_BYTES_MAX = 16 * 1024
 
 
-class Prepared(GoStruct):
+class InitSecret(GoStruct):
     """The contents of `init.secret`. It can be used to create a cluster until `ends`, when its tokens expire."""
 
     datacenter: str = wire("Datacenter", default="")
@@ -33,18 +33,18 @@ class Prepared(GoStruct):
 
 def generate_init_secret(
     datacenter: str, domain: str, now: int, ttl_s: int, token_bytes: Callable[[int], bytes]
-) -> Prepared:
+) -> InitSecret:
     """Generate the contents of a new `init.secret`."""
     authority = certificates.make_authority(now, now)
     pinned = certificates.ca_fingerprint(authority)
     tokens = tuple(JoinToken(role, pinned, token_bytes(SECRET_BYTES)).text() for role in (SERVER, CLIENT))
-    return Prepared(datacenter=datacenter, domain=domain, ends=now + ttl_s, authority=authority, tokens=tokens)
+    return InitSecret(datacenter=datacenter, domain=domain, ends=now + ttl_s, authority=authority, tokens=tokens)
 
 
-def read_prepared(data: bytes) -> Prepared:
+def parse_init_secret(data: bytes) -> InitSecret:
     """Parse and verify an `init.secret`. Raises DecodeError, which never quotes the data."""
     try:
-        found = decode(Prepared, parse(normalize_text(data).encode()))
+        found = decode(InitSecret, parse(normalize_text(data).encode()))
         pinned = certificates.fingerprint(issuing.load_key(found.authority.key).public_key())
         tokens = [(token.role, token.authority) for token in map(parse_join_token, found.tokens)]
         if tokens == [(SERVER, pinned), (CLIENT, pinned)] and certificates.ca_fingerprint(found.authority) == pinned:
@@ -54,7 +54,7 @@ def read_prepared(data: bytes) -> Prepared:
     raise DecodeError("is damaged, or is not an init.secret from `cluster prepare`")
 
 
-def with_prepared_ca(trust: Trust, prepared: Prepared) -> Trust:
+def with_prepared_ca(trust: Trust, prepared: InitSecret) -> Trust:
     """Return the initial trust record with its CA cross-signed by the CA that the prepared join tokens pin."""
     voucher = prepared.authority
     return replace(
@@ -62,7 +62,7 @@ def with_prepared_ca(trust: Trust, prepared: Prepared) -> Trust:
     )
 
 
-def token_rows(prepared: Prepared) -> tuple[StoredJoinToken, ...]:
+def token_rows(prepared: InitSecret) -> tuple[StoredJoinToken, ...]:
     """Return the rows that servers store for the prepared tokens."""
     digests = {token.role: secret_digest(token.secret) for token in map(parse_join_token, prepared.tokens)}
     return tuple(

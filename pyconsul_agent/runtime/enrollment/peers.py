@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable
 from functools import partial
 
-from pyconsul_agent.runtime.enrollment.certificates import read_peer
+from pyconsul_agent.runtime.enrollment.certificates import read_peer_identity
 from pyconsul_agent.structs.enrollment import EPHEMERAL, HTTPS, SERVER, Trust
 
 TRACKED_MIN = 64
@@ -54,7 +54,7 @@ class PeerAuthorizer:
         if connection is None or not (der := connection.getpeercert(binary_form=True)):
             return True
         try:
-            is_accepted = partial(accepts, *read_peer(der))
+            is_accepted = partial(accepts, *read_peer_identity(der))
         except ValueError:
             return False
         if not is_accepted():

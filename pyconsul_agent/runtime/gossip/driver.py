@@ -54,9 +54,9 @@ from pyconsul_agent.wire.gossip_stream import encode_stream
 
 PACKETS_MAX = 4096
 """The maximum number of datagrams waiting to be handled. Further ones are dropped, as a socket buffer would."""
-ROUNDS_MAX = 10_000
+EFFECT_ROUNDS_MAX = 10_000
 """The maximum number of rounds of cascading effects after one input. Reaching it indicates a bug."""
-ANSWER_S = 2.0
+RESPONSE_TIMEOUT_S = 2.0
 """How long another agent has to respond to a direct ping or a request for its member list."""
 AFTER_ERROR_S = 1.0
 """The delay before the timer fires again after an internal error."""
@@ -197,7 +197,7 @@ class GossipDriver:
         """Return whether another agent with that name responds at that address."""
         if to == self.swim.endpoint:
             return False
-        deadline = self._env.clock.monotonic() + ANSWER_S
+        deadline = self._env.clock.monotonic() + RESPONSE_TIMEOUT_S
         order = OpenStream(0, StreamPurpose.PING, to, name, self.swim.ping_request(name), deadline)
         try:
             return isinstance(await self.streams.exchange(order), Ack)
@@ -211,7 +211,9 @@ class GossipDriver:
         Return an empty list if it does not respond.
         """
         request = encode_stream(PushPull(False, (), b""))
-        order = OpenStream(0, StreamPurpose.PUSH_PULL, to, "", request, self._env.clock.monotonic() + ANSWER_S)
+        order = OpenStream(
+            0, StreamPurpose.PUSH_PULL, to, "", request, self._env.clock.monotonic() + RESPONSE_TIMEOUT_S
+        )
         try:
             answer = await self.streams.exchange(order)
         except (NetError, DecodeError) as error:
@@ -250,7 +252,7 @@ class GossipDriver:
             return
         self._is_performing_effects = True
         try:
-            for _ in range(ROUNDS_MAX):
+            for _ in range(EFFECT_ROUNDS_MAX):
                 effects = self.swim.take()
                 told = self.serf.take()
                 if not effects and not told:

@@ -7,7 +7,7 @@ from typing import Any
 
 from pyconsul_agent.errors import NetError
 
-STOPPED = "gossip pool is stopped"
+POOL_STOPPED_ERROR = "gossip pool is stopped"
 
 ResponseQueue = asyncio.Queue[tuple[str, bytes] | None]
 """A queue with (node, payload) for each response to a query. None marks the end."""
@@ -44,12 +44,12 @@ class PoolFutures:
     def stop(self) -> None:
         """Release all waiters, because the pool has stopped."""
         for join in self.joins.values():
-            _settle(join, STOPPED)
+            _settle(join, POOL_STOPPED_ERROR)
         for answers in self.answers.values():
             answers.put_nowait(None)
         for future in (*self.broadcasts.values(), *self.intents.values()):
             if not future.done():
-                future.set_exception(NetError(STOPPED))
+                future.set_exception(NetError(POOL_STOPPED_ERROR))
 
 
 def _settle(future: asyncio.Future[Any] | None, result: object) -> None:

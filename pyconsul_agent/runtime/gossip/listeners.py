@@ -7,7 +7,7 @@ from collections.abc import Callable
 from pyconsul_agent.record import Record
 from pyconsul_agent.structs.member import UserEvent
 
-NEW_LEADER = "consul:new-leader"
+NEW_LEADER_EVENT = "consul:new-leader"
 """The name of the event that each new leader fires. Its payload is the leader's node name."""
 USER_EVENT_PREFIX = "consul:event:"
 """The prefix that the names of user-fired events have on the wire."""

@@ -27,11 +27,11 @@ from pyconsul_agent.wire.gossip import Address
 REPORT_TYPE = b"\xf0"
 """The type byte of a report. It takes the place of serf's message type, far from the values that serf uses."""
 REPORT_BYTES_MAX = 1200
-ANSWER_S = 1.0
+RESPONSE_TIMEOUT_S = 1.0
 """How long to wait for responses."""
 ROUND_TRIP_S_MAX = 4.0
 """The longest accepted round trip. A slower response says too little about the sender's clock."""
-QUESTIONS_KEPT = 24
+REQUEST_OUTCOMES_KEPT = 24
 """The number of recent requests per member for which the outcome is remembered."""
 
 
@@ -110,10 +110,11 @@ class Reports:
         self._own_report = own
 
     async def ask(self, members: Sequence[Member]) -> None:
-        """Request a report from each member, and wait until all have responded or `ANSWER_S` has passed."""
+        """Request a report from each member, and wait until all have responded or `RESPONSE_TIMEOUT_S` has passed."""
         stamp = self._clock.monotonic()
         self._request_outcomes = {
-            member.name: self._request_outcomes.get(member.name) or BoundedCache(QUESTIONS_KEPT) for member in members
+            member.name: self._request_outcomes.get(member.name) or BoundedCache(REQUEST_OUTCOMES_KEPT)
+            for member in members
         }
         for answered in self._request_outcomes.values():
             answered.put(stamp, False)
@@ -126,18 +127,18 @@ class Reports:
         for member in members:
             self._send((member.address, member.port), question)
         with suppress(TimeoutError):  # unresponsive members have a missing or outdated entry in `heard`
-            async with timeout(ANSWER_S):
+            async with timeout(RESPONSE_TIMEOUT_S):
                 await self._all_reported.wait()
 
     async def responds(self, member: Member) -> bool:
-        """Return whether one member responds within `ANSWER_S`. It may run at the same time as `ask`."""
+        """Return whether one member responds within `RESPONSE_TIMEOUT_S`. It may run at the same time as `ask`."""
         stamp, responded = self._clock.monotonic(), asyncio.Event()
         self._probes[responded] = member.name, stamp
         try:
             question = REPORT_TYPE + msgpack.encode(Report(sender=self._name, stamp=stamp))
             self._send((member.address, member.port), question)
             with suppress(TimeoutError):
-                async with timeout(ANSWER_S):
+                async with timeout(RESPONSE_TIMEOUT_S):
                     await responded.wait()
         finally:
             del self._probes[responded]

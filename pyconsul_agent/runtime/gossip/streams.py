@@ -30,7 +30,7 @@ WRONG_KEYS_MAX = 8
 WRONG_KEY_KEPT_S = 70.0
 """How long a wrong key is remembered: long enough for two attempts by an agent that is trying to join."""
 READ_BYTES = 64 * 1024
-OPENED_MAX = 128
+OUTGOING_STREAMS_MAX = 128
 """The maximum number of concurrent outgoing streams. Further ones fail immediately."""
 
 Spawn = Callable[[Coroutine[Any, Any, None]], None]
@@ -148,7 +148,7 @@ class GossipStreams:
     async def exchange(self, order: OpenStream) -> StreamMessage:
         """Connect, send the request and read the response. Raises NetError (with Go's texts) or DecodeError."""
         where = endpoint(*order.to)
-        if self._outgoing_count >= OPENED_MAX:
+        if self._outgoing_count >= OUTGOING_STREAMS_MAX:
             raise NetError("too many streams are open")
         self._outgoing_count += 1
         try:

@@ -22,8 +22,8 @@ SLICE_S = 0.005
 SLICE_ENTRIES = 64
 BACKLOG_MAX = 4096
 """The number of unapplied entries above which no more are fetched from the Raft core."""
-MARK_BYTES = 1024 * 1024
-MARKS_MAX = 4096
+SIZE_CHECKPOINT_BYTES = 1024 * 1024
+SIZE_CHECKPOINTS_MAX = 4096
 
 
 class StateMachine(Protocol):
@@ -72,15 +72,15 @@ class AppliedBytes:
 
     def __init__(self) -> None:
         self.total = 0
-        self.next_mark = MARK_BYTES
+        self.next_mark = SIZE_CHECKPOINT_BYTES
         self.grown = asyncio.Event()
         """Set at each mark."""
-        self._size_checkpoints: deque[tuple[int, int]] = deque(maxlen=MARKS_MAX)
+        self._size_checkpoints: deque[tuple[int, int]] = deque(maxlen=SIZE_CHECKPOINTS_MAX)
 
     def mark(self, index: int) -> None:
         """Record the total at `index`, which has reached `next_mark`."""
         self._size_checkpoints.append((index, self.total))
-        self.next_mark = self.total + MARK_BYTES
+        self.next_mark = self.total + SIZE_CHECKPOINT_BYTES
         self.grown.set()
 
     def forget_marks(self) -> None:

@@ -52,7 +52,7 @@ from pyconsul_agent.structs.raft import (
 from pyconsul_agent.telemetry.instruments import Instruments
 from pyconsul_agent.telemetry.server_meters import RaftMeter
 
-SHUT_DOWN = "raft is already shutdown"
+SHUTDOWN_ERROR = "raft is already shutdown"
 RESTART_AFTER_S = 10.0
 """The minimum uptime before storage corruption triggers a restart.
 
@@ -172,7 +172,7 @@ class RaftNode(RaftStatus):
         if self.running:
             self.running = False
             self._raft.stop(self._clock.boottime())
-            self._applier.fail(RaftError(SHUT_DOWN))
+            self._applier.fail(RaftError(SHUTDOWN_ERROR))
             self._leadership_watch.end()
         self._alarm.cancel()
         await self._tasks.close()
@@ -231,7 +231,7 @@ class RaftNode(RaftStatus):
         """Stop Raft because of a fatal error, so that nothing more is acknowledged."""
         if self.running:
             self.running = False
-            self._applier.fail(RaftError(SHUT_DOWN))
+            self._applier.fail(RaftError(SHUTDOWN_ERROR))
             self._leadership_watch.end()
             self._log.error("raft stopped", error=f"{type(error).__name__}: {error}")
             self._fatal(StartAgain(str(error)) if self._restart_helps(error) else error)
@@ -343,7 +343,7 @@ class RaftNode(RaftStatus):
             self._applier.on_end(self._raft.verify(self._clock.boottime()), ended, proposal=False)
             self.kick()
         else:
-            ended(TicketResult(0, error=RaftError(SHUT_DOWN)), None)
+            ended(TicketResult(0, error=RaftError(SHUTDOWN_ERROR)), None)
 
     async def bootstrap(self, configuration: Configuration) -> None:
         """Store a new server's first configuration. Raises ValueError if it has any state."""
@@ -401,7 +401,7 @@ class RaftNode(RaftStatus):
     def check_running(self) -> None:
         """Raise RaftError if Raft has stopped or failed."""
         if not self.running:
-            raise RaftError(SHUT_DOWN)
+            raise RaftError(SHUTDOWN_ERROR)
 
     # -- snapshots ------------------------------------------------------------------------------------------------
 

@@ -16,7 +16,14 @@ from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import ConnectionLost, DecodeError, StorageError
 from pyconsul_agent.raft.types import Reply
 from pyconsul_agent.record import MutableRecord
-from pyconsul_agent.runtime.raft.peers import CONNECTION_ERRORS, READ_BYTES, Peers, close_writer, describe, read_some
+from pyconsul_agent.runtime.raft.peers import (
+    CONNECTION_ERRORS,
+    READ_BYTES,
+    Peers,
+    close_writer,
+    describe_error,
+    read_some,
+)
 from pyconsul_agent.runtime.raft.snapshot_files import SnapshotSink
 from pyconsul_agent.structs.raft import (
     AppendEntriesRequest,
@@ -103,7 +110,7 @@ class IncomingConnections:
             await run_until_first_done(self._read(reader, peer, replies), _write(writer, replies))
         except CONNECTION_ERRORS as error:
             level = self._log.debug if isinstance(error, ConnectionLost | OSError) else self._log.warn
-            level("incoming raft connection ended", peer=peer.text, error=describe(error))
+            level("incoming raft connection ended", peer=peer.text, error=describe_error(error))
         finally:
             await close_writer(writer)
             if peer.server is not None:

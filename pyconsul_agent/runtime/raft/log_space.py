@@ -9,27 +9,29 @@ import sqlite3
 MIB = 1024 * 1024
 KEPT_FREE_BYTES = 4 * MIB
 """Free pages up to this size stay in the file for the next entries."""
-STEP_BYTES = MIB
+VACUUM_STEP_BYTES = MIB
 """How much one transaction returns. It rewrites at most that much, so commits never wait long behind it."""
 REBUILT_FREE_BYTES_MIN = 64 * MIB
 REBUILT_USED_BYTES_MAX = 64 * MIB
 """A rebuild copies the entries through memory and the write-ahead log, so it waits until few are left."""
-INCREMENTAL = 2
+AUTO_VACUUM_INCREMENTAL = 2
 
 
 def _pragma(connection: sqlite3.Connection, name: str) -> int:
     return int(connection.execute(f"PRAGMA {name}").fetchone()[0])
 
 
-def release_step(connection: sqlite3.Connection) -> bool:
+def release_free_pages(connection: sqlite3.Connection) -> bool:
     """Return some free pages to the file system, and return whether there may be more. Raises sqlite3.Error."""
     page_bytes = _pragma(connection, "page_size")
-    if _pragma(connection, "auto_vacuum") != INCREMENTAL:
+    if _pragma(connection, "auto_vacuum") != AUTO_VACUUM_INCREMENTAL:
         return False
     if _pragma(connection, "freelist_count") * page_bytes <= KEPT_FREE_BYTES:
         return False
     # `executescript` runs the pragma to its end, whereas `execute` would stop after the first page.
-    connection.executescript(f"PRAGMA incremental_vacuum({STEP_BYTES // page_bytes}); PRAGMA wal_checkpoint(PASSIVE)")
+    connection.executescript(
+        f"PRAGMA incremental_vacuum({VACUUM_STEP_BYTES // page_bytes}); PRAGMA wal_checkpoint(PASSIVE)"
+    )
     return True
 
 
@@ -38,7 +40,7 @@ def rebuild_if_mostly_free(connection: sqlite3.Connection, path: str) -> bool:
 
     Call this only while no other connection is open. The rebuild is one transaction, so a crash leaves the old file.
     """
-    if _pragma(connection, "auto_vacuum") == INCREMENTAL:
+    if _pragma(connection, "auto_vacuum") == AUTO_VACUUM_INCREMENTAL:
         return False
     page_bytes = _pragma(connection, "page_size")
     free_bytes = _pragma(connection, "freelist_count") * page_bytes

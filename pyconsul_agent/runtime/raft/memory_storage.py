@@ -18,7 +18,7 @@ from pyconsul_agent.structs.raft import DAMAGED_PREFIX, Configuration, EntryType
 from pyconsul_agent.wire.raft import decode_configuration, decode_peers
 
 CHUNK_BYTES = 64 * 1024
-RETAIN = 2
+SNAPSHOTS_RETAINED = 2
 
 
 class RaftDisk(MutableRecord):
@@ -327,7 +327,9 @@ class SimSink:
         self._disk.touch()
         self._meta = replace(self._meta, size=len(self.data))
         snapshots = {**self._disk.snapshots, self._meta.id: (self._meta, bytes(self.data))}
-        kept = sorted(snapshots, key=lambda name: (snapshots[name][0].term, snapshots[name][0].index, name))[-RETAIN:]
+        kept = sorted(snapshots, key=lambda name: (snapshots[name][0].term, snapshots[name][0].index, name))[
+            -SNAPSHOTS_RETAINED:
+        ]
         self._disk.snapshots = {name: snapshots[name] for name in kept}
         return self._meta
 

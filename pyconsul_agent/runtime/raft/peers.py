@@ -253,7 +253,7 @@ class Peers:
             self._dialed_addresses[server.id] = host, port
             dialed = await self._dialer.open(FirstByte.RAFT, host, port, timeout_s=timeout_s)
         except CONNECTION_ERRORS as error:
-            self.dial_errors[server.id] = describe(error)
+            self.dial_errors[server.id] = describe_error(error)
             if isinstance(error, DialRefused) and not self._open.get(server.id):
                 self.events.refused(server.id)
             raise
@@ -303,7 +303,7 @@ class Peers:
             finally:
                 await source.close()
         except (*CONNECTION_ERRORS, StorageError) as error:
-            self.log.warn("failed to send a snapshot", peer=request.to.id, error=describe(error))
+            self.log.warn("failed to send a snapshot", peer=request.to.id, error=describe_error(error))
         self.events.replied(request.sequence, reply)
 
     async def _stream_snapshot(
@@ -379,7 +379,7 @@ class Lane(MutableRecord, eq=False):
                 async with timeout(None) as self._dial:
                     reader, writer = await self.peers.connect(server)
             except CONNECTION_ERRORS as error:
-                self.peers.log.debug("raft dial failed", peer=self.server_id, error=describe(error))
+                self.peers.log.debug("raft dial failed", peer=self.server_id, error=describe_error(error))
                 self._failures += 1
                 self._fail_requests(self._queue)
                 continue
@@ -401,7 +401,7 @@ class Lane(MutableRecord, eq=False):
             async with timeout(None) as self._deadline:
                 await run_until_first_done(self._write(writer), self._read(reader, server))
         except CONNECTION_ERRORS as error:
-            self.peers.log.debug("raft connection ended", peer=server.id, error=describe(error))
+            self.peers.log.debug("raft connection ended", peer=server.id, error=describe_error(error))
             if isinstance(error, ConnectionLost | ConnectionError) and not isinstance(error, AnotherServer):
                 self._closed_by_peer()
         finally:
@@ -526,7 +526,7 @@ async def close_writer(writer: asyncio.StreamWriter) -> None:
         await writer.wait_closed()
 
 
-def describe(error: BaseException) -> str:
+def describe_error(error: BaseException) -> str:
     """Format an error for the log."""
     if isinstance(error, TimeoutError) and not str(error):
         error = NetTimeout("timed out waiting for a response")

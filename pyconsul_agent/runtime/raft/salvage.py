@@ -21,7 +21,7 @@ from pyconsul_agent.runtime.raft.snapshot_files import CHUNK_BYTES, SnapshotFile
 from pyconsul_agent.structs.raft import LogEntry, SnapshotMeta
 
 
-def good_prefix(directory: str, log_path: str, mark_path: str, snapshots: SnapshotFiles) -> LogCopy:
+def intact_log_prefix(directory: str, log_path: str, mark_path: str, snapshots: SnapshotFiles) -> LogCopy:
     """Return the newest intact snapshot and the intact entries after it.
 
     Raises StorageError if a file cannot be read for another reason than damage, such as its permissions. Treating that

@@ -24,7 +24,7 @@ from pyconsul_agent.structs.raft import SnapshotMeta
 from pyconsul_agent.telemetry.server_meters import RaftMeter
 
 MIB = 1024 * 1024
-LOG_BYTES = 32 * MIB
+LOG_BYTES_THRESHOLD = 32 * MIB
 """The size of the new entries that cause a snapshot, and of the entries that are kept after it.
 
 Both are at least as large as the last snapshot. Otherwise snapshots of a large state would take most of the disk's
@@ -109,7 +109,7 @@ class Snapshotter:
 
     def _log_bytes_max(self) -> int:
         newest = self._raft.snapshot
-        wanted = max(LOG_BYTES, newest.size if newest else 0)
+        wanted = max(LOG_BYTES_THRESHOLD, newest.size if newest else 0)
         if self.disk_free_bytes is None:
             return wanted
         return min(wanted, max(self.disk_free_bytes // FREE_SPACE_PARTS, MIB))
@@ -126,7 +126,7 @@ class Snapshotter:
             newest = self._raft.snapshot
             if self._raft.last_index - (newest.index if newest else 0) >= self._policy.threshold:
                 await self._try_to_take()
-            if self._applier.bytes.total - total < LOG_BYTES:  # a busier log is about to reuse its free pages
+            if self._applier.bytes.total - total < LOG_BYTES_THRESHOLD:  # a busier log is about to reuse its free pages
                 await self._disk.storage.release_space()
 
     async def run_by_size(self) -> None:

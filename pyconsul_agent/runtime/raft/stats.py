@@ -20,7 +20,7 @@ def raft_stats(raft: Raft, me: Server, applier: Applier, config: RaftConfig, now
         "applied_index": str(applier.index),
         "commit_index": str(raft.commit_index),
         "fsm_pending": str(applier.backlog),
-        "last_contact": contact_text(raft.last_contact(now), raft.role is Role.LEADER),
+        "last_contact": format_last_contact(raft.last_contact(now), raft.role is Role.LEADER),
         "last_log_index": str(raft.last_index),
         "last_log_term": str(raft.last_term),
         "last_snapshot_index": str(snapshot.index if snapshot else 0),
@@ -39,7 +39,7 @@ def raft_stats(raft: Raft, me: Server, applier: Applier, config: RaftConfig, now
     }
 
 
-def contact_text(contact_s: float | None, is_leader: bool) -> str:
+def format_last_contact(contact_s: float | None, is_leader: bool) -> str:
     """Format the time since the last leader contact: `0` on the leader, `never` before any contact."""
     if is_leader:
         return "0"

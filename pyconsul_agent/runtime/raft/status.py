@@ -12,7 +12,7 @@ from pyconsul_agent.runtime.raft.apply import Applier
 from pyconsul_agent.runtime.raft.disk import Persister
 from pyconsul_agent.runtime.raft.leader_watch import LeadershipWatch
 from pyconsul_agent.runtime.raft.peers import Peers
-from pyconsul_agent.runtime.raft.stats import contact_text, raft_stats
+from pyconsul_agent.runtime.raft.stats import format_last_contact, raft_stats
 from pyconsul_agent.runtime.raft.storage import RaftStorage
 from pyconsul_agent.structs.operator import RaftStats
 from pyconsul_agent.structs.raft import (
@@ -194,7 +194,7 @@ class RaftStatus:
         index.
         """
         index = max(self.durable_index, self.commit_index) if self.is_leader else self.durable_index
-        contact = contact_text(self._raft.last_contact(self._clock.boottime()), self.is_leader)
+        contact = format_last_contact(self._raft.last_contact(self._clock.boottime()), self.is_leader)
         return RaftStats(last_contact=contact, last_term=self.last_term, last_index=index)
 
     def stats(self) -> dict[str, str]:

@@ -46,8 +46,8 @@ T = TypeVar("T")
 
 SCHEMA_VERSION = 1
 LOG_FILE = "log.sqlite"
-MARK_FILE = "reached"
-RAFT_FILES = (f"{LOG_FILE}-wal", f"{LOG_FILE}-shm", LOG_FILE, MARK_FILE, "snapshots")
+HIGH_WATER_FILE = "reached"
+RAFT_FILES = (f"{LOG_FILE}-wal", f"{LOG_FILE}-shm", LOG_FILE, HIGH_WATER_FILE, "snapshots")
 LOGS_OF_CONSUL = ("raft.db", "wal")
 
 
@@ -215,11 +215,13 @@ class SqliteRaftStorage:
         return await self._blocking(work)
 
     def _intact_log_prefix(self, directory: str) -> LogCopy:
-        from pyconsul_agent.runtime.raft.salvage import good_prefix  # a healthy server never needs this module
+        from pyconsul_agent.runtime.raft.salvage import intact_log_prefix  # a healthy server never needs this module
 
-        log_path, mark_path, snapshots = (os.path.join(directory, name) for name in (LOG_FILE, MARK_FILE, "snapshots"))
+        log_path, mark_path, snapshots = (
+            os.path.join(directory, name) for name in (LOG_FILE, HIGH_WATER_FILE, "snapshots")
+        )
         files = SnapshotFiles(snapshots, blocking=self._blocking, wall_ns=self._wall_ns, log=self._log)
-        return good_prefix(directory, log_path, mark_path, files)
+        return intact_log_prefix(directory, log_path, mark_path, files)
 
     def note_committed(self, index: int) -> None:
         """Remember with the next commit that `index` is committed."""
@@ -315,14 +317,14 @@ class SqliteRaftStorage:
 
     async def release_space(self) -> None:
         """Return the space of deleted entries to the file system, in steps between commits."""
-        from pyconsul_agent.runtime.raft.log_space import release_step
+        from pyconsul_agent.runtime.raft.log_space import release_free_pages
 
         writer = self._connection()
 
         def step() -> bool:
             with storage_errors("release free space"):
                 try:
-                    return release_step(writer)
+                    return release_free_pages(writer)
                 except sqlite3.OperationalError as error:
                     if error.sqlite_errorcode != sqlite3.SQLITE_FULL:  # only that is certain to have been rolled back
                         raise
@@ -390,7 +392,7 @@ class SqliteRaftStorage:
             if fresh:
                 self._refuse_log_of_consul()
                 os.close(os.open(self._path, os.O_CREAT | os.O_EXCL | os.O_RDWR, 0o600))
-            mark = self._high_water_file = HighWaterFile(os.path.join(self._directory, MARK_FILE))
+            mark = self._high_water_file = HighWaterFile(os.path.join(self._directory, HIGH_WATER_FILE))
             try:
                 writer = connect(self._path)
             except BaseException:
@@ -544,12 +546,15 @@ class SqliteRaftStorage:
         compat: Consul 1.10 keeps no such mark, and starts with whatever BoltDB still contains.
         """
         if mark.damaged:
-            self._log.warn("cannot read the raft mark file, so lost log entries cannot be detected", file=MARK_FILE)
+            self._log.warn(
+                "cannot read the raft mark file, so lost log entries cannot be detected", file=HIGH_WATER_FILE
+            )
         here = _high_water_of(max(last, snapshot.index if snapshot else 0), hard_state)
         if not here.covers(mark.reached):
             raise StorageDamaged(
                 f"raft storage: {self._path} is at {here}, but had already reached {mark.reached}: this server has "
-                f"lost what it had acknowledged. If it is the only server, restore a backup, or remove {MARK_FILE} "
+                "lost what it had acknowledged. If it is the only server, restore a backup, or remove "
+                f"{HIGH_WATER_FILE} "
                 f"from {self._directory} to continue with what is left"
             )
 

@@ -20,7 +20,7 @@ ReplyT = TypeVar("ReplyT")
 RUNS_BYTES_MAX = 96 * MIB
 REPLY_BYTES_MAX = 15 * MIB
 """How much of one large reply is kept as runs of decoded rows."""
-DECODED_FACTOR = 3
+DECODED_SIZE_FACTOR = 3
 """The approximate ratio of the memory of those runs to their encoded size."""
 EQUAL_BYTES_MIN = 4096
 EQUAL_BYTES_MAX = 4 * 1024 * 1024
@@ -58,7 +58,7 @@ class ReplyDecoder:
             runs = DecodedRuns(REPLY_BYTES_MAX)
         reply = await run_paced(decode_in_steps(method.reply, data, runs))
         if runs is not None:
-            self._decoded_runs.put(key, runs, DECODED_FACTOR * min(len(data), REPLY_BYTES_MAX))
+            self._decoded_runs.put(key, runs, DECODED_SIZE_FACTOR * min(len(data), REPLY_BYTES_MAX))
         return reply
 
     def _may_be_shared(self, method: Method[Any, Any], request: object, data: bytes) -> bool:

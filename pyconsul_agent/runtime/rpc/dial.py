@@ -17,7 +17,7 @@ from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.wire.netrpc import FirstByte
 
 DIAL_TIMEOUT_S = 10.0
-REFUSAL_S = 0.5
+REFUSAL_WAIT_S = 0.5
 
 
 class ServerDialer:
@@ -85,7 +85,7 @@ class ServerDialer:
             return None
         reader, writer = await self.open(FirstByte.CONSUL, host, port, datacenter=datacenter)
         try:
-            async with timeout(REFUSAL_S):
+            async with timeout(REFUSAL_WAIT_S):
                 await reader.read(1)
         except OSError as error:
             return reason if (reason := tls_reason(error)).startswith("remote error") else None

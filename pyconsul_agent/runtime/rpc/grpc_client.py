@@ -36,7 +36,7 @@ from pyconsul_agent.wire.netrpc import FirstByte
 GREETING_TIMEOUT_S = 10.0
 WAITING_MESSAGES_MAX = 64
 """The limit on unread replies. Beyond it, the server receives no more flow-control credit."""
-CLOSING_S = 1.0
+CLOSE_TIMEOUT_S = 1.0
 
 Headers = Sequence[tuple[str, str]]
 
@@ -176,7 +176,7 @@ async def duplex_call(
         yield DuplexCall(connection, call)
         # An orderly end shows the server that all its replies were read. It is not needed for anything else.
         with suppress(GRPCError, ProtocolError, TimeoutError):
-            async with timeout(CLOSING_S):
+            async with timeout(CLOSE_TIMEOUT_S):
                 connection.http.h2.end_stream(call.number)
                 await connection.flush()
                 while await connection.next(call) is not None:

@@ -24,11 +24,11 @@ CONNECTIONS_MAX = 1024
 CONNECTIONS_PER_ADDRESS_MAX = 512
 """The connection limit per client address. It is high because all sidecars on a host share one address."""
 HANDSHAKE_TIMEOUT_S = 10.0
-UNIX = "unix://"
+UNIX_SCHEME = "unix://"
 TLS_HANDSHAKE, RECORD_HEADER_BYTES = 0x16, 5
 
 TLSContextGetter = Callable[[], ssl.SSLContext | None]
-Claim = Callable[[bytes], "tuple[ssl.SSLContext, GRPCServer] | None"]
+ClientHelloRouter = Callable[[bytes], "tuple[ssl.SSLContext, GRPCServer] | None"]
 """Inspects the first TLS record, and returns another context and server if the connection is meant for them."""
 
 
@@ -36,7 +36,7 @@ class GRPCPort:
     """A gRPC port. `make_server` is called once, for the first connection."""
 
     def __init__(self, net: Net, clock: Clock, log: Log, make_server: Callable[[], GRPCServer]) -> None:
-        self.claim: Claim | None = None
+        self.claim: ClientHelloRouter | None = None
         self._net = net
         self._log = log
         self._throttled_log = ThrottledLog(clock.monotonic)
@@ -69,8 +69,8 @@ class GRPCPort:
         def protocol() -> asyncio.BaseProtocol:
             return stream_protocol(connected, asyncio.StreamReader(limit=STREAM_BUFFER_BYTES))
 
-        if host.startswith(UNIX):
-            path = host.removeprefix(UNIX)
+        if host.startswith(UNIX_SCHEME):
+            path = host.removeprefix(UNIX_SCHEME)
             self._listeners.append(await self._net.listen_unix(protocol, path, mode=mode, owner=owner))
             return port
         self._listeners.append(await self._net.listen(protocol, host, port))

@@ -46,7 +46,7 @@ CONNECTION_WINDOW_BYTES = 1024 * 1024
 """The connection-level flow control window that a client grants to a server, in bytes."""
 SEND_TIMEOUT_S = 60.0
 """How long to wait for the peer's flow control window to allow one message."""
-SILENCE_S = 60.0
+PING_AFTER_IDLE_S = 60.0
 PING_TIMEOUT_S = 20.0
 PING_DATA = b"consulpy"
 
@@ -106,7 +106,7 @@ class HTTP2Connection:
 
     async def _read(self, busy: Callable[[], bool]) -> bytes:
         try:
-            async with timeout(SILENCE_S):
+            async with timeout(PING_AFTER_IDLE_S):
                 return await self._reader.read(READ_BYTES)
         except TimeoutError:
             if self.h2.config.client_side and not busy():

@@ -15,7 +15,7 @@ from pyconsul_agent.wire import netrpc
 from pyconsul_agent.wire.read_shortcuts import ReplyCallback
 from pyconsul_agent.wire.sliced import LARGE_BYTES
 
-ServePlain = Callable[[str, bytes, ReplyCallback], None]
+FastPathHandler = Callable[[str, bytes, ReplyCallback], None]
 """The fast-path hook: serve(method name, body, answered). The body may be truncated or have extra bytes."""
 
 
@@ -26,7 +26,7 @@ class ServedSession:
         self,
         requests: RequestProcessor,
         service: RequestDispatcher,
-        shortcut: ServePlain | None,
+        shortcut: FastPathHandler | None,
         reader: asyncio.StreamReader,
         writer: asyncio.StreamWriter,
         peer: Address,

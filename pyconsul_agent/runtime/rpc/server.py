@@ -21,7 +21,7 @@ from pyconsul_agent.errors import ConnectionLost, DecodeError
 from pyconsul_agent.runtime.rpc.accept import AcceptedConnection, Acceptor, PortProtocol
 from pyconsul_agent.runtime.rpc.mux import DirectReader, close_writer
 from pyconsul_agent.runtime.rpc.requests import RequestDispatcher, RequestProcessor, RPCLimits
-from pyconsul_agent.runtime.rpc.served_streams import ServedSession, ServePlain
+from pyconsul_agent.runtime.rpc.served_streams import FastPathHandler, ServedSession
 from pyconsul_agent.telemetry.log_limits import LimitLog
 from pyconsul_agent.wire.netrpc import FirstByte
 
@@ -50,7 +50,7 @@ class RPCServer:
         grpc: ConnectionHandler | None = None,
         limits: RPCLimits | None = None,
         accepted: Callable[[], None] = lambda: None,
-        plain: ServePlain | None = None,
+        plain: FastPathHandler | None = None,
         tls: AgentTLS | None = None,
         datacenter: str = "",
         anonymous: RequestDispatcher | None = None,

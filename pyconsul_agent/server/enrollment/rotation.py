@@ -166,7 +166,7 @@ class Rotation(RPCService):
         trust, now = self._rows.trust(), self._env.clock.monotonic()
         if self._seen[:2] != (self._raft.term, trust.generation):
             self._seen = self._raft.term, trust.generation, now, stages.rotation_due(trust)
-            self._ca_valid_from = certificates.start_of(trust.authorities[0].certificate)
+            self._ca_valid_from = certificates.valid_from(trust.authorities[0].certificate)
         since, due = self._seen[2:]
         if self._identity_store.now < self._ca_valid_from:
             await self._backdate_authorities()

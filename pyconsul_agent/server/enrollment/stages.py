@@ -97,10 +97,10 @@ def begin_rotation(trust: Trust, now: int, token_bytes: TokenBytes, *, gossip: b
     if gossip or len(trust.gossip_keys) > 1:
         trust = replace(trust, gossip_keys=(*trust.gossip_keys, token_bytes(SECRET_BYTES).hex()))
     if ca or len(trust.authorities) > 1:
-        authority = certificates.make_authority(certificates.start_of(trust.authorities[0].certificate), now)
+        authority = certificates.make_authority(certificates.valid_from(trust.authorities[0].certificate), now)
         succession = (*trust.succession, certificates.cross_sign_successor(authority, trust.authorities[0]))
         trust = replace(
-            trust, authorities=(*trust.authorities, authority), succession=succession[-certificates.SUCCESSION_MAX :]
+            trust, authorities=(*trust.authorities, authority), succession=succession[-certificates.CA_SUCCESSION_MAX :]
         )
     return replace(trust, stage=SPREAD)
 

@@ -10,7 +10,7 @@ from pyconsul_agent.capabilities import VersionGate
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import ConsulError
-from pyconsul_agent.runtime.gossip.listeners import NEW_LEADER
+from pyconsul_agent.runtime.gossip.listeners import NEW_LEADER_EVENT
 from pyconsul_agent.serf.consul import ServerInfo
 from pyconsul_agent.server.acl.parts import AccessControl
 from pyconsul_agent.server.config import ServerConfig
@@ -122,7 +122,7 @@ def make_leader_loop(
         ),
         log,
         members=core.lan.members,
-        announce=lambda: core.lan.user_event(NEW_LEADER, config.node_name.encode()),
+        announce=lambda: core.lan.user_event(NEW_LEADER_EVENT, config.node_name.encode()),
         establish=(
             features.establish,
             *access.establish,

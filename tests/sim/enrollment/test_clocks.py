@@ -80,7 +80,7 @@ def test_cluster_created_with_fast_clock_works_after_correction(ahead_s):
         await asyncio.sleep(60)
         await site.serving(earlier, await site.join(await site.token()))
         in_state = node.server._enrolling._rows.trust()
-        assert certificates.start_of(in_state.authorities[0].certificate) < site.now
+        assert certificates.valid_from(in_state.authorities[0].certificate) < site.now
         await rotate(site, "ca")
         await site.settled()
         await site.serving(earlier)

@@ -15,7 +15,7 @@ from pyconsul_agent.raft import lost_writes
 from pyconsul_agent.recovery import plan as planning
 from pyconsul_agent.recovery.operation import RecoveryFailed, RecoveryOperation
 from pyconsul_agent.recovery.states import ClusterState
-from pyconsul_agent.runtime.enrollment.identity_store import own_key
+from pyconsul_agent.runtime.enrollment.identity_store import load_machine_key
 from pyconsul_agent.runtime.raft import recovery
 from pyconsul_agent.sim.cluster import DATA_DIR
 from pyconsul_agent.sim.containers import IMAGE
@@ -318,7 +318,7 @@ def test_servers_refuse_a_recovery_with_a_leader_or_without_a_servers_key():
         assert plan.state is ClusterState.HAS_LEADER
         with pytest.raises(RecoveryFailed, match="has a leader"):
             await operation.begin(plan)
-        operation._exchange._key = own_key(site.files(client), DATA_DIR, make=False)
+        operation._exchange._key = load_machine_key(site.files(client), DATA_DIR, make=False)
         with pytest.raises(RecoveryFailed, match="only an enrolled server's key"):
             await operation.begin(plan)
 

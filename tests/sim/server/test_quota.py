@@ -218,7 +218,7 @@ def test_only_a_quorum_of_full_servers_causes_a_refusal():
 
 @pytest.mark.parametrize(("free_bytes", "log_bytes"), [(1024 * MIB, 2 * MIB), (8 * MIB, MIB)])
 def test_rewriting_one_key_keeps_the_log_small(monkeypatch, free_bytes, log_bytes):
-    monkeypatch.setattr(snapshots, "LOG_BYTES", 2 * MIB)
+    monkeypatch.setattr(snapshots, "LOG_BYTES_THRESHOLD", 2 * MIB)
 
     async def scenario(site):
         api = await site.server()

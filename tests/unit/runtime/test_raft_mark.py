@@ -11,7 +11,7 @@ from pyconsul_agent.errors import StorageError
 from pyconsul_agent.raft.types import HardState
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.raft.log_mark import SIZE, HighWater, HighWaterFile
-from pyconsul_agent.runtime.raft.storage import MARK_FILE, SqliteRaftStorage
+from pyconsul_agent.runtime.raft.storage import HIGH_WATER_FILE, SqliteRaftStorage
 from pyconsul_agent.structs.base import GoTime
 from pyconsul_agent.structs.raft import Configuration, LogEntry, Server, SnapshotMeta
 from tests.support.raft_cluster import Recorder
@@ -112,14 +112,14 @@ def test_changed_last_entry_term_is_detected(tmp_path):
 def test_remaining_log_is_accepted_without_mark(tmp_path):
     folder = killed(tmp_path, {"entries": entries(1, 5)}, {"entries": entries(6, 7)})
     truncated(folder / "log.sqlite-wal")
-    (folder / MARK_FILE).unlink()
+    (folder / HIGH_WATER_FILE).unlink()
     assert opened(folder).last_index == 5
     assert opened(folder).last_index == 5
 
 
 def test_unreadable_mark_is_logged_and_recreated(tmp_path):
     folder = killed(tmp_path, {"entries": entries(1, 5)})
-    (folder / MARK_FILE).write_bytes(b"x" * SIZE)
+    (folder / HIGH_WATER_FILE).write_bytes(b"x" * SIZE)
     log = Recorder()
     assert opened(folder, log).last_index == 5
     assert "cannot read the raft mark" in str(log.lines)
@@ -135,7 +135,7 @@ def test_conflict_truncation_is_not_data_loss(tmp_path):
 
 def test_mark_is_lowered_before_truncation(tmp_path):
     folder = killed(tmp_path, {"entries": entries(1, 9)})
-    mark = HighWaterFile(str(folder / MARK_FILE))
+    mark = HighWaterFile(str(folder / HIGH_WATER_FILE))
     mark.lower_to(3)  # and then the machine died before the transaction
     mark.close()
     assert opened(folder).last_index == 9

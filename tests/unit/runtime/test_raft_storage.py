@@ -686,7 +686,7 @@ def test_t_torn_tail_and_t_zero_tail(tmp_path, kind):
             image = crash_image(tmp_path, f"image{number}")
             rest = b"" if kind == "torn" else bytes(len(wal) - keep)
             (image / "raft" / "log.sqlite-wal").write_bytes(wal[:keep] + rest)
-            (image / "raft" / raft_storage.MARK_FILE).unlink()
+            (image / "raft" / raft_storage.HIGH_WATER_FILE).unlink()
             other = sqlite_storage(image)()
             try:
                 state = await other.load()

@@ -451,7 +451,7 @@ async def test_idle_caller_is_pinged_then_disconnected(world):
     async with world.raw() as client:
         client.subscribe()
         await client.read(0.5)
-        await asyncio.sleep(http2.SILENCE_S + http2.PING_TIMEOUT_S + 1)
+        await asyncio.sleep(http2.PING_AFTER_IDLE_S + http2.PING_TIMEOUT_S + 1)
         assert world.server.connection_count == 0
 
 
