@@ -14,7 +14,7 @@ from pyconsul_agent.record import MutableRecord, field
 from pyconsul_agent.structs.member import MemberEvent, MemberEventKind, UserEvent
 
 EffectT = TypeVar("EffectT")
-NAMES_MAX = 8192
+EVENT_NAMES_MAX = 8192
 """The maximum number of user event names held at once. Events with further names are delivered immediately."""
 
 
@@ -76,7 +76,7 @@ class Coalescer(MutableRecord):
     def user(self, event: UserEvent, now: float) -> list[UserEvent]:
         """Accept a user event, and return the events to deliver immediately."""
         waiting = self._user.get(event.name)
-        if not (self._user_window.is_on and event.coalesce) or (waiting is None and len(self._user) >= NAMES_MAX):
+        if not (self._user_window.is_on and event.coalesce) or (waiting is None and len(self._user) >= EVENT_NAMES_MAX):
             return [event]
         if waiting is None or waiting[0].lamport_time < event.lamport_time:
             self._user[event.name] = [event]

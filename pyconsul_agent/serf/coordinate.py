@@ -17,8 +17,8 @@ from pyconsul_agent.structs.coordinate import VivaldiCoordinate
 
 DIMENSIONS = 8
 ERROR_MAX = 1.5
-CE = 0.25
-CC = 0.25
+VIVALDI_CE = 0.25
+VIVALDI_CC = 0.25
 ADJUSTMENT_WINDOW = 20
 HEIGHT_MIN = 10.0e-6
 LATENCY_FILTER_SIZE = 3
@@ -26,7 +26,7 @@ GRAVITY_RHO = 150.0
 RTT_MAX_S = 10.0
 DISTANCE_NS_MAX = (1 << 63) - 1
 """The cap on distances, since a peer may claim to be so far away that squaring overflows."""
-ZERO = 1.0e-6
+ZERO_THRESHOLD = 1.0e-6
 """The threshold below which a distance, round-trip time or error is too small to divide by."""
 
 NODES_MAX = 1 << 16
@@ -143,12 +143,12 @@ class CoordinateClient:
 
     def _update_vivaldi(self, other: VivaldiCoordinate, rtt_s: float) -> None:
         distance = distance_s(self._coordinate, other)
-        rtt_s = max(rtt_s, ZERO)
+        rtt_s = max(rtt_s, ZERO_THRESHOLD)
         wrongness = abs(distance - rtt_s) / rtt_s
-        total_error = max(self._coordinate.error + other.error, ZERO)
+        total_error = max(self._coordinate.error + other.error, ZERO_THRESHOLD)
         weight = self._coordinate.error / total_error
-        error = min(CE * weight * wrongness + self._coordinate.error * (1.0 - CE * weight), ERROR_MAX)
-        force = CC * weight * (rtt_s - distance)
+        error = min(VIVALDI_CE * weight * wrongness + self._coordinate.error * (1.0 - VIVALDI_CE * weight), ERROR_MAX)
+        force = VIVALDI_CC * weight * (rtt_s - distance)
         vec, height = self._apply_force(force, other)
         self._coordinate = VivaldiCoordinate(
             vec=vec, error=error, adjustment=self._coordinate.adjustment, height=height
@@ -174,7 +174,7 @@ class CoordinateClient:
         unit, magnitude = self._unit_vector(self._coordinate.vec or (), other.vec or ())
         vec = tuple(x + u * force for x, u in zip(self._coordinate.vec or (), unit, strict=True))
         height = self._coordinate.height
-        if magnitude > ZERO:
+        if magnitude > ZERO_THRESHOLD:
             height = max((height + other.height) * force / magnitude + height, HEIGHT_MIN)
         return vec, height
 
@@ -182,12 +182,12 @@ class CoordinateClient:
         """Return the unit vector from `b` to `a` and their distance, or a random direction and 0 if they coincide."""
         difference = _difference(a, b)
         magnitude = _magnitude(difference)
-        if magnitude > ZERO:
+        if magnitude > ZERO_THRESHOLD:
             scale = 1.0 / magnitude
             return [x * scale for x in difference], magnitude
         somewhere = [self._rng.random() - 0.5 for _ in a]
         length = _magnitude(somewhere)
-        if length > ZERO:
+        if length > ZERO_THRESHOLD:
             scale = 1.0 / length
             return [x * scale for x in somewhere], 0.0
         return [1.0] + [0.0] * (len(a) - 1), 0.0

@@ -14,21 +14,21 @@ from pyconsul_agent.swim.keyring import Keyring, KeyringError
 from pyconsul_agent.wire.serf import KeyRequest, KeyResponse, decode_as, encode
 
 INSTALL, USE, REMOVE, LIST = "install-key", "use-key", "remove-key", "list-keys"
-KEY_PREFIX = "_serf_"
+KEY_QUERY_PREFIX = "_serf_"
 
 NO_KEYRING = "No keyring to modify (encryption not enabled)"
 EMPTY_KEYRING = "Keyring is empty (encryption not enabled)"
 MANAGED_KEYS_ERROR = "Enrollment manages the gossip keys: use `cluster rotate gossip`"
 
 _KEYRING_OPERATIONS: Mapping[str, Callable[[Keyring, bytes], Keyring]] = {
-    KEY_PREFIX + INSTALL: Keyring.add,
-    KEY_PREFIX + USE: Keyring.use,
-    KEY_PREFIX + REMOVE: Keyring.remove,
+    KEY_QUERY_PREFIX + INSTALL: Keyring.add,
+    KEY_QUERY_PREFIX + USE: Keyring.use,
+    KEY_QUERY_PREFIX + REMOVE: Keyring.remove,
 }
-KEY_QUERIES = frozenset({*_KEYRING_OPERATIONS, KEY_PREFIX + LIST})
+KEY_QUERIES = frozenset({*_KEYRING_OPERATIONS, KEY_QUERY_PREFIX + LIST})
 
 
-def key_text(key: bytes) -> str:
+def key_to_base64(key: bytes) -> str:
     """Encode a key in base64, as operators see it."""
     return base64.b64encode(key).decode("ascii")
 
@@ -42,7 +42,7 @@ def execute_key_query(name: str, payload: bytes, keyring: Keyring | None) -> tup
     if name not in _KEYRING_OPERATIONS:
         if keyring is None:
             return KeyResponse(message=EMPTY_KEYRING), None
-        keys = tuple(key_text(key) for key in keyring.keys)
+        keys = tuple(key_to_base64(key) for key in keyring.keys)
         return KeyResponse(result=True, keys=keys, primary_key=keys[0]), keyring
     if keyring is None:
         return KeyResponse(message=NO_KEYRING), None

@@ -59,7 +59,7 @@ CONFLICT_QUERY = INTERNAL_PREFIX + "conflict"
 
 OPEN_QUERIES_MAX = 256
 """The maximum number of queries awaiting a response from the application. Upstream serf has no such limit."""
-ANSWERS_MAX = 1 << 17
+RESPONSES_MAX = 1 << 17
 """The maximum number of acks and responses counted for one of this node's queries. Upstream serf has no such limit."""
 RELAYS_MAX = 5
 """The maximum number of relayed copies of a response. Serf accepts any number up to 255 from any sender."""
@@ -77,7 +77,7 @@ def tag_matches(expression: str, value: str) -> bool:
         raise UnusableExpression(str(error)) from error
 
 
-def is_meant(query: Query, name: str, tags: Mapping[str, str]) -> bool:
+def passes_filters(query: Query, name: str, tags: Mapping[str, str]) -> bool:
     """Return whether this node passes every filter.
 
     Raises DecodeError or UnusableExpression, which count as no match.
@@ -180,7 +180,7 @@ class QueryHandler:
         if not self._query_buffer.receive(query):
             return False
         try:
-            asked = is_meant(query, self._name, tags)
+            asked = passes_filters(query, self._name, tags)
         except (DecodeError, UnusableExpression) as error:
             self._warn("query filter cannot be used", query=query.name, error=str(error))
             asked = False
@@ -282,7 +282,7 @@ class QueryHandler:
             return
         is_ack = bool(response.flags & QUERY_FLAG_ACK)
         key = (response.from_, is_ack)
-        if key in asked.seen or len(asked.seen) >= ANSWERS_MAX:
+        if key in asked.seen or len(asked.seen) >= RESPONSES_MAX:
             return
         asked.seen.add(key)
         self._emit(QueryAnswered(response.id, response.from_, None if is_ack else response.payload or b""))

@@ -20,7 +20,7 @@ SERVERS_MAX = 64
 """The maximum number of remembered servers. The least recently seen server is evicted first."""
 PAUSE_MIN_S, PAUSE_MAX_S = 0.5, 10.0
 PAUSE_GROWTH = 1.5
-SETTLED_S = 600.0
+STARTUP_SEARCH_S = 600.0
 """How long after startup a server with a leader keeps searching. Servers still missing then are considered gone."""
 
 
@@ -44,7 +44,7 @@ class Search:
         self._servers = BoundedCache[str, KnownServer](SERVERS_MAX)
         self._servers.update((server.id, server) for server in memory.servers[-SERVERS_MAX:])
         self._has_left = memory.left
-        self._deadline = now + SETTLED_S
+        self._deadline = now + STARTUP_SEARCH_S
         self._pause_s = PAUSE_MIN_S
 
     @property

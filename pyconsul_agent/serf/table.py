@@ -25,10 +25,10 @@ from pyconsul_agent.wire.serf import JoinIntent, LeaveIntent, decode_tags
 RECONNECT_TIMEOUT_TAG = "rc_tm"
 
 
-TAGS_REMEMBERED = 2048
+TAG_CACHE_SIZE = 2048
 
 
-@lru_cache(maxsize=TAGS_REMEMBERED)
+@lru_cache(maxsize=TAG_CACHE_SIZE)
 def node_tags(meta: bytes) -> Mapping[str, str]:
     """Decode the tags in a node's meta, or return none if it is unreadable. The result is cached: do not modify it."""
     try:

@@ -363,10 +363,10 @@ class GossipPool:
         Returns when all have responded or the query times out. The outcome includes the members' errors. Raises
         ValueError if the query cannot be sent.
         """
-        assert keys.KEY_PREFIX + operation in keys.KEY_QUERIES, operation
+        assert keys.KEY_QUERY_PREFIX + operation in keys.KEY_QUERIES, operation
         outcome = KeyOutcome(self._driver.swim.alive_count())
         payload = encode(KeyRequest(key=key))
-        async with aclosing(self.ask(keys.KEY_PREFIX + operation, payload, relay_factor=relay_factor)) as answers:
+        async with aclosing(self.ask(keys.KEY_QUERY_PREFIX + operation, payload, relay_factor=relay_factor)) as answers:
             async for node, answer in answers:
                 outcome.count(node, answer)
                 if outcome.is_complete:

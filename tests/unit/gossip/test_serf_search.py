@@ -90,7 +90,7 @@ def test_search_rounds_back_off():
 
 
 def test_server_with_leader_stops_search_and_prunes_unknown_servers():
-    agent, late = started(known(1), known(2), known(3)), search.SETTLED_S + 1
+    agent, late = started(known(1), known(2), known(3)), search.STARTUP_SEARCH_S + 1
     members = member(1), member(3, FAILED)
     assert names(look(agent, *members, is_settled=True)) == ["server2", "server3"]
     assert names(look(agent, *members, now=late)) == ["server2", "server3"], "without a leader it goes on"

@@ -16,7 +16,7 @@ from pyconsul_agent.runtime.gossip.rejoin import rejoin
 from pyconsul_agent.serf.config import SerfConfig
 from pyconsul_agent.serf.consul import AgentTags, LanRules, client_tags
 from pyconsul_agent.serf.effects import QueryReceived
-from pyconsul_agent.serf.keys import key_text
+from pyconsul_agent.serf.keys import key_to_base64
 from pyconsul_agent.sim.env import make_env
 from pyconsul_agent.sim.world import World
 from pyconsul_agent.structs.member import MemberEvent, MemberEventKind, MemberStatus, UserEvent
@@ -275,8 +275,8 @@ def test_key_operations_reach_every_member_and_count_its_answer():
         assert (outcome.error, outcome.answers, outcome.nodes) == (None, 3, 3)
         assert (await pool.key_operation("use-key", OTHER_KEY)).error is None
         outcome = await pool.key_operation("list-keys")
-        assert outcome.keys == {key_text(KEY): 3, key_text(OTHER_KEY): 3}
-        assert outcome.primary_keys == {key_text(OTHER_KEY): 3}
+        assert outcome.keys == {key_to_base64(KEY): 3, key_to_base64(OTHER_KEY): 3}
+        assert outcome.primary_keys == {key_to_base64(OTHER_KEY): 3}
         assert (await pool.key_operation("remove-key", KEY)).error is None
         await asyncio.sleep(40)
         assert [pool.keyring.keys for pool in cluster.pools.values()] == [(OTHER_KEY,)] * 3
