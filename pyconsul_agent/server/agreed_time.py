@@ -17,7 +17,7 @@ from pyconsul_agent.runtime.gossip.pool import GossipPool
 from pyconsul_agent.serf.consul import ROLE_SERVER
 from pyconsul_agent.structs.member import MemberStatus
 
-DOUBT_S = 60.0
+SKEW_WARNING_S = 60.0
 """The number of seconds that the local clock may run ahead before this is logged."""
 JUMP_HOLD_S = 600.0
 """How long the clock must remain ahead after a jump before the new time is trusted."""
@@ -25,7 +25,7 @@ SHORT_OUTAGE_S = 3600.0
 MAJORITY_CLOCKS_MIN = 3
 
 
-def server_clocks(lan: GossipPool) -> list[float | None]:
+def server_clock_offsets(lan: GossipPool) -> list[float | None]:
     """Return how many seconds ahead each other live server's clock is, or None for one that has not reported yet."""
     if not lan.has_started:  # there may be other servers
         return [None]
@@ -42,7 +42,7 @@ def server_clocks(lan: GossipPool) -> list[float | None]:
 class AgreedTime:
     """The wall clock, corrected if it has just jumped ahead or is ahead of most servers' clocks.
 
-    `others` returns the offsets, as `server_clocks` does.
+    `others` returns the offsets, as `server_clock_offsets` does.
     """
 
     def __init__(self, clock: Clock, others: Callable[[], Sequence[float | None]], log: Log) -> None:
@@ -61,11 +61,11 @@ class AgreedTime:
         if others and len(told) == 1:
             return 0
         ahead_s = max(self._untrusted_jump_s(), -told[(len(told) - 1) // 2])
-        if ahead_s > DOUBT_S and not self._distrusts_clock:
+        if ahead_s > SKEW_WARNING_S and not self._distrusts_clock:
             self._log.warn(
                 "this server's clock is ahead, so it is not used to decide what has expired", seconds=round(ahead_s)
             )
-        self._distrusts_clock = ahead_s > DOUBT_S
+        self._distrusts_clock = ahead_s > SKEW_WARNING_S
         return self._clock.wall_ns() - round(ahead_s * 1e9)
 
     def estimate_ns(self) -> int:
@@ -83,7 +83,7 @@ class AgreedTime:
         """
         told = sorted([0.0, *(ahead_s for ahead_s in self._peer_clock_offsets() if ahead_s is not None)])
         median_s = told[(len(told) - 1) // 2] if len(told) >= MAJORITY_CLOCKS_MIN else 0.0
-        return self._clock.wall_ns() // 10**9 + (round(median_s) if abs(median_s) > DOUBT_S else 0)
+        return self._clock.wall_ns() // 10**9 + (round(median_s) if abs(median_s) > SKEW_WARNING_S else 0)
 
     def now_ns_after(self, last_run_ns: int) -> int:
         """Return `now_ns`, but limit it to shortly after `last_run_ns` while the clock is unconfirmed."""
@@ -110,6 +110,6 @@ class AgreedTime:
         epoch_s, now = self._epoch_s(), self._clock.monotonic()
         if self._jumped_at is None:
             self._jumped_at = now
-        if epoch_s - self._trusted_epoch_s <= DOUBT_S or now - self._jumped_at >= JUMP_HOLD_S:
+        if epoch_s - self._trusted_epoch_s <= SKEW_WARNING_S or now - self._jumped_at >= JUMP_HOLD_S:
             self._trusted_epoch_s, self._jumped_at = epoch_s, None
         return epoch_s - self._trusted_epoch_s

@@ -13,8 +13,8 @@ from pyconsul_agent.structs.methods import CONNECT_CA_ROOTS, CONNECT_CA_SIGN
 from pyconsul_agent.structs.requests import DCSpecificRequest
 from pyconsul_agent.wire import msgpack, netrpc
 
-SIGN = "AutoEncrypt.Sign"
-CONFIGURE = "AutoConfig.InitialConfiguration"
+AUTO_ENCRYPT_METHOD = "AutoEncrypt.Sign"
+AUTO_CONFIG_METHOD = "AutoConfig.InitialConfiguration"
 
 
 class AgentCertificates:
@@ -53,9 +53,9 @@ class AnonymousService:
 
     async def serve(self, method_name: str, body: bytes, peer: Address) -> bytes:
         """Serve a call, and return the encoded reply. Raises RPCError."""
-        if method_name == CONFIGURE:
+        if method_name == AUTO_CONFIG_METHOD:
             raise RPCError("Auto Config is disabled")
-        if method_name != SIGN:
+        if method_name != AUTO_ENCRYPT_METHOD:
             raise RPCError(netrpc.unknown_method(method_name, {"AutoEncrypt", "AutoConfig"}))
         if self._certificates is None:
             needed = "AutoEncrypt.AllowTLS" if self._connect_enabled else "Connect"

@@ -36,10 +36,10 @@ class QueryTimeLimits(Record):
     max_s: float = 600.0
 
 
-USUAL_WAITS = QueryTimeLimits()
+DEFAULT_TIME_LIMITS = QueryTimeLimits()
 
 
-def wait_s(options: QueryOptions, draw: random.Random, waits: QueryTimeLimits = USUAL_WAITS) -> float:
+def wait_s(options: QueryOptions, draw: random.Random, waits: QueryTimeLimits = DEFAULT_TIME_LIMITS) -> float:
     """Return how long a blocking query may wait, including jitter."""
     asked = seconds(options.max_query_time)
     wait = waits.default_s if asked <= 0 else min(asked, waits.max_s)
@@ -104,7 +104,7 @@ class BlockingQueries:
         consistency: Consistency,
         draw: random.Random,
         *,
-        waits: QueryTimeLimits = USUAL_WAITS,
+        waits: QueryTimeLimits = DEFAULT_TIME_LIMITS,
         basis: Callable[[str], RightsBasis] = empty_basis,
         applied: Callable[[], int] = lambda: 0,
         caches_replies: bool = True,

@@ -20,7 +20,7 @@ from pyconsul_agent.runtime.raft.storage import RaftStorage
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
 from pyconsul_agent.runtime.rpc.pool import RPCPool, ServerAddress, call_timeout_for
 from pyconsul_agent.serf.consul import ACLS_OFF, ACLS_ON, ServerTags, server_tags, wan_name, wan_rules
-from pyconsul_agent.server.agreed_time import AgreedTime, server_clocks
+from pyconsul_agent.server.agreed_time import AgreedTime, server_clock_offsets
 from pyconsul_agent.server.config import ServerConfig
 from pyconsul_agent.server.datacenters import Datacenters
 from pyconsul_agent.server.directory import ServerDirectory
@@ -98,7 +98,7 @@ def make_core(
         meter=meters.raft,
     )
     pool = RPCPool(dialer, env.clock, log.named("pool"), call_timeout_s=call_timeout_for(config.query_max_s))
-    agreed_time = AgreedTime(env.clock, lambda: server_clocks(lan), log)
+    agreed_time = AgreedTime(env.clock, lambda: server_clock_offsets(lan), log)
 
     async def ask(server_id: str, request: JournalHeadRequest) -> JournalHead:
         if (info := directory.by_id(server_id)) is None:

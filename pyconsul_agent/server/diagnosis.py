@@ -16,7 +16,7 @@ from pyconsul_agent.runtime.gossip.pool import GossipPool
 from pyconsul_agent.runtime.raft.driver import RaftNode
 from pyconsul_agent.serf.consul import ServerInfo
 from pyconsul_agent.server.config import ServerConfig
-from pyconsul_agent.server.directory import ALIVE, rpc_address, servers_by_id
+from pyconsul_agent.server.directory import ALIVE_STATUSES, rpc_address, servers_by_id
 from pyconsul_agent.structs.diagnosis import DiagnosedServer, Diagnosis
 from pyconsul_agent.structs.raft import Configuration, LogState, Server, Suffrage
 
@@ -170,7 +170,9 @@ def _not_bootstrapped_reason(facts: DiagnosisInputs) -> str:
     alone = [info.name for info in facts.known.values() if info.bootstrap]
     if alone:
         return f"-bootstrap-expect is set here, but {_list(sorted(alone))} runs in bootstrap mode"
-    found = sorted(info.name for info in facts.known.values() if info.status in ALIVE and not info.is_read_replica)
+    found = sorted(
+        info.name for info in facts.known.values() if info.status in ALIVE_STATUSES and not info.is_read_replica
+    )
     return f"-bootstrap-expect is waiting for {facts.expect} servers, {len(found)} known: {_list(found)}"
 
 

@@ -17,7 +17,7 @@ from pyconsul_agent.serf.consul import ServerInfo, parse_server
 from pyconsul_agent.structs.member import Member, MemberEventKind, MemberStatus
 from pyconsul_agent.structs.raft import Server
 
-ALIVE = (MemberStatus.ALIVE, MemberStatus.LEAVING)
+ALIVE_STATUSES = (MemberStatus.ALIVE, MemberStatus.LEAVING)
 
 
 class ServerDirectory:
@@ -129,7 +129,7 @@ class ServerDirectory:
     def route(self, datacenter: str) -> ServerAddress | None:
         """Return the server to call next in the datacenter, or None if no other server is alive there."""
         for info in self._wan.get(datacenter, ()):
-            if info.status in ALIVE and (info.short_name, datacenter) != (self._own_name, self._datacenter):
+            if info.status in ALIVE_STATUSES and (info.short_name, datacenter) != (self._own_name, self._datacenter):
                 return _server_address(info)
         return None
 
@@ -161,6 +161,6 @@ def servers_by_id(members: Iterable[Member], datacenter: str) -> dict[str, Serve
     """Return a datacenter's servers by raft ID. If two names share an ID (a renamed server), the live one wins."""
     found: dict[str, ServerInfo] = {}
     for _, info in datacenter_servers(members, datacenter):
-        if info.id and (info.id not in found or info.status in ALIVE):
+        if info.id and (info.id not in found or info.status in ALIVE_STATUSES):
             found[info.id] = info
     return found

@@ -51,10 +51,10 @@ ReplyT = TypeVar("ReplyT")
 
 RESTORING_ERROR = "a snapshot is being restored"
 """The error for requests during a restore. Consul has none, and serves the restored state before it is committed."""
-ELECTION_S = 2.0
+EXPECTED_ELECTION_S = 2.0
 """The time within which a crashed leader is expected to be replaced, given a quorum."""
 
-NOTHING: Mapping[str, str] = MappingProxyType({})
+NO_DISABLED_SERVICES: Mapping[str, str] = MappingProxyType({})
 
 
 class CallForwarder(Protocol):
@@ -96,7 +96,7 @@ class Dispatcher:
         guard: EndpointGuard,
         strip_local_token: Callable[[Any], Any] = lambda request: request,
         admit_large: AdmitLarge | None = None,
-        off: Mapping[str, str] = NOTHING,
+        off: Mapping[str, str] = NO_DISABLED_SERVICES,
         datacenter: str,
         primary_datacenter: str = "",
         is_leaving: Callable[[], bool] = lambda: False,
@@ -202,7 +202,7 @@ class Dispatcher:
         ):
             return False
         since = self._leadership.last_contact_s
-        return since is None or since > ELECTION_S
+        return since is None or since > EXPECTED_ELECTION_S
 
     def forwards_reads(self) -> bool:
         """Return whether default reads must be forwarded to another server."""

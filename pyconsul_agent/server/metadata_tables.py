@@ -31,13 +31,13 @@ KEPT_PREFIX_BYTES_MAX = 1024
 LOSSES_MAX = 1000
 PEERINGS_MAX = 256
 
-FROM_SNAPSHOT = "replaced by the snapshot's"
-WRITTEN_BACK = (
+RESTORE_REPLACES = "replaced by the snapshot's"
+RESTORE_WRITES_BACK = (
     "the leader writes the current rows back. The snapshot's other rows stay only if it is from another cluster"
 )
 
 
-def go_json(form: type[StructT]) -> Codec[StructT]:
+def go_json_codec(form: type[StructT]) -> Codec[StructT]:
     """Return the codec for new tables: a struct as one JSON object."""
     return Codec("JSON", _encode_json, lambda text: _decode_json(form, text))
 
@@ -92,7 +92,7 @@ def _decode_token_expiry(text: str) -> TokenExpiry:
     return TokenExpiry(digest, int(seconds))
 
 
-TEXT: Codec[str] = Codec("text", str, str)
+TEXT_CODEC: Codec[str] = Codec("text", str, str)
 
 # --- enrollment -------------------------------------------------------------------------------------------------------
 
@@ -141,46 +141,46 @@ KEPT_VALUES = MetadataTable(
     Codec("JSON, with hexadecimal prefixes", setting.Setting.encode, setting.decode),
     content="The key prefixes whose values the history keeps",
     bound=f"one row with {KEPT_PREFIXES_MAX} prefixes of {KEPT_PREFIX_BYTES_MAX:,} bytes",
-    on_restore=f"{FROM_SNAPSHOT}; if it has none, the leader writes the current setting back",
+    on_restore=f"{RESTORE_REPLACES}; if it has none, the leader writes the current setting back",
 )
 INCIDENTS = MetadataTable(
     "pyconsul-notifications/",
-    go_json(Incident),
+    go_json_codec(Incident),
     id_name="RECEIVER/ID",
     content="An incident, and what its receiver has been sent",
     bound=f"{INCIDENTS_MAX:,} rows for each receiver",
-    on_restore=WRITTEN_BACK,
+    on_restore=RESTORE_WRITES_BACK,
     is_optional=True,
 )
 MISSING_SERVICES = MetadataTable(
     "pyconsul-expected/service/",
-    go_json(MissingService),
+    go_json_codec(MissingService),
     id_name="NAME",
     content="A service that has gone without being stopped on purpose, and how it went",
     bound=f"{LOSSES_MAX:,} rows; the oldest is deleted first",
-    on_restore=WRITTEN_BACK,
+    on_restore=RESTORE_WRITES_BACK,
     is_optional=True,
 )
 ABSENT_MACHINES = MetadataTable(
     "pyconsul-expected/machine/",
-    go_json(AbsentMachine),
+    go_json_codec(AbsentMachine),
     id_name="NAME",
     content="How an enrolled machine left the catalog, and its services",
     bound=f"{LOSSES_MAX:,} rows; the oldest is deleted first",
-    on_restore=WRITTEN_BACK,
+    on_restore=RESTORE_WRITES_BACK,
     is_optional=True,
 )
 SERVER_COUNT = MetadataTable(
     "pyconsul-expected/servers",
-    TEXT,
+    TEXT_CODEC,
     content="The number of enrolled servers when there were last three or more",
     bound="one row",
-    on_restore=WRITTEN_BACK,
+    on_restore=RESTORE_WRITES_BACK,
     is_optional=True,
 )
 REVIVED_SERVICES = MetadataTable(
     "pyconsul-expected/revived",
-    go_json(RevivedServices),
+    go_json_codec(RevivedServices),
     content="The services that a restore has put back into the catalog, although their agents no longer have them",
     bound=f"one row with {LOSSES_MAX:,} names, for three minutes",
     on_restore="the leader writes a new row",
@@ -191,10 +191,10 @@ REVIVED_SERVICES = MetadataTable(
 
 PEERING_SIGNING_KEY = MetadataTable(
     "pyconsul-peering/signing-key",
-    TEXT,
+    TEXT_CODEC,
     content="The key for `Peering.Sign`. Each new peering token replaces it",
     bound="one row",
-    on_restore=FROM_SNAPSHOT,
+    on_restore=RESTORE_REPLACES,
 )
 PEERING_TOKEN_EXPIRIES = MetadataTable(
     "pyconsul-peering/token/",
@@ -202,7 +202,7 @@ PEERING_TOKEN_EXPIRIES = MetadataTable(
     id_name="ID",
     content="The digest of a peering token's secret, and when the token expires",
     bound=f"one row for each of at most {PEERINGS_MAX} peerings",
-    on_restore=FROM_SNAPSHOT,
+    on_restore=RESTORE_REPLACES,
 )
 DELETED_PEERINGS = MetadataTable(
     "pyconsul-peering/deleted/",
@@ -210,47 +210,47 @@ DELETED_PEERINGS = MetadataTable(
     id_name="ID",
     content="A deleted peering with its secret",
     bound="one row for each deletion, until the peer is notified or 30 days have passed",
-    on_restore=FROM_SNAPSHOT,
+    on_restore=RESTORE_REPLACES,
 )
 
 # --- ACLs and features ------------------------------------------------------------------------------------------------
 
 DELETED_INITIAL_TOKENS = MetadataTable(
     "pyconsul-deleted-token-",
-    TEXT,
+    TEXT_CODEC,
     id_name="DIGEST",
     content="Marks a deleted initial management token, so that no leader creates it again",
     bound="one row for each such deletion",
-    on_restore=FROM_SNAPSHOT,
+    on_restore=RESTORE_REPLACES,
     is_optional=True,
 )
 SERVER_TOKEN = MetadataTable(
     system.SERVER_TOKEN,
-    TEXT,
+    TEXT_CODEC,
     content="The token with which Consul servers request their certificates. Consul defines this row",
     bound="one row",
-    on_restore=FROM_SNAPSHOT,
+    on_restore=RESTORE_REPLACES,
 )
 VIRTUAL_IPS = MetadataTable(
     system.VIRTUAL_IPS,
-    TEXT,
+    TEXT_CODEC,
     content="Enables virtual IPs. Consul defines this row",
     bound="one row",
-    on_restore=FROM_SNAPSHOT,
+    on_restore=RESTORE_REPLACES,
 )
 GATEWAY_VIRTUAL_IPS = MetadataTable(
     system.GATEWAY_VIRTUAL_IPS,
-    TEXT,
+    TEXT_CODEC,
     content="Enables virtual IPs for the services of terminating gateways. Consul defines this row",
     bound="one row",
-    on_restore=FROM_SNAPSHOT,
+    on_restore=RESTORE_REPLACES,
 )
 NODE_INDEXES = MetadataOperation(
     name=system.NODE_INDEXES,
     encoding="a row in the index table",
     content="Gives the services of each node their own query index",
     bound="one row",
-    on_restore=FROM_SNAPSHOT,
+    on_restore=RESTORE_REPLACES,
 )
 KEY_AGES = MetadataOperation(
     name=KEYS_AGED,

@@ -71,7 +71,7 @@ class MeteredDispatch:
             self._meter.record_request(self._now() - started_at, read=read, consistent=False, failed=failed)
 
 
-LOOKUPS = {methods.CATALOG_SERVICE_NODES.name: "catalog", methods.HEALTH_SERVICE_NODES.name: "health"}
+LOOKUP_METHODS = {methods.CATALOG_SERVICE_NODES.name: "catalog", methods.HEALTH_SERVICE_NODES.name: "health"}
 
 
 def meter_endpoints(endpoints: Sequence[Endpoint], meter: RPCMeter, clock: Clock) -> list[Endpoint]:
@@ -92,7 +92,7 @@ def _meter_endpoint(endpoint: Endpoint, meter: RPCMeter, now: Callable[[], float
                 samples.add((now() - started_at) * 1000)
 
         return replace(endpoint, run=timed)
-    if name in LOOKUPS:
+    if name in LOOKUP_METHODS:
 
         async def counted(request: Any, **caller: Any) -> Any:
             reply = await run(request, **caller)
@@ -104,7 +104,7 @@ def _meter_endpoint(endpoint: Endpoint, meter: RPCMeter, now: Callable[[], float
 
 
 def _count_lookup(meter: RPCMeter, name: str, request: Any, reply: Any) -> None:
-    area = LOOKUPS[name]
+    area = LOOKUP_METHODS[name]
     kind = f"{area}.{'connect' if request.connect else 'service'}"
     tags = request.service_tags or ((request.service_tag,) if request.service_tag else ())
     found = bool(reply.nodes if area == "health" else reply.service_nodes)

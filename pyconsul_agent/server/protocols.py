@@ -21,7 +21,7 @@ Read = Coroutine[Any, Any, ReplyT]
 """The return type of a method that passes on a coroutine without awaiting it, which saves a frame per blocked read."""
 
 
-Run = Callable[[Any], Awaitable[Any]]
+RequestHandler = Callable[[Any], Awaitable[Any]]
 """A function that serves a request and returns the reply."""
 
 
@@ -39,7 +39,7 @@ class Endpoint(Record):
 class EndpointGuard(Protocol):
     """Wraps endpoints with the checks that run before a caller reaches them."""
 
-    def __call__(self, endpoint: Endpoint) -> Run:
+    def __call__(self, endpoint: Endpoint) -> RequestHandler:
         """Return the guarded handler that the dispatcher runs for this endpoint."""
 
 
@@ -47,7 +47,7 @@ AdmitLarge = Callable[[str, str, int], Awaitable[None]]
 """The signature of `server.acl.guard.Guard.admit_large`."""
 
 
-def unguarded_handler(endpoint: Endpoint) -> Run:
+def unguarded_handler(endpoint: Endpoint) -> RequestHandler:
     """Return the endpoint's handler without any authorization, for use when ACLs are disabled."""
     return partial(endpoint.run, caller=UNRESTRICTED) if endpoint.needs_token else endpoint.run
 

@@ -23,7 +23,7 @@ from pyconsul_agent.structs.requests import QueryMeta
 from pyconsul_agent.structs.slices import Steps
 
 BYTES_MAX = 32 * MIB
-VIEWERS_MAX = 64
+PERMISSION_SETS_MAX = 64
 """How many sets of permissions an entry remembers its visibility for."""
 
 Query = Callable[[Store, WatchSet], Steps[Any]]
@@ -112,7 +112,7 @@ class QueryCache:
                 for name, reads in result.log.tables.items()
                 if name in filtered
             )
-            if len(result.viewers) >= VIEWERS_MAX:
+            if len(result.viewers) >= PERMISSION_SETS_MAX:
                 result.viewers.clear()
             result.viewers[rights] = sees_all
         return sees_all

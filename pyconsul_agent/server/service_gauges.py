@@ -9,7 +9,7 @@ from itertools import islice
 from pyconsul_agent.state.failing_instances import CRITICAL, MAINTENANCE, failing_instances, instance_count
 from pyconsul_agent.state.store import Store
 
-NAME = "health.instances"
+GAUGE_NAME = "health.instances"
 SERVICES_MAX = 1000
 """The maximum number of services with gauges. Each takes three series, and an agent has at most 4,096 gauges."""
 GONE_SHOWN_READS = 90
@@ -36,6 +36,6 @@ class ServiceGauges:
         states = Counter((instance.service.lower(), instance.state) for instance in failing_instances(store))
         for name in self._last_seen:
             failing, drained = states[name, CRITICAL], states[name, MAINTENANCE]
-            yield NAME, instance_count(store, name) - failing - drained, {"service": name, "status": "healthy"}
-            yield NAME, failing, {"service": name, "status": "failing"}
-            yield NAME, drained, {"service": name, "status": "maintenance"}
+            yield GAUGE_NAME, instance_count(store, name) - failing - drained, {"service": name, "status": "healthy"}
+            yield GAUGE_NAME, failing, {"service": name, "status": "failing"}
+            yield GAUGE_NAME, drained, {"service": name, "status": "maintenance"}

@@ -31,7 +31,7 @@ FEED_BYTES = 16 * 1024
 
 NANOSECONDS_PER_SECOND = 1_000_000_000
 
-Remote = Callable[[ServerAddress, SnapshotRequest, Archive], Awaitable[SnapshotAnswer]]
+RemoteSnapshotCall = Callable[[ServerAddress, SnapshotRequest, Archive], Awaitable[SnapshotAnswer]]
 AroundRestore = Callable[[SnapshotRequest, SnapshotMeta], AbstractAsyncContextManager[str]]
 """Wraps a restore, and provides the name of the backup of the replaced state."""
 
@@ -65,7 +65,7 @@ class Snapshots:
         raft: RestorableRaft,
         leadership: Leadership,
         servers: ServerLookup,
-        remote: Remote,
+        remote: RemoteSnapshotCall,
         *,
         datacenter: str,
         worker: Worker,
@@ -109,7 +109,7 @@ class Snapshots:
             if request.allow_stale:
                 raise RPCError("stale not allowed for restore")
             return await self._restore(archive, request)
-        raise RPCError(f"unrecognized snapshot op {go_character(request.op)}")
+        raise RPCError(f"unrecognized snapshot op {go_quote_character(request.op)}")
 
     async def _forward(self, request: SnapshotRequest, archive: Archive) -> SnapshotAnswer:
         server = self._servers.route(request.datacenter)
@@ -226,7 +226,7 @@ def _next_archive_piece(packed: Iterator[bytes]) -> bytes:
 _ESCAPES = {7: "a", 8: "b", 9: "t", 10: "n", 11: "v", 12: "f", 13: "r", 39: "'", 92: "\\"}
 
 
-def go_character(number: int) -> str:
+def go_quote_character(number: int) -> str:
     """Format a number as Go's `%q` does: the character with that code, in single quotes."""
     if number in _ESCAPES:
         return f"'\\{_ESCAPES[number]}'"

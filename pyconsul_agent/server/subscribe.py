@@ -29,10 +29,10 @@ from pyconsul_agent.wire.subscribe import (
     encode_new_snapshot,
 )
 
-SEND_BYTES = 16 * 1024
+SEND_BATCH_BYTES = 16 * 1024
 """Small messages are sent in batches of up to this many bytes."""
 
-Remote = Callable[[SubscribeRequest], AsyncGenerator[bytes, None]]
+RemoteSubscribe = Callable[[SubscribeRequest], AsyncGenerator[bytes, None]]
 """Forwards a subscription to a server in another datacenter, and yields its messages. Raises RPCError."""
 
 
@@ -44,7 +44,7 @@ class Subscriptions:
         feeds: Feeds,
         tokens: TokenResolver,
         datacenter: str,
-        remote: Remote,
+        remote: RemoteSubscribe,
         settled: Callable[[], bool],
         store: Store,
     ) -> None:
@@ -117,7 +117,7 @@ class Subscriptions:
 async def _send_all(messages: list[bytes], send: Send) -> None:
     together = bytearray()
     for message in messages:
-        if together and len(together) + len(message) > SEND_BYTES:
+        if together and len(together) + len(message) > SEND_BATCH_BYTES:
             await send(bytes(together))
             together.clear()
         together += encode_message(message)

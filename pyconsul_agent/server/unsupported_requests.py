@@ -13,8 +13,8 @@ from pyconsul_agent.wire.unknown_fields import build_noting_unknown
 
 RequestT = TypeVar("RequestT")
 
-NAMED_MAX = 8
-SELECTORS = (".PeerName", ".Peer", ".SamenessGroup")
+NAMED_FIELDS_MAX = 8
+SELECTOR_FIELDS = (".PeerName", ".Peer", ".SamenessGroup")
 """The fields that select what a read is about. Other unknown fields only fine-tune the reply."""
 _SELECTOR_PATTERN = patterns.pattern(rb"(?:Peer(?:Name)?|SamenessGroup)[\xa1-\xbf\xd9-\xdb]").search
 """Finds one of these keys followed by a non-empty value, so that all other reads skip the search for unknown fields."""
@@ -24,12 +24,12 @@ def decode_call(method: Method[RequestT, Any], body: bytes) -> RequestT:
     """Decode the request in `body`.
 
     Raises DecodeError if it is malformed, and RPCError for a write that sets an unknown field or a read that sets one
-    of `SELECTORS`.
+    of `SELECTOR_FIELDS`.
     """
     if method.name == methods.KVS_APPLY.name or not (method.write or _SELECTOR_PATTERN(body)):
         return decode(method.request, body)  # KV writes have the same fields in every version
     request, unknown = build_noting_unknown(method.request, unpack(body))
-    names = [name for name in unknown if method.write or name.endswith(SELECTORS)]
+    names = [name for name in unknown if method.write or name.endswith(SELECTOR_FIELDS)]
     if names:
-        raise RPCError(f"{method.name}: this server does not support {', '.join(names[:NAMED_MAX])}")
+        raise RPCError(f"{method.name}: this server does not support {', '.join(names[:NAMED_FIELDS_MAX])}")
     return request

@@ -276,7 +276,7 @@ MUTANTS = (
     Mutant("journal_takes_replayed_keys_again", "server/history/recorder.py", "if new.modify_index > self._journal.known:", "if True:", "journal"),
     Mutant("journal_takes_replayed_transactions_again", "server/history/recorder.py", "        if index > self._journal.known:\n            room", "        if True:\n            room", "journal"),
     Mutant("journal_goes_on_after_a_restore", "server/history/recorder.py", "self._journal.leave_gap(index, missed_entries)", "pass", "journal"),
-    Mutant("journal_goes_on_behind_a_lost_tail", "server/history/recorder.py", "self._journal.begin_anew(index, NOT_SEEN)", "pass", "journal"),
+    Mutant("journal_goes_on_behind_a_lost_tail", "server/history/recorder.py", "self._journal.begin_anew(index, REASON_BEHIND_SNAPSHOT)", "pass", "journal"),
     Mutant("journal_of_another_log_is_believed", "server/history/journal.py", "if self.known > last_index:", "if False:", "journal"),
     Mutant("journal_not_synced_for_a_snapshot", "server/history/recorder.py", 'recreate its rows."""\n        self._journal.write_now(sync=True)', 'recreate its rows."""\n        self._journal.write_now()', "journal"),
     Mutant("journal_passes_over_a_damaged_segment", "server/history/lookup.py", "if sum(block.size for block in found) != size:", "if False:", "journal"),
@@ -309,7 +309,7 @@ MUTANTS = (
     Mutant("search_by_actor_looks_complete", "server/history/selection.py", "if not row[ACTOR] and not self.unattributed:", "if False:", "journal"),
     Mutant("rollback_overwrites_a_held_lock", "server/history/rollback.py", "if now is not None and now.session:", "if False:", "journal"),
     Mutant("rollback_deletes_a_later_write", "server/history/rollback.py", '_kv_txn_op("delete-cas",', '_kv_txn_op("delete",', "journal"),
-    Mutant("rollback_goes_on_without_a_value", "server/history/rollback.py", 'NOT_KEPT if missing else ""', '""', "journal"),
+    Mutant("rollback_goes_on_without_a_value", "server/history/rollback.py", 'VALUES_NOT_KEPT if missing else ""', '""', "journal"),
     # --- access -------------------------------------------------------------------------------------------------
     Mutant("unknown_session_destroyed_through_the_log", "server/endpoints/session.py", '                return ""  # an unknown session cannot be authorized, so write nothing\n            _authorize_write(', "                pass\n            known and _authorize_write(", "walk"),
     Mutant("hidden_rows_read_for_a_caller_without_rights", "server/acl/view.py", "any(rules.highest < READ for rules in kinds))", "False)", "walk"),

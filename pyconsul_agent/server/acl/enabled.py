@@ -17,7 +17,7 @@ from pyconsul_agent.server.acl.parts import AccessControl, EndpointProvider
 from pyconsul_agent.server.acl.reset_file import ResetFile
 from pyconsul_agent.server.acl.resolver import PrimaryDatacenter, ServerTokens, StoredLinks
 from pyconsul_agent.server.acl.validators import Validators
-from pyconsul_agent.server.agreed_time import AgreedTime, server_clocks
+from pyconsul_agent.server.agreed_time import AgreedTime, server_clock_offsets
 from pyconsul_agent.server.blocking import BlockingQueries
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.directory import rpc_address
@@ -56,7 +56,7 @@ def build_access_control(core: Core, remote: RemoteCaller, web: HTTPClient, sett
         uuid=env.uuid,
         wall_ns=env.clock.wall_ns,
         servers=lambda: core.directory.lan_servers,
-        agreed_ns=AgreedTime(env.clock, lambda: server_clocks(core.lan), log).now_ns,
+        agreed_ns=AgreedTime(env.clock, lambda: server_clock_offsets(core.lan), log).now_ns,
     )
 
     refused = DenialRecorder(log, core.meters.refused, env.clock)

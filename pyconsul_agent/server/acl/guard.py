@@ -22,7 +22,7 @@ from pyconsul_agent.env.pacing import run_paced
 from pyconsul_agent.errors import PermissionDenied, RPCError, TokenNotFound
 from pyconsul_agent.record import fields, replace, set_frozen_fields
 from pyconsul_agent.runtime.raft.proposals import acting_as
-from pyconsul_agent.server.protocols import Endpoint, Run
+from pyconsul_agent.server.protocols import Endpoint, RequestHandler
 from pyconsul_agent.state.rights import RightsBasis, empty_basis
 from pyconsul_agent.structs.requests import QueryMeta
 from pyconsul_agent.structs.slices import LARGE_ROW_COUNT, Steps, batches, count_rows
@@ -68,7 +68,7 @@ class Guard:
         self._on_denied = refused
         self._method_permissions = {**methods, **KEY_LIST_POLICY} if key_list_policy else methods
 
-    def __call__(self, endpoint: Endpoint) -> Run:
+    def __call__(self, endpoint: Endpoint) -> RequestHandler:
         """Wrap an endpoint with its ACL checks. Raises LookupError if the method declares no permissions."""
         method, run = endpoint.method, endpoint.run
         access = self._method_permissions.get(method.name)
@@ -154,7 +154,7 @@ class Guard:
         return explain_denial(error, caller) if self._explains_denials else error
 
 
-def _as_actor(run: Run, actor: str) -> Run:
+def _as_actor(run: RequestHandler, actor: str) -> RequestHandler:
     async def attributed(request: Any) -> Any:
         with acting_as(actor):
             return await run(request)

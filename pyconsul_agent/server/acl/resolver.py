@@ -40,7 +40,7 @@ NOT_BOOTSTRAPPED = (
     "ACL system must be bootstrapped before making any requests that require authorization: ACL not found"
 )
 SET_UP_POLL_S = 0.05
-SECRETS_MAX = 32_768
+CACHED_TOKENS_MAX = 32_768
 """The maximum number of cached tokens. The whole cache is cleared when it overflows."""
 
 T = TypeVar("T")
@@ -105,9 +105,9 @@ class ServerTokens:
         self._wall_ns = wall_ns
         self._primary = elsewhere
         self._recovery_token = ResolvedToken(recovery_authorizer(node_name), alias=f"agent-recovery:{node_name}")
-        self._token_cache = BoundedCache[str, tuple[ResolvedToken, int]](SECRETS_MAX)
+        self._token_cache = BoundedCache[str, tuple[ResolvedToken, int]](CACHED_TOKENS_MAX)
         """The resolved tokens by secret, each with its expiration time in nanoseconds since 1970."""
-        self._rights_basis_cache = BoundedCache[str, RightsBasis](SECRETS_MAX)
+        self._rights_basis_cache = BoundedCache[str, RightsBasis](CACHED_TOKENS_MAX)
         watch = WatchSet()
         for table in acl.AUTHORIZATION_TABLES:
             watch.table(table)

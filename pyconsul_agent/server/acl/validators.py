@@ -25,7 +25,7 @@ FETCH_GAP_S = 1.0
 """The minimum time between key fetches. A token signed with an unknown key waits for the next fetch."""
 KEYS_AGE_MAX_S = 600.0
 """The age at which keys are fetched again, so that a key withdrawn by its provider does not stay valid."""
-KEPT_MAX = 256
+CACHED_VALIDATORS_MAX = 256
 
 
 class Validator(Protocol):
@@ -48,7 +48,7 @@ class Validators:
     def __init__(self, web: HTTPClient, clock: Clock) -> None:
         self._web = web
         self._clock = clock
-        self._validator_cache = BoundedCache[str, tuple[ACLAuthMethod, Validator]](KEPT_MAX)
+        self._validator_cache = BoundedCache[str, tuple[ACLAuthMethod, Validator]](CACHED_VALIDATORS_MAX)
 
     def make(self, method: ACLAuthMethod) -> Validator:
         """Create a validator. Raises ValueError for an invalid configuration."""

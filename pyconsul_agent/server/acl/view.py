@@ -305,13 +305,13 @@ def _on_imported_rows(
     return steps
 
 
-def has_hidden(view: Store) -> bool:
+def has_hidden_rows(view: Store) -> bool:
     """Return whether any rows were omitted from what was read through a view."""
     seen: object = view.tables
     return isinstance(seen, View) and seen.has_hidden
 
 
-def on_view(
+def with_filtered_view(
     store: Store, rights: Authorizer, query: Callable[[Store, WatchSet], ReplyT], form: type[View] = View
 ) -> Callable[[WatchSet], ReplyT]:
     """Wrap a query for `Blocking.run` so that each run reads a fresh view and reports whether rows were omitted."""
@@ -319,7 +319,7 @@ def on_view(
     def run(watch: WatchSet) -> ReplyT:
         view = filtered_store(store, rights, form)
         reply = query(view, watch)
-        if view is not store and has_hidden(view):
+        if view is not store and has_hidden_rows(view):
             set_frozen_fields(reply, results_filtered_by_acls=True)
         return reply
 
@@ -334,7 +334,7 @@ def on_frozen_view(
     *,
     peer: str = "",
 ) -> Callable[[WatchSet], ReplyT | Steps[ReplyT]]:
-    """Wrap a sliced query so that each run reads a fresh view, as `on_view` does for plain queries.
+    """Wrap a sliced query so that each run reads a fresh view, as `with_filtered_view` does for plain queries.
 
     If the query needs to yield to the event loop, it is restarted on a frozen store. With `peer`, it reads the rows
     that were imported from that cluster peer.
@@ -345,7 +345,7 @@ def on_frozen_view(
     def steps(source: Store, watch: WatchSet) -> Steps[ReplyT]:
         view = filtered_store(source, rights, form)
         reply = yield from query(view, watch)
-        if view is not source and has_hidden(view):
+        if view is not source and has_hidden_rows(view):
             set_frozen_fields(reply, results_filtered_by_acls=True)
         return reply
 

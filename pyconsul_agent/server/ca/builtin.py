@@ -11,7 +11,7 @@ from pyconsul_agent.env import issuing
 from pyconsul_agent.env.base import Env, Worker
 from pyconsul_agent.env.pacing import Pacer
 from pyconsul_agent.server.ca.certificates import CLOCK_SKEW_S, LEAF_PURPOSES, ca_name, check_ca, leaf_name
-from pyconsul_agent.server.ca.csr import SigningRequest, intermediate_key
+from pyconsul_agent.server.ca.csr import SigningRequest, intermediate_csr_public_key
 from pyconsul_agent.server.ca.provider import KeyPair, SignCSR
 from pyconsul_agent.server.ca.settings import CASettings
 from pyconsul_agent.server.ca.tables import CATables
@@ -89,7 +89,7 @@ class BuiltinProvider:
         return issuing.issue(template, *signer)
 
     async def sign_intermediate(self, root: CARoot, trust_domain: str, csr: str) -> str:
-        key, signer = intermediate_key(csr, trust_domain), await self._load_signer(root)
+        key, signer = intermediate_csr_public_key(csr, trust_domain), await self._load_signer(root)
         template = issuing.CertificateTemplate(
             serial=await self._tables.next_serial(),
             subject=issuing.common_name(ca_name("consul", trust_domain, self._new_uuid(), is_root=False)),

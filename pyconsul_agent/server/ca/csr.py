@@ -26,7 +26,7 @@ class SigningRequest(Record):
     pem: str
 
 
-def read_request(text: str, server_name: Callable[[str], str]) -> SigningRequest:
+def parse_leaf_csr(text: str, server_name: Callable[[str], str]) -> SigningRequest:
     """Parse and validate a leaf CSR. `server_name` returns the TLS name of a datacenter's servers."""
     uri, key, names = _read(text)
     hosts = tuple(name for name in names if isinstance(name, x509.DNSName | x509.IPAddress))
@@ -44,7 +44,7 @@ def read_request(text: str, server_name: Callable[[str], str]) -> SigningRequest
     return SigningRequest(parse_requested(uri), key, hosts, text)
 
 
-def intermediate_key(text: str, trust_domain: str) -> CertificatePublicKeyTypes:
+def intermediate_csr_public_key(text: str, trust_domain: str) -> CertificatePublicKeyTypes:
     """Return the public key from a CSR for an intermediate CA of this trust domain."""
     uri, key, _ = _read(text)
     if uri.lower() != f"spiffe://{trust_domain}":

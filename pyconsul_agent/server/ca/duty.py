@@ -12,7 +12,7 @@ from pyconsul_agent.backoff import backoff_s
 from pyconsul_agent.env.tasks import run_until_first_done
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import RPCError
-from pyconsul_agent.server.agreed_time import AgreedTime, server_clocks
+from pyconsul_agent.server.agreed_time import AgreedTime, server_clock_offsets
 from pyconsul_agent.server.blocking import BlockingQueries
 from pyconsul_agent.server.ca.primary import PrimaryCA
 from pyconsul_agent.server.ca.tables import CATables
@@ -33,7 +33,7 @@ REPLICATION_WAIT_S = 5.0
 MAINTENANCE_INTERVAL_S = 60.0
 WATCH_PAUSE_S = 1.0
 DAY_S = 86_400
-WARNED_DAYS = 28
+EXPIRY_WARNING_DAYS = 28
 CREDENTIALS_WAIT_MAX_S = 300.0
 CREATION_FAILED = "Failed to initialize Connect CA"
 MAINTENANCE_FAILED = "Failed to maintain Connect CA"
@@ -64,7 +64,7 @@ class CADuty:
         from pyconsul_agent.server.ca.authority import Authority
 
         core = self._core
-        agreed = AgreedTime(core.env.clock, lambda: server_clocks(core.lan), self._log)
+        agreed = AgreedTime(core.env.clock, lambda: server_clock_offsets(core.lan), self._log)
         return Authority(self._tables, self._primary, self._http, core.config, core.env, self._log, agreed.now_ns)
 
     @cached_property
@@ -169,7 +169,7 @@ class CADuty:
         if root is None or root.not_after.is_zero:
             return
         days = (root.not_after.unix_seconds - self._core.env.clock.wall_ns() // NANOSECONDS_PER_SECOND) // DAY_S
-        if days >= WARNED_DAYS or self._last_expiry_warning == (root.id, days):
+        if days >= EXPIRY_WARNING_DAYS or self._last_expiry_warning == (root.id, days):
             return
         self._last_expiry_warning = root.id, days
         if days < 0:

@@ -51,9 +51,9 @@ STORED_NAMES = (
 NO_ADDRESS = "must provide a Vault Address (or VAULT_ADDR) that starts with http:// or https://"
 DEFAULT_CONFIG: Mapping[str, Any] = {"IntermediateCertTTL": "8760h", "LeafCertTTL": "72h"}
 NEWER_DEFAULTS: Mapping[str, Any] = {"RootCertTTL": "87600h"}
-FROM_FILES = {"privatekeyfile": "PrivateKey", "rootcertfile": "RootCert"}
+FILE_SETTINGS = {"privatekeyfile": "PrivateKey", "rootcertfile": "RootCert"}
 """Maps each `connect.ca_config` key that specifies a file to the key under which the file's content is stored."""
-VAULT_VARIABLES = {
+VAULT_ENV_VARS = {
     "address": "VAULT_ADDR",
     "namespace": "VAULT_NAMESPACE",
     "ca_file": "VAULT_CACERT",
@@ -112,7 +112,7 @@ def initial_configuration(provider: str, block: Mapping[str, Any], files: Files)
     names = {name.lower(): name for name in STORED_NAMES}
     config = dict(DEFAULT_CONFIG)
     for key, value in block.items():
-        if name := FROM_FILES.get(_normalize_key(key)):
+        if name := FILE_SETTINGS.get(_normalize_key(key)):
             config[name] = read_pem(str(value), bounded_reader(files))
             if not config[name].strip():
                 raise ValueError(f"{value} is empty")
@@ -141,7 +141,7 @@ def vault_settings(settings: CASettings, own_block: Mapping[str, Any], environ: 
         )
         check_files(method, own.files.values() if own else ())
     filled: dict[str, Any] = {
-        name: getattr(settings, name) or environ.get(variable, "") for name, variable in VAULT_VARIABLES.items()
+        name: getattr(settings, name) or environ.get(variable, "") for name, variable in VAULT_ENV_VARS.items()
     }
     if settings.ca_file or settings.ca_path:
         filled |= {"ca_file": settings.ca_file, "ca_path": settings.ca_path}
@@ -154,11 +154,11 @@ def vault_settings(settings: CASettings, own_block: Mapping[str, Any], environ: 
 
 def configuration_warnings(provider: str, block: Mapping[str, Any]) -> list[str]:
     """Return the problems in `connect.ca_provider` and `connect.ca_config` that can be found without reading files."""
-    known = {*map(_normalize_key, STORED_NAMES), *FROM_FILES, *NOT_FOR_VAULT, "clusterid"}
+    known = {*map(_normalize_key, STORED_NAMES), *FILE_SETTINGS, *NOT_FOR_VAULT, "clusterid"}
     lines = [
         f"connect.ca_config.{key} is unknown and will be ignored" for key in block if _normalize_key(key) not in known
     ]
-    names = {_normalize_key(name): name for name in STORED_NAMES} | FROM_FILES
+    names = {_normalize_key(name): name for name in STORED_NAMES} | FILE_SETTINGS
     config = {names.get(_normalize_key(key), key): value for key, value in block.items()}
     try:
         _cluster_id(block)
@@ -182,7 +182,7 @@ def parse_settings(config: CAConfiguration) -> CASettings:
     try:
         for key, value in (config.config or {}).items():
             # Accepting file paths here would let an API caller read any file on the server.
-            if name := FROM_FILES.get(_normalize_key(key)):
+            if name := FILE_SETTINGS.get(_normalize_key(key)):
                 raise ValueError(
                     f"{key} is only allowed in the agent's configuration: send the file's content as {name}"
                 )

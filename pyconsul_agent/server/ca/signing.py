@@ -10,7 +10,7 @@ from pyconsul_agent.errors import PermissionDenied, RPCError
 from pyconsul_agent.record import replace
 from pyconsul_agent.server.ca.authority import Authority
 from pyconsul_agent.server.ca.certificates import check_intermediate, issued_cert_reply
-from pyconsul_agent.server.ca.csr import SigningRequest, read_request
+from pyconsul_agent.server.ca.csr import SigningRequest, parse_leaf_csr
 from pyconsul_agent.server.ca.limits import SigningLimiter
 from pyconsul_agent.server.ca.tables import CATables
 from pyconsul_agent.server.config import ServerConfig
@@ -37,7 +37,7 @@ class CSRSigner:
         await self._pacer.wait_turn()
         config, _, provider = self._authority.active()
         try:
-            request = self._authorize(read_request(csr, self._server_name), caller, trust_domain(config.cluster_id))
+            request = self._authorize(parse_leaf_csr(csr, self._server_name), caller, trust_domain(config.cluster_id))
             async with self._limiter.wait_turn(provider.settings.max_per_second, provider.settings.max_concurrent):
                 root, leaf = await self._sign_with_retry(request)
         except ValueError as error:

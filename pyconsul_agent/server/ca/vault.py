@@ -16,14 +16,14 @@ from pyconsul_agent.server.ca.certificates import (
     key_id,
     leaf_name,
 )
-from pyconsul_agent.server.ca.csr import SigningRequest, intermediate_key
+from pyconsul_agent.server.ca.csr import SigningRequest, intermediate_csr_public_key
 from pyconsul_agent.server.ca.provider import KeyPair, SignCSR
 from pyconsul_agent.server.ca.settings import CASettings
 from pyconsul_agent.server.ca.vault_api import FORBIDDEN, VaultAPI
 from pyconsul_agent.structs.base import Duration, duration, seconds
 from pyconsul_agent.structs.connect_ca import CARoot
 
-ROLE = "pyconsul-leaf"
+LEAF_ROLE = "pyconsul-leaf"
 """The Vault role for leaf certificates. Unlike Consul's `leaf-cert` role, it uses only the public key from a CSR."""
 NO_ISSUER, NO_MOUNT = 400, 404
 
@@ -87,7 +87,7 @@ class VaultProvider:
         if not self._has_role:
             await self._write_role()
         leaf = await self._api.pem(
-            f"{self._intermediate}/sign/{ROLE}",
+            f"{self._intermediate}/sign/{LEAF_ROLE}",
             "certificate",
             csr=request.pem,
             common_name=leaf_name(request.identity),
@@ -104,7 +104,7 @@ class VaultProvider:
         return leaf
 
     async def sign_intermediate(self, root: CARoot, trust_domain: str, csr: str) -> str:
-        intermediate_key(csr, trust_domain)
+        intermediate_csr_public_key(csr, trust_domain)
         fields = self._ca_name_params(trust_domain, is_root=False) | {
             "ttl": _format_ttl(self.settings.intermediate_ttl)
         }
@@ -157,7 +157,7 @@ class VaultProvider:
         tune = f"sys/mounts/{self._intermediate}/tune"
         await self._api.write(tune, absent=(FORBIDDEN,), max_lease_ttl=_format_ttl(self.settings.intermediate_ttl))
         await self._api.write(
-            f"{self._intermediate}/roles/{ROLE}",
+            f"{self._intermediate}/roles/{LEAF_ROLE}",
             allow_any_name=True,
             enforce_hostnames=False,
             allowed_uri_sans="spiffe://*",

@@ -38,7 +38,7 @@ LOCKOUT_METHODS = ("approle", "ldap", "userpass")
 By default, Vault locks a user out after five failed logins, and resets the count after 15 minutes.
 """
 REFUSALS_MAX = 4
-FORGOTTEN_S = 16 * 60.0
+LOCKOUT_RESET_S = 16 * 60.0
 REFUSED_PAUSE_S = 30.0
 
 
@@ -139,12 +139,12 @@ class LoginFailures:
             return 0.0
         is_same = body == self._last_credentials
         if self._has_lockout and self._count >= (2 if is_same else REFUSALS_MAX):
-            return self._last_at + FORGOTTEN_S - now
+            return self._last_at + LOCKOUT_RESET_S - now
         return self._last_at + REFUSED_PAUSE_S - now if is_same else 0.0
 
     def add(self, body: bytes, reason: str, now: float) -> None:
         """Record a rejected login."""
-        self._count = self._count + 1 if now - self._last_at < FORGOTTEN_S else 1
+        self._count = self._count + 1 if now - self._last_at < LOCKOUT_RESET_S else 1
         self._last_at, self._last_credentials, self.reason = now, body, reason
         if body == self._accepted_credentials:
             self._accepted_credentials = b""

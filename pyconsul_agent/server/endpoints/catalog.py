@@ -175,7 +175,7 @@ def _check_service_id_case(store: Store, request: RegisterRequest) -> None:
                 raise RPCError(f"Unknown service ID '{check.service_id}' for check ID '{check.check_id}'")
 
 
-def blocking_checks(store: Store, gate: VersionGate, node: str, service_id: str) -> list[HealthCheck]:
+def checks_to_delete_first(store: Store, gate: VersionGate, node: str, service_id: str) -> list[HealthCheck]:
     """Return the checks to delete before their instance, because a Consul server could not delete them together."""
     row = store.tables.services.get(service_key(node, service_id)) if service_id else None
     checks = [] if row is None else mixed_servers.misspelled_checks(store.tables, row)
@@ -230,7 +230,7 @@ class Catalog(StoreService):
         authorize_deregistration(
             self._store, caller.authorizer, request, reworded=self._version_gate.presented.reworded_registration_errors
         )
-        for check in blocking_checks(self._store, self._version_gate, request.node, request.service_id):
+        for check in checks_to_delete_first(self._store, self._version_gate, request.node, request.service_id):
             first = replace(request, service_id="", check_id=check.check_id)
             await propose(self._proposer, CommandType.DEREGISTER, first)
         await propose(self._proposer, CommandType.DEREGISTER, request)

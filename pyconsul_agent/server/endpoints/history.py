@@ -24,7 +24,7 @@ from pyconsul_agent.server.dispatch import RESTORING_ERROR
 from pyconsul_agent.server.endpoints.kvs import APPLY_FAILED
 from pyconsul_agent.server.endpoints.rpc_service import RPCService, rpc_handler
 from pyconsul_agent.server.endpoints.shared import propose
-from pyconsul_agent.server.history.journal import REPLACED, Journal
+from pyconsul_agent.server.history.journal import REASON_REPLACED, Journal
 from pyconsul_agent.server.history.lifecycle import JournalLifecycle
 from pyconsul_agent.server.history.pages import Page, Reader
 from pyconsul_agent.server.history.peers import PeerJournals, explain_missing_changes, lacks_value, merge_pages
@@ -122,7 +122,7 @@ class History(RPCService):
         # The server that returned the first part of a commit may have failed since. An empty reply would make that part
         # look like the whole commit.
         if request.rest and not reply.changes and responses.silent:
-            return replace(reply, gone=explain_missing_changes(REPLACED, responses.silent))
+            return replace(reply, gone=explain_missing_changes(REASON_REPLACED, responses.silent))
         return reply
 
     def _others_may_know_more(self, request: ChangesRequest, reply: IndexedChanges) -> bool:
@@ -234,7 +234,7 @@ class History(RPCService):
     @rpc_handler(methods.HISTORY_ROLLBACK)
     async def rollback(self, request: RollbackRequest) -> RollbackReply:
         """Restore a tree of keys to its state at an earlier index, in one transaction of check-and-set operations."""
-        from pyconsul_agent.server.history.rollback import WRITTEN_SINCE, Plan
+        from pyconsul_agent.server.history.rollback import WRITTEN_SINCE_PLAN, Plan
 
         await self._verify_leadership()
         # Freeze the keys before reading the journal. A client may write a key while the journal is being read. The
@@ -260,7 +260,7 @@ class History(RPCService):
             history = "" if self._journal_and_reader is None else self._journal_and_reader[0].terms.history_at(index)
             return RollbackReply(index=index, history=history, gone=self._explain_missing(gone, silent))
         if plan.refusal or request.planned_at > index:
-            return RollbackReply(index=index, refusal=plan.refusal or WRITTEN_SINCE)
+            return RollbackReply(index=index, refusal=plan.refusal or WRITTEN_SINCE_PLAN)
         reply, ops = plan.steps_for(keys, self._store.expiries.rows, index, request.prefix, request.planned_at)
         if reply.missing:
             return replace(reply, refusal=self._explain_missing(reply.refusal, silent))
@@ -269,7 +269,7 @@ class History(RPCService):
         if ops:
             body = TxnRequest(datacenter=request.datacenter, ops=ops)
             if (await propose(self._proposer, CommandType.TXN, body, prefix=APPLY_FAILED)).errors:
-                return replace(reply, refusal=WRITTEN_SINCE)
+                return replace(reply, refusal=WRITTEN_SINCE_PLAN)
         return replace(reply, done=True)
 
     async def _complete_plan(

@@ -22,7 +22,7 @@ from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.history import FROM_COMMAND, UNKNOWN, KeepRequest, KeptPrefixes
 from pyconsul_agent.structs.requests import DCSpecificRequest
 
-NO_JOURNAL = HistoryConfig(max_age_s=0, max_bytes=0)
+NO_JOURNAL_CONFIG = HistoryConfig(max_age_s=0, max_bytes=0)
 
 
 class KeptValuesSetting(RPCService):
@@ -43,7 +43,7 @@ class KeptValuesSetting(RPCService):
         self._store = store
         self._proposer = proposer
         self._blocking = blocking
-        self._config = config or NO_JOURNAL
+        self._config = config or NO_JOURNAL_CONFIG
         self._log = log
         self._unconfirmed_servers = unconfirmed
         self._change_lock = asyncio.Lock()
@@ -96,4 +96,4 @@ async def establish_setting(
     if journal is not None and journal.setting is not None:
         await KEPT_VALUES.put(proposer, journal.setting)
     elif enrollment is not None and enrollment.is_founding():
-        await KEPT_VALUES.put(proposer, setting.FOUNDING_DEFAULT)
+        await KEPT_VALUES.put(proposer, setting.NEW_CLUSTER_DEFAULT)

@@ -52,7 +52,7 @@ from pyconsul_agent.structs.service_rules import meta_problem
 from pyconsul_agent.structs.slices import Steps, filter_in_slices
 from pyconsul_agent.wire.go.gotypes import parse_duration
 
-AGENT = "_agent"
+NEAR_AGENT = "_agent"
 NEAR_CLIENT_IP = "_ip"
 HIDDEN = "<hidden>"
 """The placeholder for a token that the caller may not see."""
@@ -109,7 +109,7 @@ def _ttl_problem(text: str) -> str | None:
     return f"DNS TTL '{ttl}', must be >=0" if ttl < 0 else None
 
 
-def is_wanted(row: CheckServiceNode, query: ServiceQuery) -> bool:
+def passes_filters(row: CheckServiceNode, query: ServiceQuery) -> bool:
     """Return whether an instance passes the query's health, metadata and tag filters."""
     if row.node is None or row.service is None:
         return False
@@ -278,7 +278,7 @@ class PreparedQueries(StoreService):
 
         def query(store: Store, watch: WatchSet) -> Steps[IndexedCheckServiceNodes]:
             _, rows = yield from health.service_nodes_in_steps(store, watch, found.service.service, connect=connect)
-            rows = yield from filter_in_slices(rows, lambda row: is_wanted(row, found.service))
+            rows = yield from filter_in_slices(rows, lambda row: passes_filters(row, found.service))
             return IndexedCheckServiceNodes(nodes=tuple(rows))
 
         read = on_frozen_view(self._store, rights, query, peer=peer)(WatchSet())
@@ -296,7 +296,7 @@ class PreparedQueries(StoreService):
         source = request.source
         node = source.node or found.service.near
         datacenter = source.datacenter or request.agent.datacenter
-        if node == AGENT:
+        if node == NEAR_AGENT:
             node = request.agent.node
         elif node == NEAR_CLIENT_IP:
             node = self._node_name_at(source.ip, rights)

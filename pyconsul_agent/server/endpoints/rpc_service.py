@@ -7,7 +7,7 @@ from functools import partial
 from inspect import isgeneratorfunction
 from typing import Any, ClassVar, TypeVar
 
-from pyconsul_agent.server.acl.view import View, on_frozen_view, on_view
+from pyconsul_agent.server.acl.view import View, on_frozen_view, with_filtered_view
 from pyconsul_agent.server.blocking import BlockingQueries
 from pyconsul_agent.server.protocols import Endpoint
 from pyconsul_agent.state.store import Store
@@ -66,7 +66,7 @@ def query_handler(
 
     def declare(function: FunctionT) -> FunctionT:
         takes_who = _takes_caller(function)
-        viewed: Any = on_frozen_view if isgeneratorfunction(function) else on_view
+        viewed: Any = on_frozen_view if isgeneratorfunction(function) else with_filtered_view
 
         def found(reply: object) -> bool:
             return not row or getattr(reply, row) is not None

@@ -16,11 +16,11 @@ from pyconsul_agent.server.acl.txn import DELETE_VERBS, TxnAuthorizer
 from pyconsul_agent.server.blocking import BlockingQueries
 from pyconsul_agent.server.endpoints.catalog import (
     IMPORTS_ARE_READ_ONLY,
-    blocking_checks,
     check_id_of,
     check_native_port,
     check_node,
     check_service_meta,
+    checks_to_delete_first,
     validate_service,
 )
 from pyconsul_agent.server.endpoints.external_nodes import check_storable, with_external_markers
@@ -232,7 +232,7 @@ class Txn(RPCService):
             if op.service.verb not in DELETE_VERBS:
                 check_native_port(self._store, self._version_gate, op.service.node, service)
                 check_service_meta(self._store, op.service.node, service)
-            elif blocking := blocking_checks(self._store, self._version_gate, op.service.node, service.id):
+            elif blocking := checks_to_delete_first(self._store, self._version_gate, op.service.node, service.id):
                 what = f'deleting an instance whose check "{blocking[0].check_id}" spells the service ID differently'
                 raise RPCError(self._version_gate.own_refusal(what))
             return replace(op, service=replace(op.service, service=service))

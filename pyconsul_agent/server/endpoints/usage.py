@@ -17,7 +17,7 @@ from pyconsul_agent.structs.methods import OPERATOR_USAGE
 from pyconsul_agent.structs.proxy_rules import CONNECT_PROXY, GATEWAYS
 from pyconsul_agent.structs.usage import OperatorUsageRequest, ServiceUsage, Usage
 
-NATIVE = "connect-native"
+CONNECT_NATIVE = "connect-native"
 
 
 class UsageOperator(StoreService):
@@ -56,11 +56,11 @@ class UsageOperator(StoreService):
         watch.table(NODES)
         watch.table(SERVICES)
         services = [row.service for row in self._store.tables.services.rows.values()]
-        kinds = Counter(NATIVE if service.connect.native else service.kind for service in services)
+        kinds = Counter(CONNECT_NATIVE if service.connect.native else service.kind for service in services)
         counted = ServiceUsage(
             services=len({service.service.lower() for service in services}),
             service_instances=len(services),
-            connect_service_instances={kind: kinds[kind] for kind in (NATIVE, CONNECT_PROXY, *GATEWAYS)},
+            connect_service_instances={kind: kinds[kind] for kind in (CONNECT_NATIVE, CONNECT_PROXY, *GATEWAYS)},
             billable_service_instances=sum(not service.kind and service.service != "consul" for service in services),
             nodes=len(self._store.tables.nodes),
         )

@@ -34,17 +34,19 @@ from pyconsul_agent.structs.enrollment import (
 )
 from pyconsul_agent.wire.join_token import ID_CHARACTERS, secret_digest
 
-FINGERPRINT = patterns.pattern(r"[0-9a-f]{64}")
-NEW_TOKEN = "create a new one with `cluster token`"  # noqa: S105  (advice in an error message)
+FINGERPRINT_PATTERN = patterns.pattern(r"[0-9a-f]{64}")
+NEW_TOKEN_HINT = "create a new one with `cluster token`"  # noqa: S105  (advice in an error message)
 RETURN_AFTER_RESTORE_S = 7 * 86400
 """How long after a restore or takeover the previous cluster's ephemeral machines may rejoin without a join token."""
-REMOVED = GrantReply(
+REMOVED_REPLY = GrantReply(
     refusal="this machine was removed from the cluster, or retired: empty its data directory, and enroll it with a "
     "join token",
     is_removed=True,
 )
-RETIRED = GrantReply(refusal="this ephemeral machine was retired, and must enroll again", is_retired=True)
-UNKNOWN = GrantReply(refusal="the cluster does not know this machine: empty its data directory and enroll it")
+RETIRED_REPLY = GrantReply(refusal="this ephemeral machine was retired, and must enroll again", is_retired=True)
+UNKNOWN_MACHINE_REPLY = GrantReply(
+    refusal="the cluster does not know this machine: empty its data directory and enroll it"
+)
 
 
 def is_server_proof(trust: Trust, request: AdmitRequest) -> bool:
@@ -83,7 +85,7 @@ class Admission(RPCService):
         decision = self._decide(request)
         # A machine discards its key when it learns that it was retired. A deposed leader might merely lack the
         # machine's row, so that reply must be confirmed behind the barrier below.
-        if isinstance(decision, GrantReply) and decision != RETIRED:
+        if isinstance(decision, GrantReply) and decision != RETIRED_REPLY:
             return decision
         departed = self._name_holder(request) if isinstance(decision, Machine) else None
         if departed is not None and await self._is_holder_running(departed, request):
@@ -149,11 +151,11 @@ class Admission(RPCService):
 
         The new record may replace that of an ephemeral machine that is gone.
         """
-        if not (NODE_NAME.fullmatch(request.name) and FINGERPRINT.fullmatch(request.fingerprint)):
+        if not (NODE_NAME.fullmatch(request.name) and FINGERPRINT_PATTERN.fullmatch(request.fingerprint)):
             return GrantReply(refusal="the node name or the key is not valid")
         trust = self._rows.trust()
         if request.fingerprint in trust.removed:
-            return REMOVED
+            return REMOVED_REPLY
         if request.name.lower() in map(str.lower, trust.leaving):
             raise RPCError(f"the removal of the previous {request.name} has not finished yet")
         holder = self._rows.machine(request.name)
@@ -169,7 +171,7 @@ class Admission(RPCService):
             request.name.lower() in trust.takeover.barred
             and not vouchers.parse_unverified(request.voucher).retire_after_s
         ):
-            return REMOVED
+            return REMOVED_REPLY
         return self._admit_returning(request, trust, holder)
 
     def _admit_enrolled(self, request: AdmitRequest, trust: Trust, holder: Machine) -> Machine | GrantReply:
@@ -189,12 +191,12 @@ class Admission(RPCService):
             voucher = None
         if vouchers.parse_unverified(request.voucher).retire_after_s:
             if voucher is None or not self._is_lost_by_restore(request, trust, voucher, holder):
-                return RETIRED
+                return RETIRED_REPLY
             return replace(
                 _machine_row(request, CLIENT), join_token=voucher.join_token, retire_after_s=voucher.retire_after_s
             )
         if voucher is not None and voucher.generation < trust.horizon:
-            return REMOVED  # it was enrolled before the horizon, so only a removal can have deleted its row
+            return REMOVED_REPLY  # it was enrolled before the horizon, so only a removal can have deleted its row
         is_server = is_server_proof(trust, request)
         # A 0.3.0 client has no voucher. Its agent token proves enrollment only as long as the trust record still lists
         # every removed key.
@@ -203,7 +205,7 @@ class Admission(RPCService):
         )
         is_proven = trust.removal != SERVER and (is_server or has_token or voucher is not None)
         if not is_proven or holder or self._machine_with_key(request) is not None:
-            return UNKNOWN
+            return UNKNOWN_MACHINE_REPLY
         return _machine_row(request, SERVER if is_server or request.fingerprint in trust.servers else CLIENT)
 
     def _is_lost_by_restore(
@@ -221,7 +223,8 @@ class Admission(RPCService):
         token = self._rows.join_token(digest[:ID_CHARACTERS])
         if token is None or not compare_digest(token.digest, digest):
             return GrantReply(
-                refusal=f"the join token is unknown or was revoked: {NEW_TOKEN}. Join tokens can also be revoked by a "
+                refusal=f"the join token is unknown or was revoked: {NEW_TOKEN_HINT}. Join tokens can "
+                "also be revoked by a "
                 "restore, a recovery or a machine's removal"
             )
         if refusal := self._refusal(token, request, trust, holder):
@@ -235,9 +238,9 @@ class Admission(RPCService):
         voucher = vouchers.verify_voucher(trust, request.name, request.voucher)
         is_returning = voucher is not None and token.retire_after_s > 0 and voucher.join_token == token.id
         if token.ends <= self._now() and not is_returning:
-            return f"the join token has expired: {NEW_TOKEN}"
+            return f"the join token has expired: {NEW_TOKEN_HINT}"
         if self._is_used_up(token) and not is_successor:
-            return f"the join token is used up: {NEW_TOKEN}"
+            return f"the join token is used up: {NEW_TOKEN_HINT}"
         if request.promotes and token.role != SERVER:
             return "the join token is not valid for servers"
         if not request.signs_nonce and self._needs_newer_release(token, trust):

@@ -9,13 +9,13 @@ from pyconsul_agent.errors import RPCError
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.enrollment.identity_store import IdentityStore
 from pyconsul_agent.server.endpoints.rpc_service import RPCService, rpc_handler
-from pyconsul_agent.server.enrollment.granting import TRIAL, EarlierCluster
+from pyconsul_agent.server.enrollment.granting import TRIAL_RESTORE_REFUSAL, EarlierCluster
 from pyconsul_agent.server.enrollment.machine_list import MachineList
 from pyconsul_agent.structs import enrollment
 from pyconsul_agent.structs.enrollment import MachineProgress, OperatorRequest, Progress, is_after_restore
 
-AHEAD_MAX = 1024
-GENERATIONS_OVERTAKEN = 1000
+MACHINES_AHEAD_MAX = 1024
+GENERATION_MARGIN = 1000
 """The margin for machines that are even further ahead, but are currently offline."""
 
 
@@ -44,7 +44,11 @@ class TakeoverConfirmation(RPCService):
         No machine can be ahead of the leader, unless the servers have lost committed changes to the trust record.
         """
         own = self._identity_store.trust.generation
-        if generation > own and not is_after_restore(generation, own) and len(self._newer_generations) < AHEAD_MAX:
+        if (
+            generation > own
+            and not is_after_restore(generation, own)
+            and len(self._newer_generations) < MACHINES_AHEAD_MAX
+        ):
             self._newer_generations[name.lower()] = generation
 
     def machines_ahead(self) -> tuple[str, ...]:
@@ -64,7 +68,7 @@ class TakeoverConfirmation(RPCService):
         """Allow this cluster, from now on, to take over any machine that has no leader."""
         own = self._identity_store
         if own.identity.is_trial:
-            raise RPCError(TRIAL)
+            raise RPCError(TRIAL_RESTORE_REFUSAL)
         if self.machines_ahead():
             await self._republish_trust(max(self._newer_generations.values()))
             return await self._progress(request)
@@ -83,5 +87,5 @@ class TakeoverConfirmation(RPCService):
         This is never automatic, because the lost changes may have removed a stolen machine.
         """
         async with self._machines.lock_for_change() as trust:
-            await self._machines.publish(replace(trust, generation=generation + GENERATIONS_OVERTAKEN))
+            await self._machines.publish(replace(trust, generation=generation + GENERATION_MARGIN))
         self._log.warn("the operator has accepted that the servers were reverted: taking back their machines")

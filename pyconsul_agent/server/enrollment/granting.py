@@ -23,7 +23,7 @@ from pyconsul_agent.runtime.enrollment.identity_store import IdentityStore
 from pyconsul_agent.runtime.gossip.pool import GossipPool
 from pyconsul_agent.runtime.raft.driver import RaftNode
 from pyconsul_agent.runtime.rpc.requests import RequestDispatcher, RPCLimits
-from pyconsul_agent.server.enrollment.admission import REMOVED, is_server_proof
+from pyconsul_agent.server.enrollment.admission import REMOVED_REPLY, is_server_proof
 from pyconsul_agent.server.enrollment.rows import EnrollmentRows
 from pyconsul_agent.server.protocols import RemoteCaller
 from pyconsul_agent.structs.enrollment import (
@@ -53,8 +53,8 @@ REPLICATION_LOOKS, REPLICATION_LOOK_S = 100, 0.05
 """How many times, and how often, a server polls for the row that the leader has written."""
 MARKING_S_MAX = 2.0
 NOT_CAUGHT_UP_ERROR = "this server has not caught up with the cluster yet"
-TRIAL = "this server is running a trial restore and does not admit machines"
-REPLAYABLE = (
+TRIAL_RESTORE_REFUSAL = "this server is running a trial restore and does not admit machines"
+MISSING_NONCE_REFUSAL = (
     "this machine has proven its key with a nonce before, so a request without one may be a replay: "
     "if it was rolled back to 0.3.0, upgrade it again, or remove it and enroll it again"
 )
@@ -122,7 +122,7 @@ class GrantService:
         if method_name not in (GREET.name, GRANT.name, RECOVER.name):
             return await self._fallback_dispatcher.serve(method_name, body, peer)
         if self._identity_store.identity.is_trial:
-            raise RPCError(TRIAL)
+            raise RPCError(TRIAL_RESTORE_REFUSAL)
         if method_name == GREET.name:
             return msgpack.encode(self._greeting(peer))
         if len(body) > REQUEST_BYTES_MAX:
@@ -187,9 +187,9 @@ class GrantService:
                 self._earlier_cluster().note_removed_rival(
                     request.name if NODE_NAME.fullmatch(request.name) else "a server"
                 )
-            return REMOVED
+            return REMOVED_REPLY
         if not signs_nonce and self._must_sign_nonce(request.name, fingerprint):
-            return GrantReply(refusal=REPLAYABLE)
+            return GrantReply(refusal=MISSING_NONCE_REFUSAL)
         admission = AdmitRequest(
             name=request.name,
             fingerprint=fingerprint,
@@ -230,7 +230,7 @@ class GrantService:
         # Check again after waiting. The generation that ended the wait may be this machine's own removal, and it must
         # not receive the secrets that replace the ones it knows.
         if fingerprint in own.trust.removed:
-            return REMOVED
+            return REMOVED_REPLY
         # The machine may already have received a newer generation from a server that is ahead of this one. A grant from
         # here would then contain outdated secrets, so make it try again.
         if not (role := self._role_of_key(request.name, fingerprint)) or own.trust.generation < request.generation:

@@ -28,7 +28,7 @@ from pyconsul_agent.structs.enrollment import (
 )
 from pyconsul_agent.wire.enrollment import NewerFormat
 
-BARRED_MAX = 256
+BARRED_NAMES_MAX = 256
 RETIRED_NAMES_MAX = 256
 
 
@@ -123,7 +123,7 @@ class MachineList:
         if not trust.restored:
             raise self.unknown_machine_error(name, "no machine of that name is enrolled")
         if name.lower() not in terms.barred and NODE_NAME.fullmatch(name):
-            barred = (*terms.barred, name.lower())[-BARRED_MAX:]
+            barred = (*terms.barred, name.lower())[-BARRED_NAMES_MAX:]
             await self.publish(replace(trust, takeover=replace(terms, barred=barred)))
         raise self.unknown_machine_error(
             name,

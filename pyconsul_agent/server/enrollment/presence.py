@@ -22,7 +22,7 @@ from pyconsul_agent.structs.member import Member, MemberStatus
 OBSERVATION_S = 1.0
 STEP_S_MAX = 3.0
 """The maximum time counted between two observations. A longer gap means that this server itself was paused."""
-ARRIVAL_S = 30.0
+ARRIVAL_GRACE_S = 30.0
 """How long a machine that has not been seen yet may need to appear in gossip."""
 PROBES = 2
 
@@ -81,7 +81,7 @@ class PresenceTracker:
     def may_be_arriving(self, machine: Machine) -> bool:
         """Return whether this server has never seen the machine, and has not waited long for it yet."""
         sighting = self._observation_of(machine)
-        return not sighting.last_contact and sighting.absent_s < ARRIVAL_S
+        return not sighting.last_contact and sighting.absent_s < ARRIVAL_GRACE_S
 
     def last_contact(self, machine: Machine) -> int:
         """Return when the machine was last alive in gossip; 0 if that is unknown."""

@@ -156,7 +156,7 @@ class Retirement(RPCService):
     async def _drop_old_records(self) -> None:
         """Drop old removed keys, but only once all servers are upgraded: 0.3.0 would accept those keys again."""
         trust = self._rows.trust()
-        is_due = len(trust.removed) > stages.REMOVED_MAX and not trust.stage
+        is_due = len(trust.removed) > stages.REMOVED_KEYS_MAX and not trust.stage
         if is_due and not self._presence.servers_lacking(Capability.TRIMMED_REMOVALS):
             async with self._machines.lock_for_change() as current:
                 await self._machines.publish(stages.prune_removal_records(current))

@@ -13,7 +13,7 @@ from pyconsul_agent.runtime.enrollment.identity_store import ADMIN_FILE, Identit
 from pyconsul_agent.runtime.rpc.requests import RequestDispatcher
 from pyconsul_agent.serf.consul import parse_server
 from pyconsul_agent.server.core import Core
-from pyconsul_agent.server.directory import ALIVE, datacenter_servers
+from pyconsul_agent.server.directory import ALIVE_STATUSES, datacenter_servers
 from pyconsul_agent.server.enrollment.admission import Admission
 from pyconsul_agent.server.enrollment.backup_keys import BackupKeyEndpoints
 from pyconsul_agent.server.enrollment.backups import Backups
@@ -176,7 +176,9 @@ class EnrollmentService:
 
     def _gossip_addresses(self) -> tuple[str, ...]:
         found = datacenter_servers(self._core.lan.members(), self._core.config.datacenter)
-        return tuple(sorted(endpoint(member.address, member.port) for member, _ in found if member.status in ALIVE))
+        return tuple(
+            sorted(endpoint(member.address, member.port) for member, _ in found if member.status in ALIVE_STATUSES)
+        )
 
     def anonymous(self, others: RequestDispatcher) -> RequestDispatcher:
         """Return the RPC service for callers without a certificate, which falls back to `others`."""

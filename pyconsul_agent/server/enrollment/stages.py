@@ -16,11 +16,11 @@ from pyconsul_agent.runtime.enrollment.grants import SECRET_BYTES
 from pyconsul_agent.structs.enrollment import CLIENT, CONSUL, DROP, HTTPS, SERVER, SHUT, SPREAD, SWITCH, Machine, Trust
 
 T = TypeVar("T")
-TokenBytes = Callable[[int], bytes]
+RandomBytes = Callable[[int], bytes]
 
-PENDING_MAX = 16
+LEFTOVER_KEYS_MAX = 16
 """The maximum number of keys or CAs left over from rotations that were superseded before they finished."""
-REMOVED_MAX = 1024
+REMOVED_KEYS_MAX = 1024
 """The maximum number of removed keys to remember. Beyond it, the leader drops the older half."""
 LASTING_MAX = 256
 AUTHORITY_LEFT_S_MIN = 2 * certificates.YEAR_S
@@ -63,7 +63,7 @@ def prune_removal_records(trust: Trust) -> Trust:
 
     This sets `horizon`, after which servers accept only clients that are currently enrolled.
     """
-    kept = {*trust.lasting, *trust.removed[-REMOVED_MAX // 2 :]}
+    kept = {*trust.lasting, *trust.removed[-REMOVED_KEYS_MAX // 2 :]}
     return replace(
         trust,
         removed=tuple(fingerprint for fingerprint in trust.removed if fingerprint in kept),
@@ -89,7 +89,9 @@ def begin_removal(trust: Trust, machine: Machine) -> Trust:
     )
 
 
-def begin_rotation(trust: Trust, now: int, token_bytes: TokenBytes, *, gossip: bool = False, ca: bool = False) -> Trust:
+def begin_rotation(
+    trust: Trust, now: int, token_bytes: RandomBytes, *, gossip: bool = False, ca: bool = False
+) -> Trust:
     """Return the trust record for the stage that distributes a new gossip key or CA.
 
     If this supersedes an unfinished rotation, that rotation's secrets are replaced again.
@@ -105,7 +107,7 @@ def begin_rotation(trust: Trust, now: int, token_bytes: TokenBytes, *, gossip: b
     return replace(trust, stage=SPREAD)
 
 
-def next_stage(trust: Trust, now: int, token_bytes: TokenBytes) -> Trust:
+def next_stage(trust: Trust, now: int, token_bytes: RandomBytes) -> Trust:
     """Return the trust record of the next stage. After the last stage, its `stage` is empty."""
     of_server = trust.removal == SERVER
     if trust.stage == SHUT:
@@ -134,5 +136,5 @@ def _newest_first(some: tuple[T, ...]) -> tuple[T, ...]:
 
 
 def _refuse_if_crowded(trust: Trust) -> None:
-    if len(trust.gossip_keys) >= PENDING_MAX:
+    if len(trust.gossip_keys) >= LEFTOVER_KEYS_MAX:
         raise RPCError("too many removals are in progress: try again when they have finished")

@@ -20,7 +20,7 @@ RETRY_INTERVAL_S = 1.0
 INTERVAL_S = 5.0
 """The interval between checks of a working link."""
 TIMEOUT_S = 3.0
-VALID_S = 15.0
+RESULT_TTL_S = 15.0
 """How long the result of a link check stays valid."""
 
 
@@ -46,7 +46,7 @@ class LinkProbe:
     def links(self) -> dict[str, str]:
         """Return the recent results by server ID: an error, or an empty string for a link that works."""
         now = self._now()
-        return {id_: result.error for id_, result in self._results.items() if now - result.checked_at < VALID_S}
+        return {id_: result.error for id_, result in self._results.items() if now - result.checked_at < RESULT_TTL_S}
 
     async def run(self) -> None:
         """Check the links until cancelled."""

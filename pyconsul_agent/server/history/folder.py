@@ -31,7 +31,7 @@ from pyconsul_agent.server.history.lookup import (
     SegmentIndex,
     StoredIndex,
     build_index,
-    exact_blocks,
+    decode_blocks_strict,
 )
 from pyconsul_agent.server.history.metadata import (
     Term,
@@ -51,7 +51,7 @@ T = TypeVar("T")
 PREFIXES_FILE, TERMS_FILE, FLOORS_FILE, GAPS_FILE = "prefixes", "terms", "floors", "gaps"
 SETTING_FILE = "setting"
 INDEX_SUFFIX = ".index"
-FORMAT = 2
+FORMAT_VERSION = 2
 _SEGMENT_NAME = patterns.pattern(r"(\d{20})-(\d{1,19})\.v([12])")
 
 
@@ -63,7 +63,7 @@ class Segment(MutableRecord, eq=False):
     through: int
     size: int = 0
     has_rows: bool = False
-    format: int = FORMAT
+    format: int = FORMAT_VERSION
     value_bytes: int = 0
     """The part of `size` taken by values. It is 0 until the segment has been written or indexed."""
     index_bytes: int = 0
@@ -250,7 +250,7 @@ class JournalFiles:
         wanted = {segment.name + suffix for segment in segments for suffix in ("", INDEX_SUFFIX)}
         for name in names:
             # Remove leftover files, because they may contain values.
-            if name not in wanted and name.endswith((".tmp", INDEX_SUFFIX, f".v{FORMAT}")):
+            if name not in wanted and name.endswith((".tmp", INDEX_SUFFIX, f".v{FORMAT_VERSION}")):
                 self._files.remove(f"{self._path}/{name}")
         return segments
 
@@ -510,7 +510,9 @@ class JournalFiles:
             return whole
         read = self._files.read_parts(self._file(segment), parts) if parts else []
         return [
-            block for (start, stop), data in zip(parts, read, strict=True) for block in exact_blocks(data, stop - start)
+            block
+            for (start, stop), data in zip(parts, read, strict=True)
+            for block in decode_blocks_strict(data, stop - start)
         ]
 
 

@@ -31,7 +31,7 @@ from pyconsul_agent.server.history.row_types import (
     Row,
 )
 from pyconsul_agent.server.history.rows import (
-    ROW_BYTES,
+    ROW_OVERHEAD_BYTES,
     row_size,
     without_values,
 )
@@ -47,25 +47,25 @@ Beyond it, the disk is assumed to be broken or too slow, and the journal resets.
 """
 TAIL_BYTES = 2 * MIB
 """How many bytes of already written rows stay in memory, for readers that are nearly up to date."""
-NEAR_ROWS = 1024
+TAIL_SCAN_ROWS = 1024
 """How many rows of the tail are scanned. Older rows are found through the segments' indexes."""
 SEGMENTS_PER_READ = 64
-FORGOTTEN_MAX = 4096
+PENDING_ERASURES_MAX = 4096
 """The limit on keys whose values wait to be erased. Beyond it, the disk has failed, and the journal starts over."""
 FORGOTTEN_PREFIXES_MAX = 64
 """The limit on prefixes whose values wait to be erased. Beyond it, the values of all keys are erased."""
 UNWRITTEN_GAPS_MAX = 16
 SEGMENT_BYTES = MIB
-PARTS = 16
+SEGMENTS_PER_LIMIT = 16
 """A segment takes at most 1/PARTS of each size limit and of `max_age`."""
 IDLE_S = 60.0
 
 REASON_TOO_OLD = "the changes are older than history.max_age"
 REASON_FULL = "the journal exceeded history.max_bytes"
-REPLACED = "the server's state was replaced by a snapshot, in a restore or to catch up"
-NOT_SEEN = "the server's journal ended before the snapshot that the server started from"
-OTHER_LOG = "the server's journal was ahead of its raft log"
-DAMAGED = "the server's journal was damaged, or one of its files was removed"
+REASON_REPLACED = "the server's state was replaced by a snapshot, in a restore or to catch up"
+REASON_BEHIND_SNAPSHOT = "the server's journal ended before the snapshot that the server started from"
+REASON_AHEAD_OF_LOG = "the server's journal was ahead of its raft log"
+REASON_DAMAGED = "the server's journal was damaged, or one of its files was removed"
 REASON_WRITE_FAILED = "the server could not write its journal"
 REASON_DEFECT = "the server could not record a commit"
 REASON_BEFORE_START = "the changes were removed from the journal before the server's last start"
@@ -147,7 +147,7 @@ class Journal:
             self.values.restore_floors(floors)
         except OSError as error:
             self._log.warn("the journal cannot be read, starting a new one", error=str(error))
-            self.why, self._unreadable = DAMAGED, True
+            self.why, self._unreadable = REASON_DAMAGED, True
         if self.segments.live:
             first, last = self.segments.live[0], self.segments.live[-1]
             self.since, self._since_ns = first.after, first.began_ns
@@ -162,7 +162,7 @@ class Journal:
     def start(self, last_index: int) -> None:
         """Start the writer task. Raft has loaded a log that ends at `last_index`, and has applied nothing yet."""
         if self.known > last_index:
-            self.begin_anew(0, OTHER_LOG)
+            self.begin_anew(0, REASON_AHEAD_OF_LOG)
             self.terms.unknown_from(0)
             self.values.restore_floors({})
         if self.values.changed_at > last_index:  # the setting is from another log
@@ -205,7 +205,7 @@ class Journal:
         """Erase the values of `key` up to `index`: from memory now, and from the files with the next write."""
         self.values.forgotten[key] = index
         self._tail = without_values(self._tail, self.values.allows)
-        if len(self.values.forgotten) > FORGOTTEN_MAX:
+        if len(self.values.forgotten) > PENDING_ERASURES_MAX:
             self.begin_anew(max(index, self.known), REASON_WRITE_FAILED)
             # This entry stands for all the others, so `has_erased` stays false until the files are removed.
             self.values.forgotten = {key: index}
@@ -228,7 +228,7 @@ class Journal:
         # `_written_index` does not show yet, and a gap cannot be placed inside that range.
         reached = max(self.known, self._writing_index, self._tail[-1][INDEX] if self._tail else 0)
         if index <= reached or not self.has_rows() or len(self._unwritten_gaps) >= UNWRITTEN_GAPS_MAX:
-            self.begin_anew(index, REPLACED)
+            self.begin_anew(index, REASON_REPLACED)
             return
         self.known, self._gap, self._gap_ns = index, index, self._estimated_time_ns()
         self._unwritten_gaps.append(index)
@@ -264,7 +264,7 @@ class Journal:
     @property
     def why_incomplete(self) -> str:
         """The reason why the journal is incomplete up to index `complete_after`."""
-        return REPLACED if self.has_gap else self.why
+        return REASON_REPLACED if self.has_gap else self.why
 
     @property
     def is_young(self) -> bool:
@@ -308,7 +308,7 @@ class Journal:
     @property
     def tail_after(self) -> int:
         """The index after which changes are read from memory instead of from disk."""
-        near = min(self._tail[-NEAR_ROWS][INDEX], self._written_index) if len(self._tail) > NEAR_ROWS else 0
+        near = min(self._tail[-TAIL_SCAN_ROWS][INDEX], self._written_index) if len(self._tail) > TAIL_SCAN_ROWS else 0
         return max(self._tail_base_index, self.since, near)
 
     def has_erased(self, index: int) -> bool:
@@ -342,7 +342,7 @@ class Journal:
         """Drop an unreadable segment and all segments before it."""
         if segment in self.segments.live:
             self._log.warn("a journal segment is damaged; dropping it and all earlier segments", file=segment.name)
-            self._drop_oldest_segments(self.segments.live.index(segment) + 1, DAMAGED)
+            self._drop_oldest_segments(self.segments.live.index(segment) + 1, REASON_DAMAGED)
             self.write_now()
 
     # --- forgetting ---------------------------------------------------------------------------------------------------
@@ -354,7 +354,7 @@ class Journal:
     def begin_anew(self, index: int, why: str) -> None:
         """Drop all rows and start over after `index`."""
         if why != REASON_TOO_OLD and (self.known or self.has_rows()):
-            say = self._log.info if why == REPLACED else self._log.warn  # a restore is not an error
+            say = self._log.info if why == REASON_REPLACED else self._log.warn  # a restore is not an error
             say("starting a new journal", index=index, reason=why)
         self.segments.dropped += self.segments.live
         self.segments.live, self.segments.open, self._tail, self._tail_sizes = [], None, [], []
@@ -416,7 +416,9 @@ class Journal:
             except OSError as error:
                 self._write_failed(error)
             self._schedule_write(
-                WRITE_AFTER_S if self._unwritten_bytes or self.trouble else min(IDLE_S, self._config.max_age_s / PARTS)
+                WRITE_AFTER_S
+                if self._unwritten_bytes or self.trouble
+                else min(IDLE_S, self._config.max_age_s / SEGMENTS_PER_LIMIT)
             )
 
     def _write_failed(self, error: OSError) -> None:
@@ -502,9 +504,11 @@ class Journal:
         span_s = (
             abs(self._estimated_time_ns() - segment.began_ns) / NANOSECONDS_PER_SECOND
         )  # the clock may have been set back
-        is_full = segment.size >= SEGMENT_BYTES or segment.value_bytes >= self._config.value_bytes_max // PARTS
-        is_full |= segment.size - segment.value_bytes >= self._config.max_bytes // PARTS
-        return is_full or span_s >= self._config.max_age_s / PARTS
+        is_full = (
+            segment.size >= SEGMENT_BYTES or segment.value_bytes >= self._config.value_bytes_max // SEGMENTS_PER_LIMIT
+        )
+        is_full |= segment.size - segment.value_bytes >= self._config.max_bytes // SEGMENTS_PER_LIMIT
+        return is_full or span_s >= self._config.max_age_s / SEGMENTS_PER_LIMIT
 
     async def _append(self) -> None:
         """Write the rows that no segment has yet, up to the next gap."""
@@ -546,7 +550,7 @@ class Journal:
             del self._unwritten_gaps[0]
             self.write_now(sync=True)
         self._unwritten_bytes -= size
-        self._tail_sizes.append((through, size + ROW_BYTES))
+        self._tail_sizes.append((through, size + ROW_OVERHEAD_BYTES))
         self._trim_tail()
         if ends:
             self.segments.open = None

@@ -32,7 +32,7 @@ INDEXES_PER_MS = 100
 ASKS_MAX, ASK_PAUSE_S, ASK_PAUSE_S_MAX = 12, 0.2, 30.0
 NANOSECONDS_PER_MS = 1_000_000
 
-Ask = Callable[[str, JournalHeadRequest], Awaitable[JournalHead]]
+FetchJournalHead = Callable[[str, JournalHeadRequest], Awaitable[JournalHead]]
 """A function that requests the journal position of the server with the given ID. It raises ConsulError."""
 
 
@@ -48,7 +48,7 @@ class JournalLifecycle:
         env: Env,
         machine: StateMachine,
         raft: RaftNode,
-        ask: Ask,
+        ask: FetchJournalHead,
         log: Log,
         agreed: AgreedTime,
     ) -> None:

@@ -16,7 +16,7 @@ from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.server.history import blocks, row_types
 from pyconsul_agent.server.history.blocks import Block
 from pyconsul_agent.server.history.row_types import (
-    CATALOG,
+    CATALOG_FORMS,
     KEY_SET,
     KEYS_DELETED,
     Row,
@@ -35,9 +35,9 @@ NODE_NAME, SERVICE_NAME = b"n", b"s"
 Node rows have an empty service name.
 """
 NODE_FOLDED, SERVICE_FOLDED, NAME_FOLDED = b"N", b"S", b"C"
-TIME_BITS = 32
+TIME_SHIFT_BITS = 32
 """The low bits dropped from a time in nanoseconds, so that its index keys are about four seconds apart."""
-PAGE_SUBJECTS = 64
+SUBJECTS_PER_PAGE = 64
 
 Range = tuple[bytes, bytes]
 """A half-open range of index keys (subjects)."""
@@ -45,7 +45,7 @@ Condition = Sequence[Range]
 """A list of index key ranges. A block matches if it has a key in any of them."""
 BlockFilter = Sequence[Sequence[Condition]]
 """An index query, as a list of alternatives. A block matches if it meets every condition of one alternative."""
-Parts = Callable[[Sequence[tuple[int, int]]], list[bytes]]
+RangeReader = Callable[[Sequence[tuple[int, int]]], list[bytes]]
 """Reads byte ranges from one file."""
 
 
@@ -61,16 +61,16 @@ def prefix_range(prefix: bytes) -> Range:
 
 def time_key(time_ns: int) -> bytes:
     """Return the index key for a timestamp."""
-    return TIME + (min(max(time_ns, 0), 2**63) >> TIME_BITS).to_bytes(4)
+    return TIME + (min(max(time_ns, 0), 2**63) >> TIME_SHIFT_BITS).to_bytes(4)
 
 
 def index_keys(rows: Sequence[Row]) -> set[bytes]:
     """Return all index keys for these rows."""
     forms = {row[row_types.FORM] for row in rows}
-    times = {row[row_types.TIME_NS] >> TIME_BITS for row in rows}
+    times = {row[row_types.TIME_NS] >> TIME_SHIFT_BITS for row in rows}
     actors = {row[row_types.ACTOR] for row in rows}
     found = {KEY + row[row_types.KEY] for row in rows if row[row_types.FORM] == KEY_SET}
-    found.update([FORM + bytes((form,)) for form in forms], [time_key(time << TIME_BITS) for time in times])
+    found.update([FORM + bytes((form,)) for form in forms], [time_key(time << TIME_SHIFT_BITS) for time in times])
     found.update([ACTOR + exact_key(actor) for actor in actors])
     if forms == {KEY_SET}:
         return found
@@ -81,7 +81,7 @@ def index_keys(rows: Sequence[Row]) -> set[bytes]:
         if form == KEYS_DELETED:
             found.update(KEY + key for key in as_keys_deleted(row).keys)
             deleted = True
-        elif form & CATALOG:
+        elif form & CATALOG_FORMS:
             change = as_catalog(row)
             found.update((NODE_NAME + exact_key(change.node), NODE_FOLDED + change.node_folded))
             found.add(SERVICE_NAME + exact_key(change.service_name))
@@ -173,7 +173,7 @@ class GrowingIndex(SegmentIndex):
     def encode(self, file_size: int) -> bytes:
         """Return the contents of the index file. `file_size` is the size of the segment's file."""
         subjects = self._sorted_subjects()
-        pieces = [subjects[at : at + PAGE_SUBJECTS] for at in range(0, len(subjects), PAGE_SUBJECTS)]
+        pieces = [subjects[at : at + SUBJECTS_PER_PAGE] for at in range(0, len(subjects), SUBJECTS_PER_PAGE)]
         pages = [blocks.encode_checksummed((piece, [*map(self._blocks_by_subject.get, piece)])) for piece in pieces]
         firsts, ends = [piece[0] for piece in pieces], [*accumulate(map(len, pages), initial=0)]
         head = (file_size, self.offsets.tolist(), self.lasts.tolist(), self.value_bytes, firsts, ends)
@@ -183,7 +183,7 @@ class GrowingIndex(SegmentIndex):
 class StoredIndex(SegmentIndex):
     """An index in a file. `size` is the size of that file, and `file_size` that of the segment when it was indexed."""
 
-    def __init__(self, read: Parts) -> None:
+    def __init__(self, read: RangeReader) -> None:
         """Read the head of the index. Raises DecodeError or OSError."""
         self._read = read
         self._pages_offset = blocks.checksummed_size(read([(0, blocks.FRAME_BYTES)])[0])
@@ -216,7 +216,7 @@ def build_index(data: bytes) -> GrowingIndex:
     return index
 
 
-def exact_blocks(data: bytes, size: int) -> list[Block]:
+def decode_blocks_strict(data: bytes, size: int) -> list[Block]:
     """Decode a byte range that an index refers to. Raises DecodeError unless all of it is readable."""
     found = blocks.readable_blocks(data)
     if sum(block.size for block in found) != size:

@@ -16,7 +16,7 @@ from pyconsul_agent.server.history.row_types import FORM, KEY, KEY_SET, Row
 from pyconsul_agent.server.history.rows import value_bytes_of
 
 TERMS_MAX = 1024
-UNKNOWN = (-1, -1)
+UNKNOWN_TERM = (-1, -1)
 _HISTORY_ID_PATTERN = patterns.pattern(r"([0-9a-f]{1,16})\.([0-9a-f]{1,16})\.([0-9a-f]{1,16})")
 _START_INDEX = itemgetter(0)
 
@@ -27,7 +27,7 @@ Term = tuple[int, int, int]
 
 def format_history_id(term: Term) -> str:
     """Return the history ID that clients see for a Raft term, or "" if the term is unknown."""
-    return "" if term[1:] == UNKNOWN else ".".join(f"{number:x}" for number in term)
+    return "" if term[1:] == UNKNOWN_TERM else ".".join(f"{number:x}" for number in term)
 
 
 def parse_history_id(history: str) -> Term | None:
@@ -55,11 +55,11 @@ class Terms:
 
     def unknown_from(self, index: int) -> None:
         """Record that the term at `index` is unknown, because this server did not see the entries up to it."""
-        self.record_start((index, *UNKNOWN))
+        self.record_start((index, *UNKNOWN_TERM))
 
     def learn(self, term: Term, through: int) -> None:
         """Replace an unknown last term with `term`, which another server reports to last until index `through`."""
-        if self.all and self.all[-1][1:] == UNKNOWN and term[0] <= self.all[-1][0] <= through:
+        if self.all and self.all[-1][1:] == UNKNOWN_TERM and term[0] <= self.all[-1][0] <= through:
             self.all = [*(known_term for known_term in self.all if known_term[0] < term[0]), term]
             self.is_saved = False
 

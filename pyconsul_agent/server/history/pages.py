@@ -26,9 +26,9 @@ from pyconsul_agent.structs.history import LIMIT_DEFAULT, LIMIT_MAX, Change, Cha
 PAGE_BYTES = 4 * 1024 * 1024
 READS_AT_ONCE = 2
 """How many readers may hold blocks from disk in memory at once."""
-FEW_ROWS = 16
+INLINE_ROWS_MAX = 16
 """The maximum number of rows that are processed without yielding to the event loop."""
-TURN_BYTES = BLOCK_BYTES // 4
+YIELD_AFTER_BYTES = BLOCK_BYTES // 4
 """How many bytes of packed rows are processed before yielding to the event loop."""
 
 
@@ -41,7 +41,7 @@ def _change_size(change: Change) -> int:
     return len(change.key) + values + len(change.output) + len(change.fields)
 
 
-def within_limits(request: ChangesRequest, changes: Sequence[Change]) -> tuple[Sequence[Change], bool]:
+def trim_to_page(request: ChangesRequest, changes: Sequence[Change]) -> tuple[Sequence[Change], bool]:
     """Return the first (or newest) changes that fit on a page, by the rules of `Page`, and whether they fill it."""
     limit, size = _page_limit(request), 0
     for count, change in enumerate(reversed(changes) if request.newest else changes, 1):
@@ -151,8 +151,8 @@ class Reader:
         # of the same range would silently miss rows.
         rows = self._journal.tail(after, through)
         if (
-            len(rows) <= FEW_ROWS
-            and sum(len(as_keys_deleted(row).keys) for row in rows if row[FORM] == KEYS_DELETED) <= FEW_ROWS
+            len(rows) <= INLINE_ROWS_MAX
+            and sum(len(as_keys_deleted(row).keys) for row in rows if row[FORM] == KEYS_DELETED) <= INLINE_ROWS_MAX
         ):
             take(rows, after, through)
             return
@@ -191,7 +191,7 @@ class Reader:
                     for block in reversed(blocks) if newest else blocks:
                         if block.last > low and block.forms & page.selection.forms and not page.is_closed:
                             take(block.rows(), low, end)
-                            if (size := size + len(block.packed)) >= TURN_BYTES:
+                            if (size := size + len(block.packed)) >= YIELD_AFTER_BYTES:
                                 size = 0
                                 await self._pacer.wait_turn()
                 except DecodeError:

@@ -12,7 +12,7 @@ from pyconsul_agent.errors import ConsulError, RPCError
 from pyconsul_agent.record import Record, replace
 from pyconsul_agent.runtime.rpc.pool import RPCPool, ServerAddress
 from pyconsul_agent.serf.consul import ServerInfo
-from pyconsul_agent.server.history.pages import within_limits
+from pyconsul_agent.server.history.pages import trim_to_page
 from pyconsul_agent.structs.base import Duration
 from pyconsul_agent.structs.history import Change, ChangesRequest, IndexedChanges, JournalHeadRequest
 from pyconsul_agent.structs.member import MemberStatus
@@ -20,7 +20,7 @@ from pyconsul_agent.structs.methods import HISTORY_CHANGES, HISTORY_HEAD
 
 CATCH_UP_S = 2.0
 """How long to wait for another server to catch up with this server's applied index."""
-READ_S = 10.0
+READ_TIMEOUT_S = 10.0
 
 
 class Responses(Record):
@@ -61,7 +61,7 @@ class PeerJournals:
                 head = await self._pool.call(address, HISTORY_HEAD, JournalHeadRequest(erased_through=through))
             if not head.has_erased:
                 raise RPCError("the server is behind")
-            async with timeout(READ_S):
+            async with timeout(READ_TIMEOUT_S):
                 return await self._pool.call(address, HISTORY_CHANGES, rpc_request)
         except TimeoutError:
             raise RPCError("the server did not respond in time") from None
@@ -115,7 +115,7 @@ def _with_skipped_commits(
     indexes, truncated = sorted(commits), [page.changes for page in pages if page.more and page.changes]
     for cut in truncated:
         indexes = [index for index in indexes if (index >= cut[0].index if request.newest else index <= cut[-1].index)]
-    changes, is_full = within_limits(request, [change for index in indexes for change in commits[index][1]])
+    changes, is_full = trim_to_page(request, [change for index in indexes for change in commits[index][1]])
     combined = replace(best, changes=tuple(changes), more=is_full or bool(truncated))
     if request.newest or not (combined.more and changes):
         return combined

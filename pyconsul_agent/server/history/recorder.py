@@ -6,17 +6,17 @@ from collections.abc import Callable, Sequence
 
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.server.config import HistoryConfig
-from pyconsul_agent.server.history.journal import NOT_SEEN, REASON_DEFECT, REASON_TOO_OLD, Journal
-from pyconsul_agent.server.history.metadata import UNKNOWN
+from pyconsul_agent.server.history.journal import REASON_BEHIND_SNAPSHOT, REASON_DEFECT, REASON_TOO_OLD, Journal
+from pyconsul_agent.server.history.metadata import UNKNOWN_TERM
 from pyconsul_agent.server.history.row_types import (
     INDEX,
     Row,
-    with_temporary,
+    with_temporary_keys,
 )
 from pyconsul_agent.server.history.rows import (
     FORGET_TREE_NOTE,
-    RESTORE_NOTE,
-    ROW_BYTES,
+    RESTORE_NOTE_PREFIX,
+    ROW_OVERHEAD_BYTES,
     CommitRowBuilder,
     forget_row,
     key_set_row,
@@ -34,14 +34,14 @@ from pyconsul_agent.structs.raft import EntryType, LogEntry
 from pyconsul_agent.wire.external_checks import REPORTS
 
 COMMIT_VALUE_BYTES_MAX = 16 * MIB
-SECONDS_MAX = 2**33
+TIMESTAMP_MAX_S = 2**33
 """Entry timestamps beyond this (the year 2242) are treated as missing."""
 
 
 def _appended_at_ns(entry: LogEntry) -> int:
     """Return when the leader appended an entry, in nanoseconds, or 0 if the entry has no valid timestamp."""
     at = entry.appended_at
-    return at.unix_seconds * NANOSECONDS_PER_SECOND + at.nanoseconds if 0 < at.unix_seconds < SECONDS_MAX else 0
+    return at.unix_seconds * NANOSECONDS_PER_SECOND + at.nanoseconds if 0 < at.unix_seconds < TIMESTAMP_MAX_S else 0
 
 
 class JournalRecorder:
@@ -82,11 +82,11 @@ class JournalRecorder:
         if forgets:
             self._journal.forget(forgets, entry.index)
             self._add_row(forget_row(entry.index, self._entry_time_ns(), forgets, actor, is_prefix=False))
-        if actor.startswith((RESTORE_NOTE, FORGET_TREE_NOTE)):
+        if actor.startswith((RESTORE_NOTE_PREFIX, FORGET_TREE_NOTE)):
             self._apply_note(entry.index, actor)
 
     def _apply_note(self, index: int, note: str) -> None:
-        if note.startswith(RESTORE_NOTE):
+        if note.startswith(RESTORE_NOTE_PREFIX):
             self._add_row(restore_row(index, self._entry_time_ns(), note))
             return
         actor, prefix = read_forget_tree_note(note)
@@ -124,7 +124,7 @@ class JournalRecorder:
         if is_noop or self._lacks_term:
             self._lacks_term = is_noop and not _appended_at_ns(entry)
             self._journal.terms.record_start(
-                (entry.index, *(UNKNOWN if self._lacks_term else (entry.term, _appended_at_ns(entry))))
+                (entry.index, *(UNKNOWN_TERM if self._lacks_term else (entry.term, _appended_at_ns(entry))))
             )
             self._journal.write_now()
 
@@ -137,8 +137,8 @@ class JournalRecorder:
             kept = key.startswith(self._recorded_prefixes)
             row = key_set_row(self._entry_time_ns(), old, new, kept, self._actor)
             if key in self._store.expiries.rows:
-                row = with_temporary(row, (key,))
-            self._journal.add((row,), row_size(row) if kept else ROW_BYTES + len(key), self._entry.index)
+                row = with_temporary_keys(row, (key,))
+            self._journal.add((row,), row_size(row) if kept else ROW_OVERHEAD_BYTES + len(key), self._entry.index)
 
     def committed(self, index: int, replaced: Sequence[ReplacedRow], cleared: Sequence[ClearedRows]) -> None:
         """Record any commit that `key_committed` does not cover."""
@@ -174,7 +174,7 @@ class JournalRecorder:
         if not at_start:
             self._journal.leave_gap(index, missed_entries)
         elif index > self._journal.known:
-            self._journal.begin_anew(index, NOT_SEEN)
+            self._journal.begin_anew(index, REASON_BEHIND_SNAPSHOT)
         row = KEPT_VALUES.entry(self._store.tables)
         if row is not None and (not at_start or row.modify_index > self._journal.values.changed_at):
             self._apply_setting(index, row.value)

@@ -17,10 +17,10 @@ from pyconsul_agent.wire.runtime_keys import ProgramFinder, ProgramState, runtim
 KEYS_MAX = 10_000
 BYTES_MAX = 4 * 1024 * 1024
 """The limit on the size of keys and values, because the transaction is a single log entry."""
-TOO_MANY = f"more than {KEYS_MAX} keys have changed: roll back smaller prefixes"
+TOO_MANY_KEYS = f"more than {KEYS_MAX} keys have changed: roll back smaller prefixes"
 TOO_LARGE = f"more than {BYTES_MAX >> 20} MiB would be written in one transaction: roll back smaller prefixes"
-WRITTEN_SINCE = "a key under the prefix was written after the plan was made"
-NOT_KEPT = "the earlier values of some keys are not kept (see `kv keep`, history.max_age and max_value_bytes)"
+WRITTEN_SINCE_PLAN = "a key under the prefix was written after the plan was made"
+VALUES_NOT_KEPT = "the earlier values of some keys are not kept (see `kv keep`, history.max_age and max_value_bytes)"
 WAS_TEMPORARY = "the key had an expiry or belonged to a session"
 EXPIRY_ACTOR = "leader:key-expiry"
 
@@ -56,7 +56,7 @@ class Plan:
                 )
                 self._bytes += len(change.key) + len(change.previous_value or b"")
         if len(self._first_changes) > KEYS_MAX:
-            self.refusal = TOO_MANY
+            self.refusal = TOO_MANY_KEYS
         elif self._bytes > BYTES_MAX:
             self.refusal = TOO_LARGE
         else:
@@ -95,7 +95,7 @@ class Plan:
         rewound = {state.root: state.reason for state in programs.values() if state.root not in skipped}
         changed = sorted(key for key in self._first_changes if key not in programs or programs[key].root in rewound)
         if planned_at and any(self._last_indexes[key] > planned_at for key in changed):
-            return RollbackReply(index=index, refusal=WRITTEN_SINCE), ()
+            return RollbackReply(index=index, refusal=WRITTEN_SINCE_PLAN), ()
         steps, ops, locked, missing = [], [], [], []
         for key in changed:
             first, now = self._first_changes[key], keys.get(key)
@@ -124,7 +124,7 @@ class Plan:
             missing=tuple(missing),
             skipped=_to_runtime_keys(skipped),
             rewound=_to_runtime_keys(rewound),
-            refusal=NOT_KEPT if missing else "",
+            refusal=VALUES_NOT_KEPT if missing else "",
         )
         return reply, tuple(ops)
 

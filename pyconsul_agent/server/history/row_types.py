@@ -21,7 +21,7 @@ Version = tuple[int, int, bytes]
 It is stored with the change that replaces it, so that a key can be rolled back even if its previous write is older
 than the journal.
 """
-Columns = tuple[Sequence[Any], ...]
+VersionColumns = tuple[Sequence[Any], ...]
 """The versions of many keys as three columns: indexes, flags, and values (None if not kept). Empty if none is kept.
 
 Creating one tuple for each of 100,000 deleted keys would block the event loop.
@@ -32,9 +32,17 @@ INDEX, TIME_NS, FORM, ACTOR = 0, 1, 2, -1
 
 KEY_SET, KEYS_DELETED, NODE, SERVICE, CHECK, CONFIG, ACL, RESTORE = 1, 2, 4, 8, 16, 32, 64, 128
 """The row types. Each is one bit, so that a set of types fits in a byte."""
-KEYS = KEY_SET | KEYS_DELETED
-CATALOG = NODE | SERVICE | CHECK
-FORMS = {"kv": KEYS, "node": NODE, "service": SERVICE, "check": CHECK, "config": CONFIG, "acl": ACL, "restore": RESTORE}
+KEY_FORMS = KEY_SET | KEYS_DELETED
+CATALOG_FORMS = NODE | SERVICE | CHECK
+FORMS_BY_KIND = {
+    "kv": KEY_FORMS,
+    "node": NODE,
+    "service": SERVICE,
+    "check": CHECK,
+    "config": CONFIG,
+    "acl": ACL,
+    "restore": RESTORE,
+}
 FORGET = "forget"
 """The change kind for erased values. It shares the RESTORE row type, because all eight bits are taken."""
 
@@ -67,7 +75,7 @@ class KeysDeletedRow(NamedTuple):
     time_ns: int
     form: int
     keys: Sequence[bytes]
-    previous: Columns
+    previous: VersionColumns
     # The first format ends here.
     actor: str
 
@@ -137,7 +145,7 @@ KEY = KeySetRow._fields.index("key")
 _KEY_ROW_LENGTHS = {KEY_SET: len(KeySetRow._fields), KEYS_DELETED: len(KeysDeletedRow._fields)}
 
 
-def with_temporary(row: Row, keys: Sequence[bytes]) -> Row:
+def with_temporary_keys(row: Row, keys: Sequence[bytes]) -> Row:
     """Extend a key row with the keys whose replaced version had an expiry, or was deleted while a session held it.
 
     The actor is repeated, because all releases expect it both in its field and at the end of the row.
@@ -146,6 +154,6 @@ def with_temporary(row: Row, keys: Sequence[bytes]) -> Row:
 
 
 def temporary_keys(row: Row) -> Sequence[bytes]:
-    """Return the keys that `with_temporary` added to a key row."""
+    """Return the keys that `with_temporary_keys` added to a key row."""
     length = _KEY_ROW_LENGTHS[row[FORM]]
     return row[length] if len(row) > length else ()

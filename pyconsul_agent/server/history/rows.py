@@ -15,7 +15,7 @@ from typing import Any
 from pyconsul_agent.server.history import fields
 from pyconsul_agent.server.history.row_types import (
     ACL,
-    CATALOG,
+    CATALOG_FORMS,
     CHECK,
     CONFIG,
     FORGET,
@@ -28,17 +28,17 @@ from pyconsul_agent.server.history.row_types import (
     RESTORE,
     SERVICE,
     CatalogRow,
-    Columns,
     KeysDeletedRow,
     KeySetRow,
     NamedRow,
     Row,
     Version,
+    VersionColumns,
     as_catalog,
     as_key_set,
     as_keys_deleted,
     as_named,
-    with_temporary,
+    with_temporary_keys,
 )
 from pyconsul_agent.state.keys import node_prefix
 from pyconsul_agent.state.recorder import ClearedRows, ReplacedRow
@@ -51,12 +51,12 @@ KeepPredicate = Callable[[int, bytes], bool]
 """A predicate that takes a change's index and key, and returns whether to keep the change's values."""
 
 KEYS_PER_ROW = 256
-ROW_BYTES = 160
+ROW_OVERHEAD_BYTES = 160
 """The estimated memory of a row, not counting its strings."""
 KEY_BYTES = VERSION_BYTES = 48
 OUTPUT_CHARACTERS = 1024
 SNAPSHOT_ID_CHARACTERS = 64
-RESTORE_NOTE = "restore:"
+RESTORE_NOTE_PREFIX = "restore:"
 FORGET_TREE_NOTE = "forget-tree:"
 
 _FORM_BY_TABLE = {"kvs": KEY_SET, "nodes": NODE, "services": SERVICE, "checks": CHECK, "config-entries": CONFIG}
@@ -102,7 +102,7 @@ class CommitRowBuilder:
         deleted: list[DirEntry] = []
         for table, key, old in before.values():
             form, new = _FORM_BY_TABLE[table.name], table.rows.get(key)
-            if form & CATALOG:
+            if form & CATALOG_FORMS:
                 self._add_catalog(form, old, new)
                 continue
             if form != KEY_SET:
@@ -130,7 +130,7 @@ class CommitRowBuilder:
             return
         kept = self._value_bytes_left > 0 and new.key.startswith(self._kept_prefixes)
         row = key_set_row(self._time_ns, old, new, kept, self._actor)
-        size = self._add(with_temporary(row, (new.key,)) if new.key in expiring else row)
+        size = self._add(with_temporary_keys(row, (new.key,)) if new.key in expiring else row)
         self._value_bytes_left -= size if kept else 0
 
     def _add(self, row: Row) -> int:
@@ -141,9 +141,11 @@ class CommitRowBuilder:
     def _add_keys_deleted(self, keys: Sequence[bytes], rows: Sequence[DirEntry], expiring: Container[bytes]) -> None:
         versions = self._previous_versions(rows) if self._kept_prefixes else ()
         temporary = [row.key for row in rows if row.session or row.key in expiring]
-        self._add(with_temporary((self._index, self._time_ns, KEYS_DELETED, keys, versions, self._actor), temporary))
+        self._add(
+            with_temporary_keys((self._index, self._time_ns, KEYS_DELETED, keys, versions, self._actor), temporary)
+        )
 
-    def _previous_versions(self, rows: Sequence[DirEntry]) -> Columns:
+    def _previous_versions(self, rows: Sequence[DirEntry]) -> VersionColumns:
         """Return the previous versions of deleted keys: all that are kept, or none if they exceed the budget."""
         if self._value_bytes_left <= 0:
             return ()
@@ -256,12 +258,12 @@ def restore_note(actor: str, snapshot_id: str) -> str:
 
     It is stored in the entry's actor field.
     """
-    return f"{RESTORE_NOTE}{actor} {snapshot_id[:SNAPSHOT_ID_CHARACTERS]}"
+    return f"{RESTORE_NOTE_PREFIX}{actor} {snapshot_id[:SNAPSHOT_ID_CHARACTERS]}"
 
 
 def restore_row(index: int, time_ns: int, note: str) -> Row:
     """Build the journal row for a log entry that is annotated with a `restore_note`."""
-    actor, _, snapshot_id = note.removeprefix(RESTORE_NOTE).partition(" ")
+    actor, _, snapshot_id = note.removeprefix(RESTORE_NOTE_PREFIX).partition(" ")
     return index, time_ns, RESTORE, False, "snapshot", snapshot_id, "", "restore", b"", None, None, actor
 
 
@@ -319,7 +321,7 @@ def row_size(row: Row) -> int:
     form = row[FORM]
     if form == KEY_SET:
         written = as_key_set(row)
-        size = ROW_BYTES + len(written.key)
+        size = ROW_OVERHEAD_BYTES + len(written.key)
         if written.value is None:
             return size
         _, _, previous_value = written.previous or _NO_VERSION
@@ -327,11 +329,18 @@ def row_size(row: Row) -> int:
     if form == KEYS_DELETED:
         deleted = as_keys_deleted(row)
         return (
-            ROW_BYTES + KEY_BYTES * len(deleted.keys) + sum(map(len, deleted.keys)) + _versions_size(deleted.previous)
+            ROW_OVERHEAD_BYTES
+            + KEY_BYTES * len(deleted.keys)
+            + sum(map(len, deleted.keys))
+            + _versions_size(deleted.previous)
         )
-    if form & CATALOG:
-        return ROW_BYTES + sum(map(len, row[_CATALOG_TEXT_COLUMNS])) + sum(map(len, as_catalog(row).node_services))
-    return ROW_BYTES + sum(map(len, row[_NAMED_TEXT_COLUMNS])) + value_bytes_of((row,))
+    if form & CATALOG_FORMS:
+        return (
+            ROW_OVERHEAD_BYTES
+            + sum(map(len, row[_CATALOG_TEXT_COLUMNS]))
+            + sum(map(len, as_catalog(row).node_services))
+        )
+    return ROW_OVERHEAD_BYTES + sum(map(len, row[_NAMED_TEXT_COLUMNS])) + value_bytes_of((row,))
 
 
 def value_bytes_of(rows: Sequence[Row]) -> int:
@@ -352,7 +361,7 @@ def value_bytes_of(rows: Sequence[Row]) -> int:
     return total
 
 
-def _versions_size(columns: Columns) -> int:
+def _versions_size(columns: VersionColumns) -> int:
     if not columns:
         return 0
     _, _, values = columns
@@ -391,7 +400,7 @@ def without_values(rows: Iterable[Row], keeps: KeepPredicate | None) -> list[Row
     return kept
 
 
-def _kept_versions(row: KeysDeletedRow, keeps: KeepPredicate | None) -> Columns:
+def _kept_versions(row: KeysDeletedRow, keeps: KeepPredicate | None) -> VersionColumns:
     if keeps is None:
         return ()
     indexes, flags, values = row.previous

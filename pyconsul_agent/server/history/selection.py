@@ -20,16 +20,16 @@ from pyconsul_agent.server.history.metadata import KeptValues
 from pyconsul_agent.server.history.row_types import (
     ACL,
     ACTOR,
-    CATALOG,
+    CATALOG_FORMS,
     CHECK,
     CONFIG,
     FORGET,
     FORM,
-    FORMS,
+    FORMS_BY_KIND,
     INDEX,
     KEY,
+    KEY_FORMS,
     KEY_SET,
-    KEYS,
     KEYS_DELETED,
     NODE,
     RESTORE,
@@ -54,7 +54,7 @@ from pyconsul_agent.structs.history import HIDDEN, UNKNOWN, Change, ChangesReque
 
 RANGES_MAX = 256
 """The limit on index ranges for one token. Beyond it, one range covers them all; rows are still authorized."""
-_KIND_BY_FORM = {form: kind for kind, form in FORMS.items()}
+_KIND_BY_FORM = {form: kind for kind, form in FORMS_BY_KIND.items()}
 _OPS_BY_DELETED = {True: ("", "delete"), False: ("", "set")}
 """Maps whether a row is a deletion to the `op` filter values that match it."""
 
@@ -96,19 +96,19 @@ class Selection:
         """The bounds of the keys that can match, once `wanted` has computed them."""
         self.unattributed = False
         """Whether a change was skipped only because its actor is unknown."""
-        self.forms = KEYS | CATALOG if request.follows else KEYS | CATALOG | RESTORE
+        self.forms = KEY_FORMS | CATALOG_FORMS if request.follows else KEY_FORMS | CATALOG_FORMS | RESTORE
         if request.kinds:
-            self.forms = sum({RESTORE if kind == FORGET else FORMS.get(kind, 0) for kind in request.kinds})
+            self.forms = sum({RESTORE if kind == FORGET else FORMS_BY_KIND.get(kind, 0) for kind in request.kinds})
         for is_asked, forms in (
-            (request.key or request.prefix, KEYS | RESTORE if FORGET in (request.kinds or ()) else KEYS),
-            (request.node, CATALOG),
+            (request.key or request.prefix, KEY_FORMS | RESTORE if FORGET in (request.kinds or ()) else KEY_FORMS),
+            (request.node, CATALOG_FORMS),
             (request.service, SERVICE | CHECK),
             (request.type or request.name, CONFIG | ACL),
             (request.op == "set", ~KEYS_DELETED),
             (request.op == "delete", ~KEY_SET),
             # Skip whole forms that the token cannot read, so that their rows are never loaded.
-            (rights.keys.highest_below(request.key or request.prefix) < READ, ~KEYS),
-            (rights.nodes.highest < READ, ~CATALOG),
+            (rights.keys.highest_below(request.key or request.prefix) < READ, ~KEY_FORMS),
+            (rights.nodes.highest < READ, ~CATALOG_FORMS),
             (not rights.acl_read(), ~ACL),
             (not _sees_restores(rights), ~RESTORE),
         ):
@@ -118,9 +118,9 @@ class Selection:
     def watch(self) -> WatchSet:
         """Return the parts of the state that a commit must touch to produce a matching row."""
         watch, request = WatchSet(), self._request
-        if self.forms & KEYS and request.key:
+        if self.forms & KEY_FORMS and request.key:
             watch.row("kvs", request.key)
-        elif self.forms & KEYS:
+        elif self.forms & KEY_FORMS:
             watch.prefix("kvs", request.prefix)
         if self.forms & NODE:
             watch.prefix("nodes", self._node)
@@ -177,7 +177,7 @@ class Selection:
             )
         named: list[Condition] = [[exact_range(lookup.NAME_FOLDED + self._name)]] if self._name else []
         found = []
-        for family, conditions in ((KEYS, keys), (CATALOG, catalog), (CONFIG | ACL | RESTORE, named)):
+        for family, conditions in ((KEY_FORMS, keys), (CATALOG_FORMS, catalog), (CONFIG | ACL | RESTORE, named)):
             if forms := self.forms & family:
                 bits = [exact_range(lookup.FORM + bytes((1 << bit,))) for bit in range(8) if forms & 1 << bit]
                 found.append(conditions if conditions and forms == family else [bits, *conditions])
@@ -217,7 +217,7 @@ class Selection:
                 if self._selects_key(keys[at]):
                     previous = self._previous_fields(row, keys[at], deleted_version(deletion, at))
                     yield Change(deleted=True, key=keys[at], was_temporary=keys[at] in temporary, **head, **previous)
-        elif form & CATALOG:
+        elif form & CATALOG_FORMS:
             registration = as_catalog(row)
             if self._request.op in _OPS_BY_DELETED[registration.deleted] and self._selects_catalog(registration):
                 yield self._catalog_change(registration)

@@ -29,7 +29,7 @@ class Setting(Record):
         return json.dumps({"Source": self.source, "Prefixes": [prefix.hex() for prefix in self.prefixes]})
 
 
-FOUNDING_DEFAULT = Setting(FROM_DEFAULT, (b"",))
+NEW_CLUSTER_DEFAULT = Setting(FROM_DEFAULT, (b"",))
 
 
 def decode(text: str) -> Setting:

@@ -11,7 +11,7 @@ from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import ConsulError
 from pyconsul_agent.record import replace
 from pyconsul_agent.serf.consul import ServerInfo
-from pyconsul_agent.server.endpoints.acl.tokens import INITIAL_NAMES, management_token, secret_digest
+from pyconsul_agent.server.endpoints.acl.tokens import INITIAL_TOKEN_DESCRIPTIONS, management_token, secret_digest
 from pyconsul_agent.server.endpoints.shared import propose
 from pyconsul_agent.server.metadata_tables import DELETED_INITIAL_TOKENS, SERVER_TOKEN
 from pyconsul_agent.server.protocols import Proposer
@@ -104,7 +104,9 @@ class ACLDuties:
         if DELETED_INITIAL_TOKENS.get(self._store.tables, secret_digest(secret)):  # compat: Consul creates it again
             self._log.warn("acl.tokens.initial_management refers to a deleted token, which will not be recreated")
             return
-        token = self._stamp_token(management_token(INITIAL_NAMES[self._presented.initial_management_name], secret))
+        token = self._stamp_token(
+            management_token(INITIAL_TOKEN_DESCRIPTIONS[self._presented.initial_management_name], secret)
+        )
         if acl_reads.bootstrap_index(self._store):
             await self._write_tokens([token])
         else:

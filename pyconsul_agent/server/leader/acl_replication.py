@@ -43,7 +43,7 @@ FETCH_ROWS = 512
 """The maximum number of rows fetched in one request."""
 BATCH_BYTES = 256 * 1024
 """The approximate size limit of one command."""
-NO_RIGHTS = "the replication token may not read the secrets of tokens: it needs acl:write"
+SECRETS_DENIED_MESSAGE = "the replication token may not read the secrets of tokens: it needs acl:write"
 
 
 class ReplicatedKind(Record, kw_only=True):
@@ -197,7 +197,7 @@ class ACLReplication:
             few = tuple(wanted[at : at + FETCH_ROWS])
             reply = await self._call_remote(kind.batch, kind.batch.request(**asked, **{kind.asked: few}))
             if getattr(reply, "redacted", False):
-                raise RPCError(NO_RIGHTS)
+                raise RPCError(SECRETS_DENIED_MESSAGE)
             found = getattr(reply, kind.rows) or ()
             await self._replicate_links(found, secret)
             for rows in _batches(found):

@@ -19,7 +19,7 @@ from pyconsul_agent.runtime.rpc.pool import RPCPool, ServerAddress
 from pyconsul_agent.serf.consul import ServerInfo
 from pyconsul_agent.server.directory import servers_by_id
 from pyconsul_agent.server.leader.server_health import (
-    DEFAULTS,
+    AUTOPILOT_DEFAULTS,
     VOTER,
     LeaderPosition,
     Moment,
@@ -40,10 +40,10 @@ from pyconsul_agent.structs.raft import Configuration, Suffrage
 from pyconsul_agent.wire.netrpc import strip_error_prefixes
 
 STATE_INTERVAL_S = 2.0
-DEADLINE = "context deadline exceeded"
+DEADLINE_EXCEEDED = "context deadline exceeded"
 """Go's error text for a call that timed out."""
 REMOVAL_INTERVAL_S = 10.0
-FOREIGN_LOG = "it has the log of another cluster"
+FOREIGN_LOG_MESSAGE = "it has the log of another cluster"
 VOTERS_MIN = 3
 
 
@@ -161,14 +161,16 @@ class Autopilot:
         if info.status not in (MemberStatus.ALIVE, MemberStatus.LEAVING):
             return None
         if info.id in self._raft.foreign_servers():
-            self._server_errors[info.id] = FOREIGN_LOG  # its indexes may look current, but refer to a different log
+            self._server_errors[info.id] = (
+                FOREIGN_LOG_MESSAGE  # its indexes may look current, but refer to a different log
+            )
             return None
         try:
             async with timeout(STATE_INTERVAL_S):
                 server = ServerAddress(info.name, info.address, info.port, info.datacenter)
                 return await self._pool.call(server, STATUS_RAFT_STATS, Empty())
         except (ConsulError, TimeoutError) as error:
-            words = str(error) or DEADLINE
+            words = str(error) or DEADLINE_EXCEEDED
             self._server_errors[info.id] = strip_error_prefixes(str(error)) or f"no response in {STATE_INTERVAL_S:g} s"
             self._log.warn("Error getting server health from server", server=info.name, error=words)
             return None
@@ -280,4 +282,4 @@ def worth_removing(dead: Removals, configuration: Configuration, known: Mapping[
 def autopilot_config(store: Store) -> AutopilotConfig:
     """Return the stored configuration, or the defaults if there is none yet."""
     _, config = system.autopilot_config(store, WatchSet())
-    return config or DEFAULTS
+    return config or AUTOPILOT_DEFAULTS

@@ -18,7 +18,7 @@ from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.endpoints.kept_values import establish_setting
 from pyconsul_agent.server.leader.autopilot import Autopilot, autopilot_config
 from pyconsul_agent.server.leader.entries import establish_entries
-from pyconsul_agent.server.leader.features import Features
+from pyconsul_agent.server.leader.features import FeatureEnabler
 from pyconsul_agent.server.leader.intentions import IntentionMigration, establish_intentions
 from pyconsul_agent.server.leader.key_expiry import KeyReaper
 from pyconsul_agent.server.leader.loop import Duty, LeaderLoop
@@ -84,7 +84,7 @@ def make_leader_loop(
         is_primary=config.is_primary,
         servers=servers,
     )
-    features = Features(
+    features = FeatureEnabler(
         store,
         raft,
         config,

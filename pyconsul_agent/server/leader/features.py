@@ -22,7 +22,7 @@ from pyconsul_agent.version import Presented, presented_for_release
 POLL_INTERVAL_S = 5.0
 
 
-class Features:
+class FeatureEnabler:
     """Enables features that all servers support.
 
     `servers` returns those that gossip knows. A server that is only in the raft configuration may run any version.

@@ -38,7 +38,7 @@ from pyconsul_agent.structs.requests import DCSpecificRequest, QueryMeta, QueryO
 from pyconsul_agent.structs.slices import run_steps
 
 MESH_GATEWAY = "mesh-gateway"
-FEATURE = "fs"
+FEATURE_TAG = "fs"
 """The feature tag (`ft_fs`) of servers that support federation states."""
 UPSERT, DELETE = "upsert", "delete"
 PAUSE_S = 5.0
@@ -134,7 +134,7 @@ class Federation:
             return True
         return all(
             (servers := list(self._datacenters.servers_in(name)))
-            and all(server.features.get(FEATURE) == 1 for server in servers)
+            and all(server.features.get(FEATURE_TAG) == 1 for server in servers)
             for name in {self._datacenters.own, self._datacenters.primary}
         )
 

@@ -18,7 +18,7 @@ from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.config_requests import ConfigEntryRequest
 from pyconsul_agent.structs.intention_requests import IntentionRequest
 
-FEATURE = "si"
+FEATURE_TAG = "si"
 """Tag `ft_si` of servers that read intentions from config entries."""
 POLL_INTERVAL_S = 5.0
 PAUSE_S = 0.02
@@ -30,7 +30,7 @@ def _all_read_entries(servers: Iterable[ServerInfo]) -> bool:
 
     Pre-1.9 servers panic on a snapshot that says they are used.
     """
-    return all(server.features.get(FEATURE) == 1 for server in servers)
+    return all(server.features.get(FEATURE_TAG) == 1 for server in servers)
 
 
 async def establish_intentions(store: Store, proposer: Proposer, log: Log, servers: Iterable[ServerInfo]) -> None:

@@ -25,7 +25,7 @@ RECONCILE_INTERVAL_S = 60.0
 BARRIER_TIMEOUT_S = 120.0
 RETRY_S = 5.0
 REASSERT_TIMEOUT_S = 60.0
-EVENTS_MAX = 4096
+MEMBER_EVENTS_MAX = 4096
 """The maximum number of queued member events. If any are dropped, a full reconciliation makes up for them."""
 MEMBERS, ESTABLISH = "leader:members", "leader:establish"
 """The actor names that the journal records for the loop's own writes. A duty's writes use the duty's name."""
@@ -72,7 +72,7 @@ class LeaderLoop:
         self._on_ready = on_ready
         self._on_lost = on_lost
         self._task_owner = TaskOwner(log)
-        self._events: asyncio.Queue[MemberEvent | None] = asyncio.Queue(EVENTS_MAX)
+        self._events: asyncio.Queue[MemberEvent | None] = asyncio.Queue(MEMBER_EVENTS_MAX)
         self._reassert_waiters: list[asyncio.Future[None]] = []
         self._duty_tasks = TaskOwner(log)
         self._started_duties: dict[str, tuple[Duty, asyncio.Task[None]]] = {}
@@ -86,7 +86,7 @@ class LeaderLoop:
         self._cancel_loop()
         if is_leader:
             self._log.event("leadership_acquired")
-            self._events = asyncio.Queue(EVENTS_MAX)
+            self._events = asyncio.Queue(MEMBER_EVENTS_MAX)
             self._task = self._task_owner.start_task(self._leader_loop(), f"leader of term {term}")
         else:
             self._on_lost()

@@ -12,7 +12,7 @@ from typing import Protocol
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import CannotBeSpared, ConsulError
 from pyconsul_agent.serf.consul import ServerInfo, grpc_ports, parse_server
-from pyconsul_agent.server.directory import ALIVE, datacenter_servers, rpc_address
+from pyconsul_agent.server.directory import ALIVE_STATUSES, datacenter_servers, rpc_address
 from pyconsul_agent.server.leader.session_ttl import SERF_CHECK as SERF_CHECK
 from pyconsul_agent.server.leader.session_ttl import reap_delay_s
 from pyconsul_agent.server.protocols import Measure, Membership, Proposer, discard_measurement
@@ -30,7 +30,7 @@ from pyconsul_agent.wire import msgpack
 SERF_CHECK_NAME = "Serf Health Status"
 ALIVE_OUTPUT = "Agent alive and reachable"
 FAILED_OUTPUT = "Agent not live or unreachable"
-UNKNOWN_NODE = (
+UNKNOWN_NODE_MESSAGE = (
     "a node that is not in the gossip pool keeps its sessions for a while; "
     "if it is gone, use PUT /v1/catalog/deregister"
 )
@@ -84,7 +84,7 @@ class Reconciler:
 
     async def reconcile_all(self, members: Sequence[Member]) -> None:
         """Reconcile each member, then treat catalog nodes that gossip does not know as reaped."""
-        living = [member for member in members if member.status in ALIVE and not self._is_refused(member)]
+        living = [member for member in members if member.status in ALIVE_STATUSES and not self._is_refused(member)]
         self._names_by_raft_id = {member.tags["id"]: member.name for member in living if member.tags.get("id")}
         peers = {(server.id, server.address) for server in self._membership.configuration()[0].servers or ()}
         for member in living:  # if two live members share an ID, prefer the one that raft knows
@@ -105,7 +105,7 @@ class Reconciler:
         """Reconcile the members whose gossip check contradicts their status, as it may in a restored snapshot."""
         for member in members:
             check = self._serf_check(member.name)
-            if check is not None and (check.status == "passing") != (member.status in ALIVE):
+            if check is not None and (check.status == "passing") != (member.status in ALIVE_STATUSES):
                 await self.reconcile_member(member)
 
     async def _handle_unknown_member(self, node: Node, for_s: float) -> None:
@@ -115,7 +115,7 @@ class Reconciler:
         elif (check := self._serf_check(node.node)) is not None and check.status != "critical":
             # compat: Consul deregisters the node immediately, which invalidates its sessions before their TTL.
             self._log.event("member_failed", name=node.node)
-            self._log.warn(UNKNOWN_NODE, node=node.node, wait=f"{reap_delay_s(self._store(), node.node):.0f}s")
+            self._log.warn(UNKNOWN_NODE_MESSAGE, node=node.node, wait=f"{reap_delay_s(self._store(), node.node):.0f}s")
             await self._mark_failed(node.node, node.id, node.address)
 
     async def reconcile_event(self, kind: MemberEventKind, member: Member) -> None:
@@ -132,7 +132,7 @@ class Reconciler:
         """Retry server additions blocked by an address conflict, and removals that would have broken quorum."""
         configured = {server.id for server in self._membership.configuration()[0].servers or ()}
         for member, info in datacenter_servers(self._members(), self._datacenter):
-            waits = info.id not in configured if member.status in ALIVE else info.id in configured
+            waits = info.id not in configured if member.status in ALIVE_STATUSES else info.id in configured
             if waits and member.status is not MemberStatus.FAILED and member.name != news_of:
                 await self.reconcile_member(member)
 
@@ -262,7 +262,7 @@ class Reconciler:
         return {
             info.id: rpc_address(info)
             for member, info in datacenter_servers(self._members(), self._datacenter)
-            if member.status in ALIVE and self._names_by_raft_id.get(info.id, info.name) == info.name
+            if member.status in ALIVE_STATUSES and self._names_by_raft_id.get(info.id, info.name) == info.name
             if not self._is_refused(member)
         }
 

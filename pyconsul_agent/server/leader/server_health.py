@@ -33,7 +33,7 @@ from pyconsul_agent.wire.go.gotypes import parse_duration
 LEADER, VOTER, NON_VOTER, STAGING = "leader", "voter", "non-voter", "staging"
 ALIVE, FAILED, LEFT = "alive", "failed", "left"
 
-NEVER = Duration(-1)
+NEVER_CONTACTED = Duration(-1)
 """The last-contact value of a server that has never heard from a leader."""
 
 JUDGMENT_VALID_S = 15.0
@@ -41,7 +41,7 @@ JUDGMENT_VALID_S = 15.0
 
 An older one means that autopilot is stuck, for example on an uncommitted change.
 """
-NOT_CHECKED = "the link has not been checked recently"
+LINK_NOT_CHECKED = "the link has not been checked recently"
 
 SERF_STATUS = {ALIVE: MemberStatus.ALIVE, FAILED: MemberStatus.FAILED, LEFT: MemberStatus.LEFT}
 
@@ -117,9 +117,9 @@ def parse_last_contact(text: str) -> Duration:
     if text == "0":
         return Duration(0)
     try:
-        return NEVER if text == "never" else Duration(parse_duration(text))
+        return NEVER_CONTACTED if text == "never" else Duration(parse_duration(text))
     except ValueError:
-        return NEVER
+        return NEVER_CONTACTED
 
 
 def evaluate_servers(
@@ -242,7 +242,7 @@ def states_if_fresh(server_states: Mapping[str, ServerState], now: float) -> Map
 
 
 class UnprovenLink(Record):
-    """A one-way link between two servers that is not known to work. `error` may be `NOT_CHECKED`."""
+    """A one-way link between two servers that is not known to work. `error` may be `LINK_NOT_CHECKED`."""
 
     source: ServerState
     target: ServerState
@@ -259,7 +259,7 @@ def unproven_links(servers: Iterable[ServerState]) -> list[UnprovenLink]:
     return [
         UnprovenLink(source, target, error)
         for source, target in permutations(responding, 2)
-        if source.links is not None and (error := source.links.get(target.id, NOT_CHECKED))
+        if source.links is not None and (error := source.links.get(target.id, LINK_NOT_CHECKED))
     ]
 
 
@@ -290,7 +290,7 @@ def reported_healthy_ids(server_states: Mapping[str, ServerState]) -> set[str]:
     This is stricter than `ServerState.healthy`, which decides promotions and ignores links. A broken link must not
     block the promotion of a server that is meant to replace one of the affected servers.
     """
-    unreachable = {link.target.id for link in unproven_links(server_states.values()) if link.error != NOT_CHECKED}
+    unreachable = {link.target.id for link in unproven_links(server_states.values()) if link.error != LINK_NOT_CHECKED}
     working = {server.id for server in server_states.values() if server.healthy and not server.commits_stalled}
     return working - unreachable
 
@@ -433,7 +433,7 @@ def _compare_servers(one: ServerState, other: ServerState) -> int:
     return -1 if one.id < other.id else 1
 
 
-DEFAULTS = AutopilotConfig(
+AUTOPILOT_DEFAULTS = AutopilotConfig(
     cleanup_dead_servers=True,
     last_contact_threshold=duration(0.2),
     max_trailing_logs=250,

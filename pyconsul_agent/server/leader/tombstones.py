@@ -18,7 +18,7 @@ from pyconsul_agent.structs.system import TombstoneRequest
 
 TTL_S = 15 * 60.0
 GRANULARITY_S = 30.0
-PER_COMMAND = 4096
+REAPED_PER_COMMAND = 4096
 """The approximate number of tombstones reaped per command.
 
 Reaping 100,000 would stall every server for half a second.
@@ -109,7 +109,7 @@ class TombstoneReaper:
         started_at = self._now()
         due = sorted(stone.index for stone in self._store.tables.tombstones.rows.values() if stone.index < index)
         try:
-            for part in dict.fromkeys([*due[PER_COMMAND::PER_COMMAND], index]):
+            for part in dict.fromkeys([*due[REAPED_PER_COMMAND::REAPED_PER_COMMAND], index]):
                 await propose(self._proposer, CommandType.TOMBSTONE, TombstoneRequest(op="reap", reap_index=part))
         except RPCError as error:
             self._log.error("failed to reap tombstones up to index", index=index, error=str(error))

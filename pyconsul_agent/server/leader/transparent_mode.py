@@ -9,7 +9,7 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import RaftError, RPCError
 from pyconsul_agent.server.endpoints.shared import propose
-from pyconsul_agent.server.leader.features import POLL_INTERVAL_S, Features
+from pyconsul_agent.server.leader.features import POLL_INTERVAL_S, FeatureEnabler
 from pyconsul_agent.server.protocols import Proposer
 from pyconsul_agent.state import config_entry, virtual_ip
 from pyconsul_agent.state.catalog import SERVICES
@@ -40,7 +40,7 @@ class TransparentMode:
         self,
         store: Store,
         proposer: Proposer,
-        features: Features,
+        features: FeatureEnabler,
         log: Log,
         *,
         import_again: Callable[[], Awaitable[None]],

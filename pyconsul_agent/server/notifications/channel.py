@@ -24,7 +24,7 @@ from pyconsul_agent.server.notifications.outbox import Outbox
 from pyconsul_agent.server.notifications.problems import (
     describe_resolution,
     is_worse,
-    problems_for,
+    problems_for_receiver,
     unconfirmed_resolutions,
 )
 from pyconsul_agent.server.problems.catalog import Detection
@@ -34,14 +34,14 @@ from pyconsul_agent.structs.diagnosis import Finding
 from pyconsul_agent.structs.notifications import RESOLVED, SERVICE, TEST, Incident, Problem, Receiver
 from pyconsul_agent.wire.go.gotime import format_time
 
-Post = Callable[[Receiver, Message], Awaitable[None]]
+PostMessage = Callable[[Receiver, Message], Awaitable[None]]
 """A function that posts a message to a receiver with a timeout. It raises DeliveryError."""
 
 POLL_S = 1.0
 UNRECORDED_PAUSE_S = 10.0
 WRITE_OUTAGE_S_MIN = 15.0
 """The minimum duration of a write outage before it is reported. This is longer than an ordinary election."""
-RATES = {"slack": (1.0, 1), "ntfy": (0.2, 10)}
+RATE_LIMITS = {"slack": (1.0, 1), "ntfy": (0.2, 10)}
 """The messages per second and the burst for each format, within the limits that Slack and ntfy document."""
 
 
@@ -55,7 +55,7 @@ class Sender(Record, kw_only=True):
     store: Store
     is_leading: Callable[[], bool]
     """Returns whether this server is a caught-up leader."""
-    post: Post
+    post: PostMessage
 
 
 class Channel:
@@ -80,7 +80,7 @@ class Channel:
         """Apply a receiver's edited settings. Its timers and incidents continue."""
         self.receiver = receiver
         self._episodes.after_s = receiver.after_s
-        self._rate = TokenBucket(*RATES.get(receiver.format, (-1.0, 0)), self._now())
+        self._rate = TokenBucket(*RATE_LIMITS.get(receiver.format, (-1.0, 0)), self._now())
 
     @property
     def error(self) -> str:
@@ -94,7 +94,7 @@ class Channel:
         self._detections = detections
         reported = [incident.problem for incident in self._incidents() if not incident.resolved_at]
         doubted = unconfirmed_resolutions(self.receiver, reported, detections, findings, self._sender.store)
-        self._episodes.update(problems_for(self.receiver, detections), reported, self._now(), doubted)
+        self._episodes.update(problems_for_receiver(self.receiver, detections), reported, self._now(), doubted)
 
     def track_write_outage(self, problem: Problem | None, lasted_s: float, *, is_reporter: bool) -> None:
         """Open or resolve the incident about a cluster that cannot write. `problem` is None while it can."""

@@ -20,13 +20,13 @@ FLAPPING_WINDOW_S = 3600.0
 CALM_S_MIN, CALM_S_MAX = 5.0, 900.0
 GAP_S_MIN = 30.0
 """A shorter recovery never resets a timer."""
-FLAPPING_SPELLS = 3
+FLAPPING_FAILURES_MIN = 3
 """From this number of failures on, the recoveries between them count as part of the outage."""
 STEP_S_MAX = 3.0
 """The most time that one update adds. A longer step means that this server was paused or had no leader."""
 
 
-class Timer(MutableRecord):
+class FailureTimer(MutableRecord):
     """Measures a failure across short recoveries. Times are monotonic seconds."""
 
     began_at: float
@@ -37,7 +37,7 @@ class Timer(MutableRecord):
 
     def has_lasted(self, duration_s: float) -> bool:
         """Return whether the failure is present, and has lasted this long."""
-        lasted_s = self.seen_at - self.began_at if self.spells >= FLAPPING_SPELLS else self.failed_s
+        lasted_s = self.seen_at - self.began_at if self.spells >= FLAPPING_FAILURES_MIN else self.failed_s
         return self.is_failing and lasted_s >= duration_s
 
 
@@ -47,9 +47,9 @@ class Episode(MutableRecord):
     detection: Detection
     bad_since: float
     good_since: float | None = None
-    instances: dict[str, Timer] = field(default_factory=dict)
+    instances: dict[str, FailureTimer] = field(default_factory=dict)
     """A timer for each failing instance, or one for a problem that has none."""
-    outages: dict[str, Timer] = field(default_factory=dict)
+    outages: dict[str, FailureTimer] = field(default_factory=dict)
     """A timer for each service that the problem has left without a healthy instance."""
     is_due: bool = False
     """Whether the problem has lasted for the receiver's `after` delay and has no incident yet."""
@@ -147,7 +147,7 @@ class Episodes:
                 elif now - timer.seen_at >= min(max(self.after_s, GAP_S_MIN), CALM_S_MAX):
                     del timers[name]
                 timer.is_failing = name in failing
-            timers.update({name: Timer(now, now) for name in failing - timers.keys()})
+            timers.update({name: FailureTimer(now, now) for name in failing - timers.keys()})
             episode.is_due |= any(timer.has_lasted(self.after_s) for timer in timers.values())
 
     def _age_episode(self, key: Key, episode: Episode, now: float) -> None:

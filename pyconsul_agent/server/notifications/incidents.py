@@ -7,13 +7,13 @@ from collections.abc import Mapping, Sequence
 from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.server.metadata import metadata_version
-from pyconsul_agent.server.metadata_tables import INCIDENTS, go_json
+from pyconsul_agent.server.metadata_tables import INCIDENTS, go_json_codec
 from pyconsul_agent.server.protocols import Proposer
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.notifications import Incident, LocalIncidents, Receiver
 
 FILE_NAME = "incidents.json"
-FILE_CODEC = go_json(LocalIncidents)
+FILE_CODEC = go_json_codec(LocalIncidents)
 
 
 def find_receiver(receivers: Sequence[Receiver], name: str, settings_id: str, url_id: str) -> Receiver | None:

@@ -21,9 +21,9 @@ from pyconsul_agent.structs.diagnosis import CRITICAL
 from pyconsul_agent.structs.notifications import FINDING, FIRING, RESOLVED, Incident, Problem, Receiver
 from pyconsul_agent.wire.go.gotime import format_time
 
-MARKER = patterns.pattern(r"fatal-error\.(\d{1,11})\.([0-9a-f-]{36})")
+MARKER_FILE_PATTERN = patterns.pattern(r"fatal-error\.(\d{1,11})\.([0-9a-f-]{36})")
 DISK_TIMEOUT_S, SEND_TIMEOUT_S = 2.0, 5.0
-STABLE_S = 300.0
+RESOLVE_AFTER_S = 300.0
 """How long a restarted server must run before the incident is resolved."""
 WINDOW_S, WINDOW_PERIOD_S = 10, 600
 """In a crash loop on a disk that cannot hold the file, only a crash at the start of each period is reported."""
@@ -50,7 +50,7 @@ class FatalErrorNotifier:
                 if self._data_dir and not await self._env.blocking(lambda: self._create_marker(path)):
                     return
         except (OSError, TimeoutError):
-            was_stable = self._env.clock.monotonic() - self._started_at >= STABLE_S
+            was_stable = self._env.clock.monotonic() - self._started_at >= RESOLVE_AFTER_S
             if not was_stable and wall_s % WINDOW_PERIOD_S >= WINDOW_S:
                 return
         incident = self._build_incident(incident_id, wall_s, f": {reason[:REASON_CHARACTERS_MAX]}")
@@ -59,7 +59,7 @@ class FatalErrorNotifier:
 
     async def resolve(self, has_leader: Callable[[], bool]) -> None:
         """Wait until this server has run for some time, and then resolve the incident of its last fatal error."""
-        await sleep(STABLE_S)
+        await sleep(RESOLVE_AFTER_S)
         try:
             names = await self._env.blocking(self._marker_files) if self._data_dir else ()
         except OSError as error:
@@ -106,7 +106,7 @@ class FatalErrorNotifier:
         return bool(accepted)
 
     def _marker_files(self) -> list[str]:
-        return [name for name in self._env.files.list_dir(self._data_dir) if MARKER.fullmatch(name)]
+        return [name for name in self._env.files.list_dir(self._data_dir) if MARKER_FILE_PATTERN.fullmatch(name)]
 
     def _create_marker(self, path: str) -> bool:
         """Create the file, and return True, unless there already is one. Raises OSError."""

@@ -15,7 +15,7 @@ from pyconsul_agent.serf.consul import ROLE_SERVER
 from pyconsul_agent.server.notifications.channel import Channel, Sender
 from pyconsul_agent.server.notifications.episodes import STEP_S_MAX
 from pyconsul_agent.server.notifications.incidents import IncidentFile, IncidentTable, find_receiver
-from pyconsul_agent.server.notifications.problems import no_leader_problem, stalled_commits, with_findings
+from pyconsul_agent.server.notifications.problems import merge_findings, no_leader_problem, stalled_commits
 from pyconsul_agent.server.problems.catalog import Detection
 from pyconsul_agent.structs.diagnosis import Finding
 from pyconsul_agent.structs.member import Member, MemberStatus
@@ -99,7 +99,7 @@ class Notifier:
             if not (raft.leader_id and raft.settled and raft.has_caught_up):
                 continue
             problems, excused = self._sources.problems()
-            detections = with_findings(problems, findings, excused)
+            detections = merge_findings(problems, findings, excused)
             for channel in self._channel_tasks:
                 channel.observe(detections, findings)
             if not self._sender.is_leading():

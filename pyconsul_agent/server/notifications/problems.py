@@ -33,7 +33,7 @@ UNOBSERVED_FINDINGS = ("agent-silent", "not-observed", *MACHINE_FINDINGS)
 """The findings that mean that an agent's other findings are not known."""
 
 
-def with_findings(detections: Sequence[Detection], findings: Sequence[Finding], excused: Set[str]) -> list[Detection]:
+def merge_findings(detections: Sequence[Detection], findings: Sequence[Finding], excused: Set[str]) -> list[Detection]:
     """Return one problem for each cause. `excused` has the lowercase names of the machines that may be away.
 
     An unreachable machine is one problem, whichever checks and findings show it. So is a network that loses packets.
@@ -62,7 +62,7 @@ def with_findings(detections: Sequence[Detection], findings: Sequence[Finding], 
     return list(by_key.values())
 
 
-def problems_for(receiver: Receiver, detections: Iterable[Detection]) -> Iterator[Detection]:
+def problems_for_receiver(receiver: Receiver, detections: Iterable[Detection]) -> Iterator[Detection]:
     """Yield the problems that pass a receiver's filters."""
     wanted = {name.lower() for name in receiver.services}
     for detection in detections:

@@ -9,19 +9,21 @@ from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import ConsulError, RPCError
 from pyconsul_agent.fsm.opaque.peering import PROMOTE
 from pyconsul_agent.record import replace
-from pyconsul_agent.server.peering.leader import TERMINATED, PeeringStreams, wait_until_closed
-from pyconsul_agent.server.peering.rows import PeeringRows, is_same_secret, secret_step
+from pyconsul_agent.server.peering.leader import TERMINATED_MESSAGE, PeeringStreams, wait_until_closed
+from pyconsul_agent.server.peering.rows import PeeringRows, is_same_secret, secrets_request
 from pyconsul_agent.server.peering.session import Receive, Send
-from pyconsul_agent.server.peering.status import one_line
+from pyconsul_agent.server.peering.status import sanitize_peer_text
 from pyconsul_agent.structs.peering import ExchangeOutcome, ExchangeRequest, Peering, RemoteInfo
 from pyconsul_agent.wire.grpc import GRPCError, Status
 from pyconsul_agent.wire.peering import EXCHANGE_REPLY, EXCHANGE_REQUEST, STREAM_MESSAGE, Open
 
 OPEN_TIMEOUT_S = 10.0
-Exchange = Callable[[ExchangeRequest], Awaitable[ExchangeOutcome]]
+SecretExchangeCall = Callable[[ExchangeRequest], Awaitable[ExchangeOutcome]]
 
 
-async def exchange_secret(exchange: Exchange, body: bytes, _: Mapping[str, str]) -> tuple[bytes, Mapping[str, str]]:
+async def exchange_secret(
+    exchange: SecretExchangeCall, body: bytes, _: Mapping[str, str]
+) -> tuple[bytes, Mapping[str, str]]:
     """Serve `ExchangeSecret` on any server. `exchange` calls the leader."""
     try:
         outcome = await exchange(EXCHANGE_REQUEST.decode(body))
@@ -69,8 +71,10 @@ class Acceptor:
         if not is_same_secret(secrets.pending, opened.stream_secret):
             raise GRPCError(Status.PERMISSION_DENIED, "invalid peering stream secret: establish it with a new token")
         told = opened.remote or RemoteInfo()
-        remote = RemoteInfo(partition=one_line(told.partition), datacenter=one_line(told.datacenter))
-        await self._rows.put(replace(peering, remote=remote), secret_step(peering.id, PROMOTE, secrets.pending))
+        remote = RemoteInfo(
+            partition=sanitize_peer_text(told.partition), datacenter=sanitize_peer_text(told.datacenter)
+        )
+        await self._rows.put(replace(peering, remote=remote), secrets_request(peering.id, PROMOTE, secrets.pending))
         return peering
 
     async def _notify_deleted(self, opened: Open, peering: Peering | None, receive: Receive, send: Send) -> None:
@@ -78,7 +82,7 @@ class Acceptor:
         for farewell in self._rows.pending_terminations():
             is_ours = farewell.peering.id == opened.peer_id and not farewell.peering.dial_addresses
             if is_ours and is_same_secret(farewell.secret, opened.stream_secret):
-                await send(TERMINATED)
+                await send(TERMINATED_MESSAGE)
                 with suppress(TimeoutError):
                     await wait_until_closed(receive)
                     await self._rows.delete_pending_termination(opened.peer_id)

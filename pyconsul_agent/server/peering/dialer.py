@@ -16,7 +16,7 @@ from pyconsul_agent.env.tls import TLSMaterial, TLSSettings
 from pyconsul_agent.env.tls_stream import upgrade_to_tls
 from pyconsul_agent.errors import ConsulError, DecodeError, NetError
 from pyconsul_agent.runtime.rpc.grpc_client import DuplexCall, duplex_call
-from pyconsul_agent.server.peering.status import one_line
+from pyconsul_agent.server.peering.status import sanitize_peer_text
 from pyconsul_agent.structs.peering import ExchangeRequest, Peering, RemoteInfo
 from pyconsul_agent.wire.grpc import GRPCError, encode_message
 from pyconsul_agent.wire.peering import (
@@ -38,7 +38,7 @@ class DialFailed(ConsulError):
     """A connection attempt to one peer address failed. `status` is the gRPC status, if a server responded."""
 
     def __init__(self, address: str, cause: str, status: int | None = None) -> None:
-        super().__init__(f"{address}: {one_line(cause)}")
+        super().__init__(f"{address}: {sanitize_peer_text(cause)}")
         self.status = status
 
 

@@ -7,9 +7,9 @@ from functools import partial
 
 from pyconsul_agent.env.pacing import run_paced
 from pyconsul_agent.server.peering.gateways import exported_proxies, mesh_gateways
-from pyconsul_agent.server.peering.identity import own_bundle
+from pyconsul_agent.server.peering.identity import own_trust_bundle
 from pyconsul_agent.server.peering.instances import exported_form, without_oversized
-from pyconsul_agent.server.peering.stream import Key, PeerStream, StreamError
+from pyconsul_agent.server.peering.stream import PeerStream, ResourceKey, StreamError
 from pyconsul_agent.state import connect_ca, health
 from pyconsul_agent.state.mesh_exports import exports, is_exportable
 from pyconsul_agent.state.store import Store
@@ -58,7 +58,7 @@ class Exporter:
         self._peer = peer.lower()
         self._stream = stream
         self._wake = wake
-        self._watch_tokens: dict[Key, int] = {}
+        self._watch_tokens: dict[ResourceKey, int] = {}
         self._proxy_names: set[str] = set()
         """The names under which the exported services are offered to the peer's mesh."""
         self._has_gateways = False
@@ -70,7 +70,7 @@ class Exporter:
         for key in list(self._watch_tokens):
             self._unwatch(key)
 
-    async def publish(self, key: Key) -> None:
+    async def publish(self, key: ResourceKey) -> None:
         """Read a changed resource, and publish it on the stream. Raises StreamError."""
         store, watch = self._store, WatchSet()
         type_url, name = key
@@ -80,7 +80,7 @@ class Exporter:
         elif type_url == BUNDLE:
             watch.table(connect_ca.ROOTS)
             self._watch(key, watch)
-            if (bundle := own_bundle(store)) is not None:
+            if (bundle := own_trust_bundle(store)) is not None:
                 self._stream.publish(key, TRUST_BUNDLE.encode(bundle))
         elif type_url == SERVICE_LIST:
             self._set_exported_names(exports(store, watch, with_chains=True)[1].get(self._peer, set()))
@@ -124,7 +124,7 @@ class Exporter:
         gateway appears.
         """
         store, watch = self._store, WatchSet()
-        if not self._has_gateways or (bundle := own_bundle(store)) is None:
+        if not self._has_gateways or (bundle := own_trust_bundle(store)) is None:
             self._unwatch((SERVICE, name))
             return []
         own = Identity(bundle.trust_domain, self._datacenter, name.removesuffix(SIDECAR_SUFFIX))
@@ -150,18 +150,18 @@ class Exporter:
                 self._stream.mark((SERVICE, name))
         self.names, self._proxy_names = tuple(sorted(names)), proxies
 
-    def _watch(self, key: Key, watch: WatchSet) -> None:
+    def _watch(self, key: ResourceKey, watch: WatchSet) -> None:
         self._unwatch(key)
         token = self._store.watchers.register(watch, partial(self._mark_changed, key))
         if token is None:
             raise StreamError("this server has too many blocking queries to follow the exported services")
         self._watch_tokens[key] = token
 
-    def _unwatch(self, key: Key) -> None:
+    def _unwatch(self, key: ResourceKey) -> None:
         if (token := self._watch_tokens.pop(key, None)) is not None:
             self._store.watchers.unregister(token)
 
-    def _mark_changed(self, key: Key) -> None:
+    def _mark_changed(self, key: ResourceKey) -> None:
         self._stream.mark(key)
         self._wake()
 

@@ -22,7 +22,7 @@ ROOT_CHARACTERS_MAX = 16 * 1024
 _HOST_PATTERN = patterns.pattern(r"[A-Za-z0-9_.:%-]{1,253}")
 
 
-def own_bundle(store: Store) -> TrustBundle | None:
+def own_trust_bundle(store: Store) -> TrustBundle | None:
     """Return the roots of this cluster's Connect CA, or None while it has none."""
     config = store.tables.ca_config.get(SINGLETON)
     if config is None or connect_ca.active_root(store) is None:

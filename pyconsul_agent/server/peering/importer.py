@@ -16,8 +16,8 @@ from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.raft.driver import RaftNode
 from pyconsul_agent.server.endpoints.shared import propose
 from pyconsul_agent.server.peering.gateways import ADDRESSES_MAX
-from pyconsul_agent.server.peering.identity import address_problem, own_bundle, roots_problem
-from pyconsul_agent.server.peering.instances import Command, Instance, commands_for, imported_form, without_oversized
+from pyconsul_agent.server.peering.identity import address_problem, own_trust_bundle, roots_problem
+from pyconsul_agent.server.peering.instances import Command, Instance, import_commands, imported_form, without_oversized
 from pyconsul_agent.server.peering.rows import PeeringRows
 from pyconsul_agent.server.peering.stream import TEXT_CHARACTERS_MAX, Resource, StreamError
 from pyconsul_agent.state.keys import peer_key
@@ -109,7 +109,7 @@ class Importer:
         old_nodes = {
             row.node for name in services for row in tables.imported_services.lookup("name", peer_key(self._peer, name))
         }
-        await self._write(commands_for(tables, self._peer, services))
+        await self._write(import_commands(tables, self._peer, services))
         await self._delete_empty_nodes(old_nodes)
 
     def _decode_instances(self, parts: Sequence[bytes], service: str) -> Steps[list[Instance]]:
@@ -165,7 +165,7 @@ class Importer:
             raise StreamError("the peer sent a trust bundle whose name is too long")
         peering = self._rows.with_id(self._id)
         roots = tuple(pem.removesuffix("\n") + "\n" for pem in bundle.root_pems or ())
-        own = own_bundle(self._store)
+        own = own_trust_bundle(self._store)
         if own is not None and own.trust_domain == bundle.trust_domain.lower():
             # compat: Consul stores it. Proxies would then accept the peer's certificates as those of local services.
             await self._set_roots(roots)

@@ -76,7 +76,7 @@ def imported_form(data: bytes, peer: str, service_name: str) -> Instance:
     return node, replace(service, create_index=0, modify_index=0), _overall_check(node, service, row.checks)
 
 
-def commands_for(tables: Tables, peer: str, services: Mapping[str, Sequence[Instance]]) -> Iterator[Command]:
+def import_commands(tables: Tables, peer: str, services: Mapping[str, Sequence[Instance]]) -> Iterator[Command]:
     """Yield the commands that replace all instances of the given services. The caller must remove empty nodes.
 
     Registrations come first, so a watcher never sees a service without instances during the replacement.

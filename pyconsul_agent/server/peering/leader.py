@@ -22,7 +22,7 @@ from pyconsul_agent.server.peering.exporter import Exporter
 from pyconsul_agent.server.peering.identity import dial_addresses, own_addresses
 from pyconsul_agent.server.peering.importer import Importer
 from pyconsul_agent.server.peering.rows import PeeringRows, is_same_secret
-from pyconsul_agent.server.peering.session import STOPPED, Receive, Send, Session
+from pyconsul_agent.server.peering.session import STOPPED_ERROR, Receive, Send, Session
 from pyconsul_agent.server.peering.status import LinkStatus
 from pyconsul_agent.server.peering.stream import StreamError
 from pyconsul_agent.state.keys import peer_key
@@ -33,7 +33,7 @@ from pyconsul_agent.wire.grpc import GRPCError, Status, encode_message
 from pyconsul_agent.wire.peering import STREAM_MESSAGE, Open, Signal, StreamMessage
 
 RETRY_S, RETRY_S_MAX = 0.25, 4.0
-STABLE_S = 10.0
+BACKOFF_RESET_S = 10.0
 """How long a stream must stay up before the reconnect backoff is reset."""
 TERMINATION_WAIT_S = 2.0
 FAREWELL_RETRY_S, FAREWELL_RETRY_S_MAX = 2.0, 30.0
@@ -42,11 +42,11 @@ STANDBY_REFUSALS = 2
 """How many times since its last stream a dialer must be refused as a duplicate before it considers itself a copy."""
 STANDBY_SILENCE_S = 30.0
 """How long the original cluster must have been silent before a known copy may take over its peering."""
-DUPLICATE = (
+DUPLICATE_DIALER_ERROR = (
     "another cluster is connected with this peering's secret, so one of the two is a restored copy. "
     "To keep this one, establish the peering again with a new token"
 )
-TERMINATED = encode_message(STREAM_MESSAGE.encode(StreamMessage(terminated=Signal())))
+TERMINATED_MESSAGE = encode_message(STREAM_MESSAGE.encode(StreamMessage(terminated=Signal())))
 
 
 class PeeringStreams:
@@ -69,7 +69,9 @@ class PeeringStreams:
     def link(self, peering: Peering) -> LinkStatus:
         """Return the state of the connection to a peer."""
         if peering.id not in self._link_statuses:
-            self._link_statuses[peering.id] = new_link(self._core.store, self._core.env.clock, self._core.log, peering)
+            self._link_statuses[peering.id] = new_link_status(
+                self._core.store, self._core.env.clock, self._core.log, peering
+            )
         return self._link_statuses[peering.id]
 
     async def run(self) -> None:
@@ -96,7 +98,7 @@ class PeeringStreams:
         )
         if not is_new_secret and await self._is_duplicate_dialer(peering, is_standby=opened.is_standby):
             self.link(peering).refused_duplicate()
-            raise GRPCError(Status.ALREADY_EXISTS, DUPLICATE)
+            raise GRPCError(Status.ALREADY_EXISTS, DUPLICATE_DIALER_ERROR)
         self._stream_secrets[peering.id] = opened.stream_secret
         await self._run_stream(peering, receive, send)
 
@@ -129,7 +131,7 @@ class PeeringStreams:
         # would never be stopped.
         current = self._rows.with_id(peering.id)
         if self._has_term_ended or current is None or current.has_ended:
-            raise StreamError(STOPPED)
+            raise StreamError(STOPPED_ERROR)
         link = self.link(current)
         session = self._sessions[peering.id] = self._new_session(current, link, receive, send)
         try:
@@ -188,7 +190,7 @@ class PeeringStreams:
                 refusals = 0
             except DialFailed as error:
                 refusals += error.status == Status.ALREADY_EXISTS
-            failures = 0 if clock.monotonic() - started_at > STABLE_S else failures + 1
+            failures = 0 if clock.monotonic() - started_at > BACKOFF_RESET_S else failures + 1
             await sleep(backoff_s(failures, RETRY_S, RETRY_S_MAX))
 
     async def _connect_once(self, peering: Peering, secret: str, *, is_standby: bool) -> None:
@@ -263,7 +265,7 @@ class PeeringStreams:
         for address in farewell.peering.dial_addresses:
             try:
                 async with self._open_stream(farewell.peering, address, farewell.secret) as (call, _):
-                    await call.send(TERMINATED)
+                    await call.send(TERMINATED_MESSAGE)
                     await wait_until_closed(call.receive)
                 return True
             except DialFailed as error:
@@ -291,7 +293,7 @@ class PeeringStreams:
         return Importer(core.store, core.raft, core.env.clock, gate, self._rows, peering)
 
 
-def new_link(store: Store, clock: Clock, log: Log, peering: Peering) -> LinkStatus:
+def new_link_status(store: Store, clock: Clock, log: Log, peering: Peering) -> LinkStatus:
     """Create the initial connection status for a peering, listing the services that it imported earlier."""
     rows = store.tables.imported_services.scan(peer_key(peering.name, ""))
     stored = {row.service.service for row in rows if not row.service.kind}

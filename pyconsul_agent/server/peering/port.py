@@ -14,7 +14,7 @@ from pyconsul_agent.record import Record
 from pyconsul_agent.runtime.rpc.grpc_port import GRPCPort
 from pyconsul_agent.runtime.rpc.grpc_server import GRPCServer
 from pyconsul_agent.server.core import Core
-from pyconsul_agent.server.peering.identity import own_bundle
+from pyconsul_agent.server.peering.identity import own_trust_bundle
 from pyconsul_agent.state import connect_ca
 from pyconsul_agent.structs.connect_ca import IssuedCert
 from pyconsul_agent.structs.peering import PORT_TAG
@@ -102,7 +102,7 @@ class PeeringPort:
         A root rotation alone does not trigger a renewal, because a disconnected peer still trusts only the old root.
         """
         core, leaf = self._core, self._leaf
-        bundle, root = own_bundle(core.store), connect_ca.active_root(core.store)
+        bundle, root = own_trust_bundle(core.store), connect_ca.active_root(core.store)
         if bundle is None or root is None:
             raise ValueError("the Connect CA has no root certificate")
         name = server_name(core.config.datacenter, bundle.trust_domain)

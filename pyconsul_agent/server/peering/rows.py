@@ -37,7 +37,7 @@ def is_same_secret(stored_secret: str, given: str) -> bool:
     return bool(stored_secret) and compare_digest(exact_key(stored_secret), exact_key(given))
 
 
-def secret_step(peering_id: str, step: int, *secrets: str) -> bytes:
+def secrets_request(peering_id: str, step: int, *secrets: str) -> bytes:
     """Return a request to change a peering's secrets. `step` is one of those in `fsm.opaque.peering`."""
     values = b"".join(bytes_field(number, exact_key(secret)) for number, secret in enumerate(secrets, 1))
     return bytes_field(stored.ID, exact_key(peering_id)) + bytes_field(step, values)
@@ -75,12 +75,12 @@ class PeeringRows:
         return None if row is None else TRUST_BUNDLE.decode(row.data)
 
     async def put(self, peering: Peering, secrets: bytes = b"") -> None:
-        """Create or replace a peering, together with a `secret_step`."""
+        """Create or replace a peering, together with a `secrets_request`."""
         step = bytes_field(2, secrets) if secrets else b""
         await self._apply(CommandType.PEERING_WRITE, bytes_field(1, PEERING.encode(peering)) + step)
 
     async def change_secrets(self, step: bytes) -> None:
-        """Commit a change to a peering's secrets, as built by `secret_step`."""
+        """Commit a change to a peering's secrets, as built by `secrets_request`."""
         await self._apply(CommandType.PEERING_SECRETS_WRITE, step)
 
     async def terminate(self, peering_id: str) -> None:

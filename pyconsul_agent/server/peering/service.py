@@ -13,16 +13,16 @@ from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import PermissionDenied, RPCError, UnknownMethod
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.rpc.grpc_server import GRPCServer
-from pyconsul_agent.server.ca.csr import read_request
+from pyconsul_agent.server.ca.csr import parse_leaf_csr
 from pyconsul_agent.server.connect_switch import ConnectSwitch
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.peering import identity
 from pyconsul_agent.server.peering.acceptor import Acceptor, exchange_secret
-from pyconsul_agent.server.peering.leader import PeeringStreams, new_link
+from pyconsul_agent.server.peering.leader import PeeringStreams, new_link_status
 from pyconsul_agent.server.peering.port import PeeringPort
 from pyconsul_agent.server.peering.rows import PeeringRows, is_same_secret
 from pyconsul_agent.server.peering.status import STORING_S_MAX
-from pyconsul_agent.server.peering.tokens import Tokens
+from pyconsul_agent.server.peering.tokens import PeeringLifecycle
 from pyconsul_agent.server.protocols import RemoteCaller
 from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.connect_ca import CASignRequest, IssuedCert
@@ -56,7 +56,7 @@ class PeeringService:
         self._streams: PeeringStreams | None = None
         self._port_lock = asyncio.Lock()
         self.rows = PeeringRows(core.store, core.raft)
-        self.tokens = Tokens(core, self.rows, ensure_ca)
+        self.tokens = PeeringLifecycle(core, self.rows, ensure_ca)
         server = GRPCServer(
             core.env.clock,
             core.log.named("peering"),
@@ -131,13 +131,13 @@ class PeeringService:
 
     async def sign(self, request: PeeringSignRequest) -> IssuedCert:
         """Sign a server's peering certificate on the leader. Raises RPCError for any other kind of certificate."""
-        core, ca, bundle = self._core, self._connect_switch.ca(), identity.own_bundle(self._core.store)
+        core, ca, bundle = self._core, self._connect_switch.ca(), identity.own_trust_bundle(self._core.store)
         if not is_same_secret(self.rows.signing_key(), request.key):
             raise PermissionDenied
         if ca is None or bundle is None:
             raise RPCError("Connect is not enabled")
         try:
-            rpc_request = read_request(request.csr, core.tls.server_name)
+            rpc_request = parse_leaf_csr(request.csr, core.tls.server_name)
         except ValueError as error:
             raise RPCError(str(error)) from None
         name = server_name(core.config.datacenter, bundle.trust_domain)
@@ -166,7 +166,9 @@ class PeeringService:
         if peering.has_ended:
             return replace(peering, stream_status=StreamStatus())
         core, streams = self._core, self._streams
-        link = new_link(core.store, core.env.clock, core.log, peering) if streams is None else streams.link(peering)
+        link = (
+            new_link_status(core.store, core.env.clock, core.log, peering) if streams is None else streams.link(peering)
+        )
         secrets = self.rows.secrets(peering.id)
         if link.is_stalled():
             state, cause = (

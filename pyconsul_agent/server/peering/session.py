@@ -24,7 +24,7 @@ Send = Callable[[bytes], Awaitable[None]]
 SERVICES_PER_BATCH = 32
 MESSAGES_PER_TURN = 64
 PROBE_TIMEOUT_S = 5.0
-STOPPED = "the stream was closed because the leader or the peering changed"
+STOPPED_ERROR = "the stream was closed because the leader or the peering changed"
 """The error for a stream that was closed on purpose. It is worded so that either cluster can display it."""
 
 
@@ -98,7 +98,7 @@ class Session:
 
     async def _raise_when_stopped(self) -> None:
         await self._stop_requested.wait()
-        raise StreamError(STOPPED)
+        raise StreamError(STOPPED_ERROR)
 
     async def _read(self) -> None:
         stream = self._stream

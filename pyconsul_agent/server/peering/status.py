@@ -77,7 +77,7 @@ class LinkStatus:
 
     def record_failure(self, cause: str) -> None:
         """Note that a stream has ended, or could not be opened. A repeated cause is logged once."""
-        cause = one_line(cause)
+        cause = sanitize_peer_text(cause)
         if cause != self.cause:
             self._log.warn("no connection to a cluster peer", peer=self._name, cause=cause)
         if self.is_up:
@@ -113,6 +113,6 @@ class LinkStatus:
         return to_go_time(self._clock.wall_ns())
 
 
-def one_line(text: str) -> str:
+def sanitize_peer_text(text: str) -> str:
     """Sanitize untrusted text from a peer into one short, printable line."""
     return "".join(character if character.isprintable() else " " for character in text[:CAUSE_CHARACTERS_MAX])

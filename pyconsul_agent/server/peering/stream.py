@@ -27,16 +27,16 @@ from pyconsul_agent.wire.peering import (
     StreamMessage,
 )
 
-Key = tuple[str, str]
+ResourceKey = tuple[str, str]
 """Identifies a resource by type URL and service name. Types other than services have a single, unnamed resource."""
 
-TYPES = (BUNDLE, ADDRESSES, SERVICE_LIST, SERVICE)
+RESOURCE_TYPES = (BUNDLE, ADDRESSES, SERVICE_LIST, SERVICE)
 """The resource types, in the order in which they are sent.
 
 The peer deletes services that are missing from the service list, so the list is sent before the services that it adds.
 """
 HEARTBEAT_S = 10.0
-SILENCE_S = 40.0
+SILENCE_TIMEOUT_S = 40.0
 """How long a peer may be silent before its stream is closed. Consul sends a heartbeat every 15 seconds."""
 INBOX_BYTES_MAX = 16 * 1024 * 1024
 RESOURCE_OVERHEAD_BYTES = 1024
@@ -68,17 +68,17 @@ class PeerStream:
     def __init__(self, remote_id: str, now: float) -> None:
         self.is_terminated = False
         """Whether the peer has reported that it deleted the peering."""
-        self.refused: dict[Key, str] = {}
+        self.refused: dict[ResourceKey, str] = {}
         """The resources that the peer failed to apply, with its errors. They are resent with each heartbeat."""
         self._remote_id = remote_id
-        self._wanted_types = [type_url for type_url in TYPES if remote_id or type_url != ADDRESSES]
+        self._wanted_types = [type_url for type_url in RESOURCE_TYPES if remote_id or type_url != ADDRESSES]
         self._subscribed_types: set[str] = set()
-        self._changed_resources: dict[str, dict[str, None]] = {type_url: {} for type_url in TYPES}
-        self._last_sent: dict[Key, tuple[bytes, str]] = {}
+        self._changed_resources: dict[str, dict[str, None]] = {type_url: {} for type_url in RESOURCE_TYPES}
+        self._last_sent: dict[ResourceKey, tuple[bytes, str]] = {}
         """The digest and the nonce of each resource's last response."""
-        self._keys_by_nonce: dict[str, Key] = {}
+        self._keys_by_nonce: dict[str, ResourceKey] = {}
         self._nonce_counter = 0
-        self._inbox: dict[Key, Resource] = {}
+        self._inbox: dict[ResourceKey, Resource] = {}
         self._inbox_bytes = 0
         self._outgoing: list[bytes] = []
         self._is_ending = False
@@ -130,7 +130,7 @@ class PeerStream:
         self._send(StreamMessage(request=Request(type_url=resource.type_url, nonce=resource.nonce, error=refusal)))
 
     def _handle_request(self, request: Request) -> None:
-        if request.type_url not in TYPES:
+        if request.type_url not in RESOURCE_TYPES:
             return  # newer versions may request additional resource types
         if request.type_url not in self._subscribed_types:
             if self._remote_id and request.peer_id not in ("", self._remote_id):
@@ -158,7 +158,7 @@ class PeerStream:
         )
         self._inbox_bytes += len(response.resource.value) + RESOURCE_OVERHEAD_BYTES
 
-    def _pop_from_inbox(self, key: Key) -> Resource | None:
+    def _pop_from_inbox(self, key: ResourceKey) -> Resource | None:
         resource = self._inbox.pop(key, None)
         if resource is not None:
             self._inbox_bytes -= len(resource.payload) + RESOURCE_OVERHEAD_BYTES
@@ -166,24 +166,24 @@ class PeerStream:
 
     # --- sending --------------------------------------------------------------------------------------------------
 
-    def mark(self, key: Key) -> None:
+    def mark(self, key: ResourceKey) -> None:
         """Note that a resource may have changed. Its value is read only when it can be sent."""
         self._changed_resources[key[0]][key[1]] = None
 
-    def resend(self, key: Key) -> None:
+    def resend(self, key: ResourceKey) -> None:
         """Send a resource again even if it is unchanged."""
         self._forget_sent(key)
         self.mark(key)
 
-    def forget(self, key: Key) -> None:
+    def forget(self, key: ResourceKey) -> None:
         """Note that a resource is no longer exported."""
         self._changed_resources[key[0]].pop(key[1], None)
         self.refused.pop(key, None)
         self._forget_sent(key)
 
-    def next_changed(self) -> Key | None:
+    def next_changed(self) -> ResourceKey | None:
         """Remove and return a changed resource to which the peer has subscribed."""
-        for type_url in () if self._is_ending else TYPES:
+        for type_url in () if self._is_ending else RESOURCE_TYPES:
             names = self._changed_resources[type_url]
             if names and type_url in self._subscribed_types:
                 name = next(iter(names))
@@ -191,7 +191,7 @@ class PeerStream:
                 return type_url, name
         return None
 
-    def publish(self, key: Key, payload: bytes) -> None:
+    def publish(self, key: ResourceKey, payload: bytes) -> None:
         """Send a resource's value, unless the peer already has that value."""
         digest = hashlib.blake2b(payload, digest_size=16).digest()
         if self._last_sent.get(key, (b"", ""))[0] == digest:
@@ -214,7 +214,7 @@ class PeerStream:
         messages, self._outgoing = self._outgoing, []
         return messages
 
-    def _forget_sent(self, key: Key) -> None:
+    def _forget_sent(self, key: ResourceKey) -> None:
         if (sent := self._last_sent.pop(key, None)) is not None:
             del self._keys_by_nonce[sent[1]]
 
@@ -226,14 +226,14 @@ class PeerStream:
 
     def next_deadline(self) -> float:
         """Return when to call `tick`."""
-        return min(self._heartbeat_at, self._heard_at + SILENCE_S)
+        return min(self._heartbeat_at, self._heard_at + SILENCE_TIMEOUT_S)
 
     def tick(self, now: float) -> bool:
         """Send a heartbeat if one is due, and return whether it was. Raises StreamError if the peer is silent."""
         if self.is_full:  # reading is paused on this side, so the peer only appears silent
             self._heard_at = now
-        if now >= self._heard_at + SILENCE_S:
-            raise StreamError(f"no heartbeat for {SILENCE_S:.0f} s")
+        if now >= self._heard_at + SILENCE_TIMEOUT_S:
+            raise StreamError(f"no heartbeat for {SILENCE_TIMEOUT_S:.0f} s")
         if now < self._heartbeat_at:
             return False
         self._heartbeat_at = now + HEARTBEAT_S

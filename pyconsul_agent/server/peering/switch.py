@@ -37,7 +37,9 @@ if TYPE_CHECKING:
     from pyconsul_agent.runtime.rpc.grpc_server import GRPCServer
     from pyconsul_agent.server.peering.service import PeeringService
 
-NO_CONNECT = "connect.enabled must be set to true in the server's configuration when generating peering tokens"
+CONNECT_DISABLED_ERROR = (
+    "connect.enabled must be set to true in the server's configuration when generating peering tokens"
+)
 
 
 class PeeringSwitch(RPCService):
@@ -112,7 +114,7 @@ class PeeringSwitch(RPCService):
         elif self._core.config.connect_follows_state:
             await asyncio.shield(self._turn_connect_on())
         else:
-            raise RPCError(NO_CONNECT)
+            raise RPCError(CONNECT_DISABLED_ERROR)
 
     async def _turn_connect_on(self) -> None:
         await self._connect_switch.create_ca()

@@ -19,7 +19,7 @@ from pyconsul_agent.server.metadata_tables import PEERINGS_MAX
 from pyconsul_agent.server.peering import identity
 from pyconsul_agent.server.peering.dialer import DialFailed, exchange_secret
 from pyconsul_agent.server.peering.gateways import ADDRESSES_MAX, gateway_addresses, peers_through_gateways
-from pyconsul_agent.server.peering.rows import PeeringRows, is_same_secret, secret_step
+from pyconsul_agent.server.peering.rows import PeeringRows, is_same_secret, secrets_request
 from pyconsul_agent.structs.base import to_go_time
 from pyconsul_agent.structs.peering import (
     TOKEN_REFUSED,
@@ -39,9 +39,9 @@ from pyconsul_agent.wire.peering import decode_token, encode_token, server_name
 
 TOKEN_LIFE_S = 24 * 3600
 TERMINATION_TTL_S = 30 * 24 * 3600
-ESTABLISH_S = 25.0
+ESTABLISH_TIMEOUT_S = 25.0
 """The time limit for establishing a peering, after which no more addresses are tried."""
-ROUTE_WAIT_S, ROUTE_RETRY_S = 5.0, 0.5
+MESH_GATEWAY_WAIT_S, ROUTE_RETRY_S = 5.0, 0.5
 """How long and how often to try the local mesh gateways before dialing a new peer directly.
 
 The gateways need some time to learn the route to the peer.
@@ -50,7 +50,7 @@ CAUSES_SHOWN = 3
 _PEER_NAME_PATTERN = patterns.pattern(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
 
 
-class Tokens:
+class PeeringLifecycle:
     """Creates and deletes peerings. `ensure_ca` creates the Connect CA if there is none. Methods raise RPCError."""
 
     def __init__(self, core: Core, rows: PeeringRows, ensure_ca: Callable[[], Awaitable[None]]) -> None:
@@ -67,7 +67,7 @@ class Tokens:
         if problem := _addresses_problem(external):
             raise RPCError(f"invalid ServerExternalAddresses: {problem}")
         await self._ensure_ca()
-        bundle = identity.own_bundle(core.store)
+        bundle = identity.own_trust_bundle(core.store)
         addresses = identity.own_addresses(core.config, core.store, core.datacenters, core.lan)
         if bundle is None:
             raise RPCError("CA has not finished initializing")
@@ -79,7 +79,7 @@ class Tokens:
         await self._rows.put_signing_key(core.env.uuid())
         # Store the expiry first, so that a token is never valid without one.
         await self._rows.put_token_expiry(peering.id, secret, core.agreed_time.estimate_s() + TOKEN_LIFE_S)
-        await self._rows.put(peering, secret_step(peering.id, GENERATE, secret))
+        await self._rows.put(peering, secrets_request(peering.id, GENERATE, secret))
         self._log.info("generated a peering token", peer=peering.name)
         token = PeeringToken(
             ca=bundle.root_pems,
@@ -99,7 +99,7 @@ class Tokens:
         secret = self._core.env.uuid()
         try:
             await self._rows.change_secrets(
-                secret_step(request.peer_id, EXCHANGE, request.establishment_secret, secret)
+                secrets_request(request.peer_id, EXCHANGE, request.establishment_secret, secret)
             )
         except RPCError:
             if refusal := self._exchange_refusal(request):  # another dialer redeemed the token first
@@ -165,7 +165,7 @@ class Tokens:
 
     async def _store_established(self, peering: Peering, secret: str) -> None:
         try:
-            await self._rows.put(peering, secret_step(peering.id, ESTABLISH, secret))
+            await self._rows.put(peering, secrets_request(peering.id, ESTABLISH, secret))
         except RPCError as error:
             # Hide the original error, which may look retryable. A retry would find the token already used.
             self._log.warn("failed to store a peering", peer=peering.name, error=str(error))
@@ -196,7 +196,7 @@ class Tokens:
     async def _exchange_at_any(self, peering: Peering, secret: str, gateways: tuple[str, ...], *, is_new: bool) -> str:
         causes: dict[str, str] = {}
         loop = asyncio.get_running_loop()
-        deadline = loop.time() + ESTABLISH_S
+        deadline = loop.time() + ESTABLISH_TIMEOUT_S
         async with aclosing(_addresses_to_try(gateways, peering.dial_addresses)) as addresses:
             async for address in addresses:
                 try:
@@ -221,7 +221,7 @@ class Tokens:
             raise RPCError("invalid peering token: it lacks the addresses, the server name, the ID or the secret")
         if problem := _addresses_problem(addresses) or identity.roots_problem(token.ca or ()):
             raise RPCError(f"invalid peering token: {problem}")
-        own = identity.own_bundle(self._core.store)
+        own = identity.own_trust_bundle(self._core.store)
         datacenter = self._core.config.datacenter
         if own is not None and token.server_name.lower() == server_name(datacenter, own.trust_domain):
             raise RPCError("cannot create a peering within the same cluster: run `establish` in the other cluster")
@@ -285,7 +285,7 @@ class Tokens:
 async def _addresses_to_try(gateways: tuple[str, ...], direct: tuple[str, ...]) -> AsyncGenerator[str, None]:
     """Yield the addresses to try: the local mesh gateways for a limited time, then the peer's own addresses."""
     loop = asyncio.get_running_loop()
-    deadline = loop.time() + ROUTE_WAIT_S
+    deadline = loop.time() + MESH_GATEWAY_WAIT_S
     for address in itertools.cycle(gateways):
         yield address
         if loop.time() > deadline:

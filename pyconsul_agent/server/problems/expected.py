@@ -52,15 +52,15 @@ LossT = TypeVar("LossT", MissingService, AbsentMachine)
 
 UNSTORED_KEPT_S = 60.0
 """How long a follower waits for the leader to store a loss. After that, the leader has decided that it is none."""
-STABLE_S = 30.0
+STABLE_RUN_S = 30.0
 """How long a service must stay registered for its run to count as a success."""
 RESTART_PERIOD_S = 50.0
 """The longest time between the starts of a crash loop. Periodic jobs start at most once a minute."""
 LATE_LEAVE_S = 3.0
 """How long gossip may report a member as failed because its intent to leave arrives after the news that it is gone."""
-STOPPING_S = 2.0
+DEREGISTER_GRACE_S = 2.0
 """How long a scheduler may take to deregister an instance after it has stopped its process."""
-REVIVED_S = 180.0
+RESYNC_AFTER_RESTORE_S = 180.0
 """The time after a restore within which every agent has compared its services with the catalog."""
 CRASH_LOOP_RUNS = 3
 SERVERS_ADVISED = 3
@@ -74,7 +74,7 @@ class PresencePeriod(Record):
     short_runs: int = 0
 
 
-class Losses(Generic[LossT]):
+class LossTable(Generic[LossT]):
     """A table of losses, together with the losses that this server has seen and the leader has not stored yet."""
 
     def __init__(self, table: MetadataTable[LossT], store: Store) -> None:
@@ -142,8 +142,8 @@ class ExpectationTracker:
         self._now = now
         self._has_left = has_left
         self._enrolled_reader = CachedReader(MACHINES, store)
-        self._missing_services = Losses(MISSING_SERVICES, store)
-        self._absent_machines = Losses(ABSENT_MACHINES, store)
+        self._missing_services = LossTable(MISSING_SERVICES, store)
+        self._absent_machines = LossTable(ABSENT_MACHINES, store)
         self._presence_periods: BoundedCache[str, PresencePeriod] = BoundedCache(LOSSES_MAX)
         self._failed_at: BoundedCache[bytes, float] = BoundedCache(LOSSES_MAX)
         """When each check last turned critical, by its key."""
@@ -198,7 +198,7 @@ class ExpectationTracker:
         count = self._server_count()
         if count >= SERVERS_ADVISED and SERVER_COUNT.get(self._store.tables) != str(count):
             await SERVER_COUNT.put(proposer, str(count))
-        if self._now() - self._restored_at >= REVIVED_S and self._revived_reader.get():
+        if self._now() - self._restored_at >= RESYNC_AFTER_RESTORE_S and self._revived_reader.get():
             await REVIVED_SERVICES.delete(proposer)
 
     async def mark_revived(self, proposer: Proposer, previous: Tables, index: int) -> None:
@@ -269,7 +269,7 @@ class ExpectationTracker:
     def _end_run(self, name: str) -> int:
         """Return the number of consecutive short runs, including the one that has just ended."""
         run = self._presence_periods.pop(name, None)
-        if run is None or self._now() - run.started_at >= STABLE_S:
+        if run is None or self._now() - run.started_at >= STABLE_RUN_S:
             return 0
         return self._presence_periods.put(name, replace(run, short_runs=run.short_runs + 1)).short_runs
 
@@ -283,7 +283,7 @@ class ExpectationTracker:
         status that a program has reported itself.
         """
         is_probe = check.type not in ("", "ttl")
-        return check.status == CRITICAL and not (is_probe and self._failed_for_s(check) < STOPPING_S)
+        return check.status == CRITICAL and not (is_probe and self._failed_for_s(check) < DEREGISTER_GRACE_S)
 
     def _machine_removed(self, index: int, checks: Sequence[HealthCheck], services: Sequence[str]) -> None:
         gossip = next(check for check in checks if check.check_id == SERF_HEALTH)
@@ -357,7 +357,7 @@ class ExpectationTracker:
         if all(_is_revived(row, revived) for row in self._store.tables.services.each("name", fold(service.name))):
             return False
         run = self._presence_periods.get(service.name.lower()) or PresencePeriod(self._started_at)
-        return self._now() - run.started_at >= STABLE_S or not self._has_instance_in_use(service.name)
+        return self._now() - run.started_at >= STABLE_RUN_S or not self._has_instance_in_use(service.name)
 
 
 def _is_revived(row: ServiceRow, revived: RevivedServices | None) -> bool:

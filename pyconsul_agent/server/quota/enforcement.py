@@ -23,7 +23,7 @@ from pyconsul_agent.runtime.raft.proposals import current_actor
 from pyconsul_agent.server.config import ServerConfig
 from pyconsul_agent.server.leader.server_health import ServerState
 from pyconsul_agent.server.protocols import Endpoint
-from pyconsul_agent.server.quota.growth import ESTIMATES, LockReserve, lock_key
+from pyconsul_agent.server.quota.growth import GROWTH_ESTIMATORS, LockReserve, lock_key
 from pyconsul_agent.server.quota.resources import MIB, HeadroomEstimate, read_memory
 from pyconsul_agent.server.quota.usage import Usage, size_text
 from pyconsul_agent.state.store import Store
@@ -31,7 +31,7 @@ from pyconsul_agent.structs.observations import QuotaStatus
 from pyconsul_agent.structs.operator import Headroom
 
 POLL_S, TIGHT_POLL_S = 2.0, 0.5
-TIGHT_BYTES = 256 * MIB
+TIGHT_HEADROOM_BYTES = 256 * MIB
 """Writes are examined only below this headroom. It is more than a cluster can write between two measurements."""
 REPORT_DELAY_S = 10.0
 """How long admitted growth is subtracted from a headroom that was measured before it, at most."""
@@ -83,7 +83,7 @@ class Quota:
     def guarded(self, endpoint: Endpoint) -> Endpoint:
         """Return the endpoint with the quota check before it, if it can add rows."""
         name, run = endpoint.method.name, endpoint.run
-        if name not in ESTIMATES:
+        if name not in GROWTH_ESTIMATORS:
             return endpoint
 
         def checked(request: Any, **caller: Any) -> Any:
@@ -99,7 +99,7 @@ class Quota:
         Raises QuotaExceeded if it does not fit, or Retryable if that is not known yet.
         """
         size = 0
-        for place, added in ESTIMATES[method_name](self._store.tables, request):
+        for place, added in GROWTH_ESTIMATORS[method_name](self._store.tables, request):
             self._usage.record_write(place, actor)
             size += added
         if not size or self._limiting_server is None:
@@ -176,7 +176,9 @@ class Quota:
                 self._on_measured(self._own_headroom, free_bytes)
                 self.update_limit()
             await sleep(
-                TIGHT_POLL_S if self._own_headroom and self._own_headroom.growth_bytes < TIGHT_BYTES else POLL_S
+                TIGHT_POLL_S
+                if self._own_headroom and self._own_headroom.growth_bytes < TIGHT_HEADROOM_BYTES
+                else POLL_S
             )
 
     async def _describe_usage(self) -> None:
@@ -212,7 +214,7 @@ class Quota:
             self._limiting_server, self.is_tight = None, False
             return
         self._limiting_server = sorted(reported, key=lambda server: -server[1].growth_bytes)[:needed][-1]
-        self.is_tight = self._limiting_server[1].growth_bytes < TIGHT_BYTES
+        self.is_tight = self._limiting_server[1].growth_bytes < TIGHT_HEADROOM_BYTES
 
     async def _snapshot_early(self) -> None:
         """While room is low, take snapshots early. They show what deletions have freed, and free it on the disk."""

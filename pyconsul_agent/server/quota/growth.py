@@ -1,7 +1,7 @@
 """Estimates how many bytes a write would add to the state.
 
 A write that replaces a row with one of about the same size adds nothing. That covers health updates, and the key of a
-lock that already exists. Methods that are not listed in `ESTIMATES` are never refused.
+lock that already exists. Methods that are not listed in `GROWTH_ESTIMATORS` are never refused.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.structs.requests import KVSRequest, RegisterRequest, TxnRequest
 from pyconsul_agent.wire.msgpack import encode
 
-ROW_BYTES = 512
+ROW_OVERHEAD_BYTES = 512
 """What a row and its index entries cost in addition to its content."""
 SMALL_ROW_BYTES = 4096
 SMALL_TABLE_ROWS = 1000
@@ -31,7 +31,7 @@ SMALL_DIRECTORY_KEYS = 256
 """A directory with a held lock may always grow to this many small keys, so that an election can be completed."""
 RESERVED_LOCKS, RESERVED_LOCKS_PER_DIRECTORY = 1000, 250
 """How many lock keys may be created beyond the quota: in total, and under one top-level directory."""
-PENDING_S = 10.0
+LOCK_RESERVATION_S = 10.0
 """How long an admitted lock key keeps its place in the reserve without being in the state."""
 WRITING_VERBS = ("set", "cas", "lock", "unlock")
 
@@ -42,7 +42,7 @@ Growth = Iterator[tuple[bytes | str, int]]
 def _new_row_growth(table: Table[Any], content: object) -> Growth:
     size = len(encode(content))
     if size > SMALL_ROW_BYTES or len(table) >= SMALL_TABLE_ROWS:
-        yield table.name, size + ROW_BYTES
+        yield table.name, size + ROW_OVERHEAD_BYTES
 
 
 def _is_near_held_lock(tables: Tables, key: bytes) -> bool:
@@ -71,7 +71,7 @@ def _key_growth(tables: Tables, verb: str, entry: DirEntry) -> Growth:
         if size > max(len(stored.value or b""), SMALL_VALUE_BYTES):
             yield entry.key, size - len(stored.value or b"")
     else:
-        yield entry.key, len(entry.key) + size + ROW_BYTES
+        yield entry.key, len(entry.key) + size + ROW_OVERHEAD_BYTES
 
 
 def lock_key(request: object) -> bytes | None:
@@ -103,7 +103,7 @@ class LockReserve:
         others = {
             other: admitted_at
             for other, admitted_at in self._admitted_at.items()
-            if other != key and (now - admitted_at < PENDING_S or tables.kvs.get(other) is not None)
+            if other != key and (now - admitted_at < LOCK_RESERVATION_S or tables.kvs.get(other) is not None)
         }
         neighbors = sum(_top_directory(other) == _top_directory(key) for other in others)
         if len(others) >= RESERVED_LOCKS or neighbors >= RESERVED_LOCKS_PER_DIRECTORY:
@@ -170,7 +170,7 @@ def _creation_estimator(table_name: str, is_new: Callable[[Any], object]) -> Cal
     return estimate
 
 
-ESTIMATES: dict[str, Callable[[Tables, Any], Growth]] = {
+GROWTH_ESTIMATORS: dict[str, Callable[[Tables, Any], Growth]] = {
     "KVS.Apply": _key_write_growth,
     "KVS.ApplyExpiring": _key_write_growth,
     "Txn.Apply": _transaction_growth,

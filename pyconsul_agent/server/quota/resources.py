@@ -17,12 +17,12 @@ DISK_BYTES_PER_STATE_BYTE = 4
 MEMORY_RESERVE_BYTES_MAX = 64 * MIB
 MEMORY_BYTES_PER_STATE_BYTE = 2
 """New state is also in the request, the log's tail and the history's tail for a while."""
-CGROUPS = "/sys/fs/cgroup"
+CGROUP_ROOT = "/sys/fs/cgroup"
 CGROUP_V2_FILES = ("memory.max", "memory.current", ("active_file", "inactive_file"))
 CGROUP_V1_FILES = ("memory.limit_in_bytes", "memory.usage_in_bytes", ("total_active_file", "total_inactive_file"))
 
 
-class Memory(Record):
+class MemoryUsage(Record):
     """A memory limit, and how much of it is in use and cannot be reclaimed."""
 
     limit_bytes: int
@@ -39,25 +39,27 @@ class Memory(Record):
         return self.limit_bytes - self.used_bytes - self.reserve_bytes
 
 
-def read_memory(files: Files) -> Memory | None:
+def read_memory(files: Files) -> MemoryUsage | None:
     """Return the tightest of the host's memory and this process's cgroup limits, or None if there is no /proc."""
     return min(_limits(files), key=lambda memory: memory.spare_bytes, default=None)
 
 
-def _limits(files: Files) -> Iterator[Memory]:
+def _limits(files: Files) -> Iterator[MemoryUsage]:
     host = _parse_counters(_read(files, "/proc/meminfo"))
     if "MemAvailable:" in host:
         total_kib = host["MemTotal:"] + host.get("SwapTotal:", 0)
-        yield Memory(total_kib * 1024, (total_kib - host["MemAvailable:"] - host.get("SwapFree:", 0)) * 1024)
+        yield MemoryUsage(total_kib * 1024, (total_kib - host["MemAvailable:"] - host.get("SwapFree:", 0)) * 1024)
     for line in _read(files, "/proc/self/cgroup").splitlines():
         _, controllers, path = line.split(":", 2)
         if not controllers:
-            yield from _cgroup_limits(files, CGROUPS, path, CGROUP_V2_FILES)
+            yield from _cgroup_limits(files, CGROUP_ROOT, path, CGROUP_V2_FILES)
         elif "memory" in controllers.split(","):
-            yield from _cgroup_limits(files, f"{CGROUPS}/memory", path, CGROUP_V1_FILES)
+            yield from _cgroup_limits(files, f"{CGROUP_ROOT}/memory", path, CGROUP_V1_FILES)
 
 
-def _cgroup_limits(files: Files, root: str, path: str, names: tuple[str, str, tuple[str, str]]) -> Iterator[Memory]:
+def _cgroup_limits(
+    files: Files, root: str, path: str, names: tuple[str, str, tuple[str, str]]
+) -> Iterator[MemoryUsage]:
     """Yield the limits of a cgroup and its ancestors. In a container, only the root may exist."""
     limit_file, usage_file, cache_counters = names
     while True:
@@ -65,7 +67,7 @@ def _cgroup_limits(files: Files, root: str, path: str, names: tuple[str, str, tu
         limit = _read(files, f"{directory}/{limit_file}").strip()
         if limit.isdecimal() and (usage := _read(files, f"{directory}/{usage_file}").strip()).isdecimal():
             counters = _parse_counters(_read(files, f"{directory}/memory.stat"))
-            yield Memory(int(limit), int(usage) - sum(counters.get(name, 0) for name in cache_counters))
+            yield MemoryUsage(int(limit), int(usage) - sum(counters.get(name, 0) for name in cache_counters))
         if posixpath.dirname(path) == path:
             return
         path = posixpath.dirname(path)
@@ -90,7 +92,7 @@ class HeadroomEstimate:
         self._largest_snapshot_bytes = 0
         self._peak_used_bytes = 0
 
-    def update(self, disk_free_bytes: int, memory: Memory | None, snapshot_bytes: int, log_bytes: int) -> Headroom:
+    def update(self, disk_free_bytes: int, memory: MemoryUsage | None, snapshot_bytes: int, log_bytes: int) -> Headroom:
         """Return the headroom. `log_bytes` is the size of the entries since the snapshot, which may all be growth."""
         # The next two snapshots must fit, because the older of the two that are kept may be much smaller.
         disk_bytes = disk_free_bytes - DISK_RESERVE_BYTES - 2 * (snapshot_bytes + log_bytes)
@@ -106,7 +108,7 @@ class HeadroomEstimate:
             return headroom
         return Headroom(growth_bytes=memory_bytes, resource="memory", free_bytes=memory.limit_bytes - memory.used_bytes)
 
-    def _reusable_bytes(self, memory: Memory, snapshot_bytes: int) -> int:
+    def _reusable_bytes(self, memory: MemoryUsage, snapshot_bytes: int) -> int:
         """Return the memory that deleted rows have left to the process, but not to the operating system.
 
         Without this credit, a refusal might never end. It is limited to half of the reserve, in case fragmentation

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 
 from pyconsul_agent.bounded import BoundedCache
-from pyconsul_agent.server.quota.growth import ROW_BYTES, SMALL_TABLE_ROWS
+from pyconsul_agent.server.quota.growth import ROW_OVERHEAD_BYTES, SMALL_TABLE_ROWS
 from pyconsul_agent.state.schema import Tables
 from pyconsul_agent.structs.slices import SLICE_ROWS, Steps
 
@@ -41,7 +41,7 @@ class Usage:
         """Return a sentence that names the largest prefixes and the large tables, with their writers."""
         sizes: Counter[str] = Counter()
         for count, entry in enumerate(list(tables.kvs.rows.values()), 1):
-            sizes[prefix_of(entry.key)] += len(entry.key) + len(entry.value or b"") + ROW_BYTES
+            sizes[prefix_of(entry.key)] += len(entry.key) + len(entry.value or b"") + ROW_OVERHEAD_BYTES
             if count % SLICE_ROWS == 0:
                 yield
         parts = [

@@ -24,7 +24,7 @@ QUIET = {name: {"gossip_interval": "30s", "probe_interval": "60s"} for name in (
 
 
 def read_request(text):
-    return requests.read_request(text, AgentTLS().server_name)
+    return requests.parse_leaf_csr(text, AgentTLS().server_name)
 
 
 async def sign(api, uri, token=ROOT):

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from pyconsul_agent.app.exit_codes import EXIT_REMOVED
-from pyconsul_agent.server.enrollment.presence import ARRIVAL_S
+from pyconsul_agent.server.enrollment.presence import ARRIVAL_GRACE_S
 from tests.sim.enrollment_support import ROUTES, YEAR_S, remove, simulate
 from tests.sim.fleet_support import disk_of, machines, retirements, what_works
 from tests.sim.takeover_support import QUIET, cut_off, leading, restore
@@ -63,7 +63,7 @@ def test_first_machine_wins_name_conflict():
         twins = [site.add(token, name="web") for _ in range(2)]
         for node in twins:
             node.start()
-        await asyncio.sleep(ARRIVAL_S + 10)
+        await asyncio.sleep(ARRIVAL_GRACE_S + 10)
         assert sorted(node.process.running for node in twins) == [False, True]
         assert retirements(site) == []
 
@@ -96,7 +96,7 @@ def test_faults_never_retire_live_machine():
         for server in servers:
             server.start()
         await site.serving(node)
-        await asyncio.sleep(ARRIVAL_S + 10)
+        await asyncio.sleep(ARRIVAL_GRACE_S + 10)
         assert retirements(site) == []
 
     simulate(scenario)

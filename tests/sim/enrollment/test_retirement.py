@@ -184,7 +184,7 @@ def test_gossip_key_rotation_is_deferred_and_done_once(monkeypatch):
 @pytest.mark.heavy
 @pytest.mark.parametrize("restored", ["snapshot", "anew"])
 def test_pruning_records_keeps_secrets_and_revocations(monkeypatch, restored):
-    monkeypatch.setattr(stages, "REMOVED_MAX", 2)
+    monkeypatch.setattr(stages, "REMOVED_KEYS_MAX", 2)
 
     async def scenario(site):
         server = await site.found(**QUIET)

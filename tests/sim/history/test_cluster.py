@@ -7,7 +7,7 @@ import pytest
 
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.serf import consul as tags
-from pyconsul_agent.server.history.journal import REPLACED
+from pyconsul_agent.server.history.journal import REASON_REPLACED
 from pyconsul_agent.server.history.peers import PeerJournals
 from tests.sim import enrollment_support
 from tests.support.acl_cluster import rule, simulate
@@ -147,7 +147,7 @@ def test_new_leader_returns_all_parts_of_skipped_large_commit(monkeypatch):
         while (event := await stream.event())[0] == "message":
             pass
         stream.writer.close()
-        assert event[0] == "gone" and event[1]["Reason"].startswith(REPLACED)
+        assert event[0] == "gone" and event[1]["Reason"].startswith(REASON_REPLACED)
         assert "did not respond" in event[1]["Reason"]
 
     simulate(scenario)

@@ -86,9 +86,9 @@ def test_incomplete_rollback_writes_nothing(monkeypatch):
         status, plan = await roll_back(api, f"prefix=app/&index={index}")
         assert (status, plan["Missing"]) == (409, ["app/lost"])
         assert await roll_back(api, f"{kept}&cas={index + 1}") == (409, plan | {
-            "Reason": rollback.WRITTEN_SINCE, "Steps": [], "Missing": [],
+            "Reason": rollback.WRITTEN_SINCE_PLAN, "Steps": [], "Missing": [],
         })  # fmt: skip
-        for limit, reason in (("KEYS_MAX", rollback.TOO_MANY), ("BYTES_MAX", rollback.TOO_LARGE)):
+        for limit, reason in (("KEYS_MAX", rollback.TOO_MANY_KEYS), ("BYTES_MAX", rollback.TOO_LARGE)):
             with monkeypatch.context() as lower:
                 lower.setattr(rollback, limit, 1)
                 assert (await roll_back(api, kept))[1]["Reason"] == reason
@@ -118,7 +118,7 @@ def test_rollback_does_not_overwrite_concurrent_write(monkeypatch):
         await asyncio.sleep(0.5)
         await api.ok("PUT /v1/kv/app/00001", "later")
         status, plan = await rolling
-        assert (status, plan["Reason"], len(await tree(api))) == (409, rollback.WRITTEN_SINCE, 2)
+        assert (status, plan["Reason"], len(await tree(api))) == (409, rollback.WRITTEN_SINCE_PLAN, 2)
 
     simulate(scenario)
 

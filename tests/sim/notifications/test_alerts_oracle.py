@@ -12,7 +12,7 @@ import pytest
 
 from pyconsul_agent.env.tasks import run_all
 from pyconsul_agent.server.evidence import links
-from pyconsul_agent.server.notifications.episodes import Episodes, Timer
+from pyconsul_agent.server.notifications.episodes import Episodes, FailureTimer
 from pyconsul_agent.server.notifications.heartbeat import Heartbeat
 from pyconsul_agent.server.problems.expected import ExpectationTracker
 from pyconsul_agent.sim.http_client import NoAnswer
@@ -30,7 +30,7 @@ SERVICES = ("db", "web")
 def fewer_link_checks(monkeypatch):
     """Check working links less often, to save TLS handshakes. This can only delay the report of an outage."""
     monkeypatch.setattr(links, "INTERVAL_S", 30.0)
-    monkeypatch.setattr(links, "VALID_S", 40.0)
+    monkeypatch.setattr(links, "RESULT_TTL_S", 40.0)
 
 
 class Unreported(AssertionError):
@@ -274,7 +274,7 @@ def test_oracle_detects_a_forgotten_service(monkeypatch):
 @pytest.mark.long
 def test_oracle_detects_an_early_resolution(monkeypatch):
     monkeypatch.setattr(Episodes, "current", lambda self, key: None)
-    monkeypatch.setattr(Timer, "has_lasted", lambda self, duration_s: 30 <= self.failed_s < 32)
+    monkeypatch.setattr(FailureTimer, "has_lasted", lambda self, duration_s: 30 <= self.failed_s < 32)
     monkeypatch.setattr(Episodes, "is_resolved", lambda self, key, now: now - self._episodes[key].bad_since > 60)
     with pytest.raises(Unreported, match="was resolved during its outage"):
         run_outage(1, shut_down_machine)
@@ -293,6 +293,6 @@ def test_oracle_detects_a_heartbeat_without_a_commit(monkeypatch):
 
 @pytest.mark.long
 def test_oracle_detects_a_message_without_a_delay(monkeypatch):
-    monkeypatch.setattr(Timer, "has_lasted", lambda self, duration_s: self.is_failing)
+    monkeypatch.setattr(FailureTimer, "has_lasted", lambda self, duration_s: self.is_failing)
     with pytest.raises(FalseAlarm):
         run_routine_work(1, [deploy])

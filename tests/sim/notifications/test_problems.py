@@ -7,7 +7,7 @@ import pytest
 
 from pyconsul_agent.errors import StorageError
 from pyconsul_agent.server.notifications.incidents import FILE_NAME
-from pyconsul_agent.server.notifications.last_message import STABLE_S
+from pyconsul_agent.server.notifications.last_message import RESOLVE_AFTER_S
 from tests.sim.alerts_support import HEARTBEAT_INTERVAL_S, URL, in_office
 from tests.sim.enrollment_support import DATA_DIR, ROUTES, simulate
 from tests.support import acl_cluster
@@ -138,7 +138,7 @@ def test_crash_looping_server_notifies_once_and_resolves_when_stable():
             await asyncio.sleep(5)
             follower.start()
             await asyncio.sleep(3)
-        await asyncio.sleep(STABLE_S + 5)
+        await asyncio.sleep(RESOLVE_AFTER_S + 5)
         firing, resolved = (message for message in office.messages if message["Name"] == "fatal-error")
         assert firing["Summary"].endswith(f"{follower.name} has stopped because of a fatal error: input/output error")
         assert (resolved["Incident"], resolved["Status"]) == (firing["Incident"], "resolved")

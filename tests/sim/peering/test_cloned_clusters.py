@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from pyconsul_agent.raft import replication
-from pyconsul_agent.server.peering.leader import DUPLICATE
+from pyconsul_agent.server.peering.leader import DUPLICATE_DIALER_ERROR
 from tests.sim.oracle_support import HEARTBEAT_S
 from tests.sim.peering_support import PeerSite, peer, simulate, until
 
@@ -44,7 +44,7 @@ def test_clone_cannot_take_over_or_end_live_peering():
     async def scenario(east, west):
         copy = await restored(east.lab, await snapshot_of_dialer(east, west))
         assert await imported_ports(east, 60) == {1}
-        assert DUPLICATE in (await copy.state("east"))[1]
+        assert DUPLICATE_DIALER_ERROR in (await copy.state("east"))[1]
         await copy.ok("DELETE /v1/peering/east")
         await asyncio.sleep(10)
         west.leader.kill()

@@ -127,7 +127,7 @@ def test_deleted_lock_fails_over_while_other_program_leaks_lock_keys(monkeypatch
         assert [await lock(f"jobs/{number}/run/lock") for number in range(3)] == [200, 200, 507]
         await api.ok("DELETE /v1/kv/db/leader")
         await api.ok("PUT /v1/txn", [{"KV": {"Verb": "lock", "Key": "db/leader", "Session": second}}])
-        await asyncio.sleep(growth.PENDING_S)
+        await asyncio.sleep(growth.LOCK_RESERVATION_S)
         assert await lock("other") == 507
         await api.ok("DELETE /v1/kv/jobs/?recurse")
         assert await lock("other") == 200

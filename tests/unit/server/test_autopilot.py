@@ -14,7 +14,7 @@ from pyconsul_agent.serf.consul import ServerInfo
 from pyconsul_agent.server.leader import autopilot
 from pyconsul_agent.server.leader.autopilot import Autopilot, worth_removing
 from pyconsul_agent.server.leader.server_health import (
-    DEFAULTS,
+    AUTOPILOT_DEFAULTS,
     LeaderPosition,
     Moment,
     Removals,
@@ -53,7 +53,9 @@ def info(name, status=ALIVE):
     )
 
 
-def server_states(names="abc", nonvoters="", *, stats=None, known=None, before=None, now=START, config=DEFAULTS):
+def server_states(
+    names="abc", nonvoters="", *, stats=None, known=None, before=None, now=START, config=AUTOPILOT_DEFAULTS
+):
     everyone = [*names, *nonvoters]
     known = {name: info(name) for name in everyone} if known is None else known
     fetched = dict.fromkeys(everyone, GOOD) if stats is None else stats
@@ -135,13 +137,13 @@ def test_failure_tolerance_counts_healthy_voters_beyond_the_quorum():
 
 def test_new_server_is_promoted_after_stabilization():
     found = server_states("a", "de", stats={"a": GOOD, "d": GOOD})
-    assert promotable_servers(found.values(), DEFAULTS, now=109.9, running_since=0.0) == []
-    assert promotable_servers(found.values(), DEFAULTS, now=110.0, running_since=0.0) == ["d"]
+    assert promotable_servers(found.values(), AUTOPILOT_DEFAULTS, now=109.9, running_since=0.0) == []
+    assert promotable_servers(found.values(), AUTOPILOT_DEFAULTS, now=110.0, running_since=0.0) == ["d"]
 
 
 def test_new_autopilot_skips_stabilization_wait():
     found = server_states("a", "d")
-    assert promotable_servers(found.values(), DEFAULTS, now=100.0, running_since=95.0) == ["d"]
+    assert promotable_servers(found.values(), AUTOPILOT_DEFAULTS, now=100.0, running_since=95.0) == ["d"]
 
 
 # --- the dead ---------------------------------------------------------------------------------------------------
@@ -152,17 +154,17 @@ def known(**statuses):
 
 
 def test_failed_voter_leaves_while_a_majority_remains():
-    assert removable_servers(configuration(*"abc"), known(a=ALIVE, b=FAILED, c=ALIVE), DEFAULTS) == Removals(
+    assert removable_servers(configuration(*"abc"), known(a=ALIVE, b=FAILED, c=ALIVE), AUTOPILOT_DEFAULTS) == Removals(
         (), ("node-b",)
     )
 
 
 def test_only_minority_of_voters_is_removed_at_once():
     dead = known(a=ALIVE, b=FAILED, c=FAILED)
-    assert removable_servers(configuration(*"abc"), dead, DEFAULTS).failed_names == ("node-b",)
-    assert removable_servers(configuration(*"ab"), known(a=ALIVE, b=FAILED), DEFAULTS) == Removals()
+    assert removable_servers(configuration(*"abc"), dead, AUTOPILOT_DEFAULTS).failed_names == ("node-b",)
+    assert removable_servers(configuration(*"ab"), known(a=ALIVE, b=FAILED), AUTOPILOT_DEFAULTS) == Removals()
     five = known(a=ALIVE, b=ALIVE, c=FAILED, d=FAILED, e=FAILED)
-    assert removable_servers(configuration(*"abcde"), five, DEFAULTS).failed_names == ("node-c", "node-d")
+    assert removable_servers(configuration(*"abcde"), five, AUTOPILOT_DEFAULTS).failed_names == ("node-c", "node-d")
 
 
 def test_cleanup_respects_min_quorum():
@@ -173,16 +175,18 @@ def test_cleanup_respects_min_quorum():
 
 def test_stale_servers_are_removed_before_failed_ones():
     dead = known(a=ALIVE, b=FAILED)
-    assert removable_servers(configuration(*"abc"), dead, DEFAULTS) == Removals(("c",), ())
+    assert removable_servers(configuration(*"abc"), dead, AUTOPILOT_DEFAULTS) == Removals(("c",), ())
 
 
 def test_dead_nonvoters_are_always_removed():
     dead = known(a=ALIVE, d=FAILED)
-    assert removable_servers(configuration("a", nonvoters="de"), dead, DEFAULTS) == Removals(("e",), ("node-d",))
+    assert removable_servers(configuration("a", nonvoters="de"), dead, AUTOPILOT_DEFAULTS) == Removals(
+        ("e",), ("node-d",)
+    )
 
 
 def test_failed_member_that_is_not_in_raft_is_left_to_gossip():
-    assert removable_servers(configuration("a"), known(a=ALIVE, x=FAILED), DEFAULTS) == Removals()
+    assert removable_servers(configuration("a"), known(a=ALIVE, x=FAILED), AUTOPILOT_DEFAULTS) == Removals()
 
 
 def test_nothing_is_removed_when_cleanup_is_off():
@@ -296,7 +300,7 @@ def driven(membership, members, seconds, log=None):
     pilot = Autopilot(
         Raft(), membership, Pool(), Clock(), log or Recorder(),
         datacenter="dc1", own_stats=lambda: GOOD, own_id="a", members=lambda: members,
-        force_leave=force_leave, config=lambda: DEFAULTS,
+        force_leave=force_leave, config=lambda: AUTOPILOT_DEFAULTS,
     )  # fmt: skip
     seen = {}
 
@@ -345,7 +349,7 @@ def test_foreign_or_incomplete_log_blocks_promotion():
 def test_enrolled_cluster_removes_dead_voters_only_if_quorum_shrinks(voters, dead, removed):
     found = configuration(*voters, nonvoters="n")
     servers = {name: info(name, FAILED if name in f"{dead}n" else ALIVE) for name in f"{voters}n"}
-    removals = worth_removing(removable_servers(found, servers, DEFAULTS), found, servers)
+    removals = worth_removing(removable_servers(found, servers, AUTOPILOT_DEFAULTS), found, servers)
     assert removals == Removals(failed_names=tuple(f"node-{name}" for name in f"n{removed}"))
 
 
@@ -385,10 +389,13 @@ def test_cleanup_never_removes_live_voter_or_half_of_voters():
         size = draw.randint(1, 9)
         names = "abcdefghi"[:size]
         statuses = {name: draw.choice((ALIVE, FAILED, LEFT)) for name in names if draw.random() < 0.8}
-        gone = removable_servers(configuration(*names), known(**statuses), DEFAULTS)
+        gone = removable_servers(configuration(*names), known(**statuses), AUTOPILOT_DEFAULTS)
         assert len(gone.stale_ids) + len(gone.failed_names) <= (size - 1) // 2
         assert not {name for name, status in statuses.items() if status is ALIVE} & set(gone.stale_ids)
 
 
 def test_default_durations():
-    assert (DEFAULTS.last_contact_threshold, DEFAULTS.server_stabilization_time) == (duration(0.2), duration(10))
+    assert (AUTOPILOT_DEFAULTS.last_contact_threshold, AUTOPILOT_DEFAULTS.server_stabilization_time) == (
+        duration(0.2),
+        duration(10),
+    )

@@ -224,7 +224,7 @@ async def cancelled(task):
 
 @pytest.mark.parametrize(("count", "commands"), [(1, 1), (10, 3)])
 def test_reaper_removes_tombstones_in_bounded_batches(count, commands, monkeypatch):
-    monkeypatch.setattr("pyconsul_agent.server.leader.tombstones.PER_COMMAND", 4)
+    monkeypatch.setattr("pyconsul_agent.server.leader.tombstones.REAPED_PER_COMMAND", 4)
 
     async def scenario():
         loop, store = asyncio.get_running_loop(), Store()

@@ -30,7 +30,7 @@ from pyconsul_agent.server.endpoints.session import Sessions
 from pyconsul_agent.server.endpoints.shared import DistanceSorter
 from pyconsul_agent.server.endpoints.status import Status
 from pyconsul_agent.server.endpoints.txn import Txn
-from pyconsul_agent.server.leader.server_health import DEFAULTS, LeaderPosition, Moment, evaluate_servers
+from pyconsul_agent.server.leader.server_health import AUTOPILOT_DEFAULTS, LeaderPosition, Moment, evaluate_servers
 from pyconsul_agent.server.leader.session_ttl import SessionTimers
 from pyconsul_agent.server.protocols import unguarded_handler
 from pyconsul_agent.state.store import Store
@@ -171,7 +171,7 @@ def server_states():
     stats = RaftStats(last_contact="0", last_term=2, last_index=58)
     leader = LeaderPosition(SERVER_ID, 2, 58)
     return evaluate_servers(
-        OneServer().configuration()[0], {SERVER_ID: info}, {SERVER_ID: stats}, leader, DEFAULTS, now, {}
+        OneServer().configuration()[0], {SERVER_ID: info}, {SERVER_ID: stats}, leader, AUTOPILOT_DEFAULTS, now, {}
     )
 
 

@@ -10,7 +10,7 @@ from pyconsul_agent.record import replace
 from pyconsul_agent.server.notifications.episodes import Episodes
 from pyconsul_agent.server.notifications.messages import ZERO_WIDTH_SPACE, render, render_waiting
 from pyconsul_agent.server.notifications.outbox import Outbox
-from pyconsul_agent.server.notifications.problems import unconfirmed_resolutions, with_findings
+from pyconsul_agent.server.notifications.problems import merge_findings, unconfirmed_resolutions
 from pyconsul_agent.server.problems.catalog import Detection
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.diagnosis import Finding
@@ -123,7 +123,7 @@ def test_pause_of_the_server_does_not_count_as_an_outage():
 def due_after_a_minute(*findings):
     episodes = Episodes(30)
     for now in range(60):
-        episodes.update(with_findings([], findings, set()), [], now)
+        episodes.update(merge_findings([], findings, set()), [], now)
     return [(episode.detection.problem.kind, episode.detection.problem.name) for episode in episodes.due()]
 
 

@@ -3,8 +3,8 @@
 import pytest
 
 from pyconsul_agent.server.peering import stream as protocol
-from pyconsul_agent.server.peering.instances import commands_for
-from pyconsul_agent.server.peering.stream import HEARTBEAT_S, SILENCE_S, PeerStream, StreamError
+from pyconsul_agent.server.peering.instances import import_commands
+from pyconsul_agent.server.peering.stream import HEARTBEAT_S, SILENCE_TIMEOUT_S, PeerStream, StreamError
 from pyconsul_agent.state import imports
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.catalog import Node, NodeService, Weights
@@ -61,13 +61,13 @@ def test_nacked_update_is_resent(ends):
 
 def test_idle_stream_times_out_unless_reading_is_paused(ends, monkeypatch):
     acceptor, dialer = ends
-    acceptor.tick(SILENCE_S - 1)
+    acceptor.tick(SILENCE_TIMEOUT_S - 1)
     with pytest.raises(StreamError, match="no heartbeat"):
-        acceptor.tick(SILENCE_S)
+        acceptor.tick(SILENCE_TIMEOUT_S)
     monkeypatch.setattr(protocol, "INBOX_BYTES_MAX", 10)
     acceptor.publish(DB, b"x" * 11)
     deliver(acceptor, dialer)
-    assert dialer.is_full and dialer.tick(10 * SILENCE_S)
+    assert dialer.is_full and dialer.tick(10 * SILENCE_TIMEOUT_S)
 
 
 def test_flooding_stream_is_closed(monkeypatch):
@@ -93,7 +93,7 @@ def test_node_rename_keeps_services_in_any_update_order():
     def arrives(service, node_name):
         node = Node(node=node_name, id="00000000-0000-0000-0000-000000000001", peer_name="east")
         instance = NodeService(id=service, service=service, peer_name="east", weights=Weights(passing=1, warning=1))
-        commands = list(commands_for(store.tables, "east", {service: [(node, instance, None)]}))
+        commands = list(import_commands(store.tables, "east", {service: [(node, instance, None)]}))
         with store.begin(store.index("peer.east:nodes") + 1) as txn:
             for command in commands:
                 (imports.register if isinstance(command, RegisterRequest) else imports.deregister)(txn, command)

@@ -11,7 +11,12 @@ from pyconsul_agent.fsm.machine import StateMachine
 from pyconsul_agent.query.near import distance_s, nearest_datacenters, sort_near
 from pyconsul_agent.server.blocking import BlockingQueries
 from pyconsul_agent.server.consistency import Consistency, LeaderWait
-from pyconsul_agent.server.endpoints.prepared_query import PreparedQueries, check_query, failover_targets, is_wanted
+from pyconsul_agent.server.endpoints.prepared_query import (
+    PreparedQueries,
+    check_query,
+    failover_targets,
+    passes_filters,
+)
 from pyconsul_agent.server.endpoints.shared import DistanceSorter
 from pyconsul_agent.state import prepared_query, registration
 from pyconsul_agent.state.store import Store
@@ -63,7 +68,7 @@ def instance(status="passing"):
     ],
 )
 def test_instances_are_filtered_by_health_tags_and_metadata(status, options, wanted):
-    assert is_wanted(instance(status), ServiceQuery(service="web", **options)) is wanted
+    assert passes_filters(instance(status), ServiceQuery(service="web", **options)) is wanted
 
 
 def named(*, dns="", token="", **options):

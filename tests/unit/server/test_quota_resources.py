@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from pyconsul_agent.server.quota.resources import MIB, HeadroomEstimate, Memory, read_memory
+from pyconsul_agent.server.quota.resources import MIB, HeadroomEstimate, MemoryUsage, read_memory
 
 HOST = {"/proc/meminfo": "MemTotal: 4194304 kB\nMemAvailable: 3145728 kB\nSwapTotal: 0 kB\nSwapFree: 0 kB\n"}
 V2 = "/sys/fs/cgroup"
@@ -24,21 +24,21 @@ def files_with(texts):
     ("texts", "expected"),
     [
         pytest.param({}, None, id="no /proc"),
-        pytest.param(HOST, Memory(4096 * MIB, 1024 * MIB), id="host"),
+        pytest.param(HOST, MemoryUsage(4096 * MIB, 1024 * MIB), id="host"),
         pytest.param(
             HOST
             | {"/proc/self/cgroup": "0::/system.slice/pyconsul.service\n"}
             | {f"{V2}/system.slice/pyconsul.service/memory.max": "max\n"}
             | {f"{V2}/system.slice/memory.max": 220 * MIB, f"{V2}/system.slice/memory.current": 200 * MIB}
             | {f"{V2}/system.slice/memory.stat": f"anon 1\nactive_file {20 * MIB}\ninactive_file {80 * MIB}\n"},
-            Memory(220 * MIB, 100 * MIB),
+            MemoryUsage(220 * MIB, 100 * MIB),
             id="limit of a parent cgroup, without the page cache",
         ),
         pytest.param(
             HOST
             | {"/proc/self/cgroup": "5:cpu:/docker/ab\n4:memory:/docker/ab\n"}
             | {f"{V1}/memory.limit_in_bytes": 220 * MIB, f"{V1}/memory.usage_in_bytes": 90 * MIB},
-            Memory(220 * MIB, 90 * MIB),
+            MemoryUsage(220 * MIB, 90 * MIB),
             id="cgroup v1 in a container",
         ),
     ],
@@ -53,8 +53,8 @@ def test_disk_headroom_leaves_room_for_two_snapshots():
 
 
 def test_deletion_ends_a_memory_refusal_even_if_the_process_does_not_shrink():
-    estimate, full = HeadroomEstimate(), Memory(200 * MIB, 160 * MIB)
+    estimate, full = HeadroomEstimate(), MemoryUsage(200 * MIB, 160 * MIB)
     assert estimate.update(2**40, full, snapshot_bytes=80 * MIB, log_bytes=0).growth_bytes == 0
     assert estimate.update(2**40, full, snapshot_bytes=MIB, log_bytes=0).growth_bytes == 10 * MIB
-    fragmented = Memory(200 * MIB, 180 * MIB)
+    fragmented = MemoryUsage(200 * MIB, 180 * MIB)
     assert estimate.update(2**40, fragmented, snapshot_bytes=MIB, log_bytes=0).growth_bytes == 0

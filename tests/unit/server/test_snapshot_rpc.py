@@ -12,7 +12,7 @@ from pyconsul_agent.errors import ConnectionLost, ConsulError, NotLeader, RaftEr
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
 from pyconsul_agent.runtime.rpc.pool import ServerAddress
 from pyconsul_agent.runtime.rpc.snapshots import SnapshotPort, call
-from pyconsul_agent.server.snapshots import Snapshots, go_character
+from pyconsul_agent.server.snapshots import Snapshots, go_quote_character
 from pyconsul_agent.structs.base import duration
 from pyconsul_agent.structs.raft import Configuration, Server, SnapshotMeta
 from pyconsul_agent.structs.requests import SnapshotRequest, SnapshotResponse
@@ -412,5 +412,5 @@ def test_damaged_archive_touches_nothing_and_one_restore_runs_at_a_time():
 
 def test_character_quoting_matches_go():
     numbers = {0: "'\\x00'", 7: "'\\a'", 10: "'\\n'", 39: "'\\''", 65: "'A'", 127: "'\\x7f'", 173: "'\\u00ad'"}
-    assert {number: go_character(number) for number in numbers} == numbers
-    assert go_character(-1) == go_character(1 << 40) == "'\ufffd'"
+    assert {number: go_quote_character(number) for number in numbers} == numbers
+    assert go_quote_character(-1) == go_quote_character(1 << 40) == "'\ufffd'"

@@ -14,7 +14,7 @@ from pyconsul_agent.acl.resolved import ResolvedToken
 from pyconsul_agent.errors import NetError, PermissionDenied, RPCError, TokenNotFound
 from pyconsul_agent.record import replace
 from pyconsul_agent.server.acl.validators import Validators, check_method_type
-from pyconsul_agent.server.endpoints.acl.shared import NAME_CHARACTERS, ACLDependencies, ACLService
+from pyconsul_agent.server.endpoints.acl.shared import NAME_CHARACTERS_HINT, ACLDependencies, ACLService
 from pyconsul_agent.server.endpoints.acl.tokens import LIFETIME_MIN, Tokens
 from pyconsul_agent.server.endpoints.rpc_service import query_handler, rpc_handler
 from pyconsul_agent.server.endpoints.shared import node_id_problem, propose
@@ -105,7 +105,7 @@ class AuthMethods(ACLService):
         if not method.name:
             raise RPCError("Invalid Auth Method: no Name is set")
         if not NAME_PATTERN.fullmatch(method.name):
-            raise RPCError(f"Invalid Auth Method: invalid Name. {NAME_CHARACTERS}")
+            raise RPCError(f"Invalid Auth Method: invalid Name. {NAME_CHARACTERS_HINT}")
         known = acl_reads.auth_method(self._store, WatchSet(), method.name)[1]
         if known is not None:
             method = replace(method, type=method.type or known.type)

@@ -6,7 +6,7 @@ from pyconsul_agent.acl.identities import POLICY_NAME_PATTERN
 from pyconsul_agent.acl.review import lint_policy
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.record import replace
-from pyconsul_agent.server.endpoints.acl.shared import NAME_CHARACTERS, ACLService
+from pyconsul_agent.server.endpoints.acl.shared import NAME_CHARACTERS_HINT, ACLService
 from pyconsul_agent.server.endpoints.rpc_service import query_handler, rpc_handler
 from pyconsul_agent.server.endpoints.shared import node_id_problem, propose
 from pyconsul_agent.state import acl, acl_reads
@@ -82,7 +82,7 @@ class Policies(ACLService):
                 raise RPCError(f"cannot find policy {policy.id}")
         is_new_name = existing is None or existing.name != policy.name
         if is_new_name and (problem := self._name_problem(policy.name)):
-            reason = problem if self._place.presented.reworded_acl_errors else NAME_CHARACTERS
+            reason = problem if self._place.presented.reworded_acl_errors else NAME_CHARACTERS_HINT
             raise RPCError(f"Invalid Policy: invalid Name. {reason}")
         other = self._store.tables.acl_policies.first("name", fold(policy.name))
         if other is not None and other.id != policy.id:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pyconsul_agent.acl.identities import ROLE_NAME_PATTERN, node_identities, service_identities, templated_policies
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.record import replace
-from pyconsul_agent.server.endpoints.acl.shared import NAME_CHARACTERS, ACLService, resolve_links
+from pyconsul_agent.server.endpoints.acl.shared import NAME_CHARACTERS_HINT, ACLService, resolve_links
 from pyconsul_agent.server.endpoints.rpc_service import query_handler, rpc_handler
 from pyconsul_agent.server.endpoints.shared import node_id_problem, propose
 from pyconsul_agent.state import acl, acl_reads
@@ -68,7 +68,7 @@ class Roles(ACLService):
         if not role.name:
             raise RPCError("Invalid Role: no Name is set")
         if not ROLE_NAME_PATTERN.fullmatch(role.name):
-            raise RPCError(f"Invalid Role: invalid Name. {NAME_CHARACTERS}")
+            raise RPCError(f"Invalid Role: invalid Name. {NAME_CHARACTERS_HINT}")
         if role.id:
             if node_id_problem(role.id):
                 raise RPCError("Role ID invalid UUID")

@@ -24,7 +24,7 @@ from pyconsul_agent.wire.go.gotypes import quote
 ReplyT = TypeVar("ReplyT")
 LinkT = TypeVar("LinkT", ACLTokenPolicyLink, ACLTokenRoleLink, ACLRolePolicyLink)
 
-NAME_CHARACTERS = "Only alphanumeric characters, '-' and '_' are allowed"
+NAME_CHARACTERS_HINT = "Only alphanumeric characters, '-' and '_' are allowed"
 
 
 class DatacenterRole(Record):

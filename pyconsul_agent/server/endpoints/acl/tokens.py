@@ -52,7 +52,7 @@ from pyconsul_agent.wire.go.gotypes import format_duration
 
 LIFETIME_MIN = duration(60.0)
 LOCAL_TOKENS_OFF = "Local tokens are disabled"
-INITIAL_NAMES = ("Master Token", "Initial Management Token")
+INITIAL_TOKEN_DESCRIPTIONS = ("Master Token", "Initial Management Token")
 """The descriptions that Consul 1.10 and later versions, respectively, give the initial management token."""
 
 
@@ -320,7 +320,7 @@ class Tokens(ACLService):
 
     async def remove(self, token: ACLToken) -> None:
         """Delete a token. The deletion of a configured token is recorded first, so that it is not recreated."""
-        if token.description in INITIAL_NAMES or token.secret_id == self._initial_management:
+        if token.description in INITIAL_TOKEN_DESCRIPTIONS or token.secret_id == self._initial_management:
             await DELETED_INITIAL_TOKENS.put(self._proposer, "true", secret_digest(token.secret_id))
         body = ACLTokenBatchDeleteRequest(token_ids=(token.accessor_id,))
         await propose(self._proposer, CommandType.ACL_TOKEN_DELETE, body)
