@@ -13,7 +13,7 @@ from pyconsul_agent.sim.raft import harness as raft_harness
 from pyconsul_agent.sim.run import PROFILES, Outcome, Profile, cpu_time_s, run_seed
 from pyconsul_agent.sim.shrink import minimal_failing_subset
 
-RAFT = "raft"
+RAFT_PROFILE = "raft"
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -26,15 +26,15 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument(
         "--faults", type=_parse_positions, help="inject only the faults at these positions, such as 0,3,4"
     )
-    parser.add_argument("--profile", choices=[*sorted(PROFILES), RAFT], default="article")
+    parser.add_argument("--profile", choices=[*sorted(PROFILES), RAFT_PROFILE], default="article")
     parser.add_argument("--history", metavar="FILE", help="write the last seed's operations as JSON lines")
     parser.add_argument("--tls", action="store_true", help="enable TLS everywhere; digests then differ between runs")
     parser.add_argument("-v", "--verbose", action="store_true", help="print the run's options and every agent's log")
     parser.add_argument("-q", "--quiet", action="store_true", help="print only failures and the summary")
     given = parser.parse_args(arguments)
-    if given.profile == RAFT:
+    if given.profile == RAFT_PROFILE:
         if given.shrink or given.faults is not None or given.history or given.tls:
-            parser.error(f"--profile {RAFT} does not support --shrink, --faults, --history or --tls")
+            parser.error(f"--profile {RAFT_PROFILE} does not support --shrink, --faults, --history or --tls")
         return _run_raft_only(given.seed, given.seeds, given.hours)
     profile = PROFILES[given.profile]
     began = cpu_time_s()

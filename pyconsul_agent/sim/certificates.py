@@ -8,9 +8,13 @@ from pyconsul_agent.cli.certificates import CertificateAndKey, make_authority, s
 from pyconsul_agent.sim.cluster import Cluster
 from pyconsul_agent.sim.env import make_env
 
-FOLDER = "/etc/tls"
-NAMES = {"ca_file": f"{FOLDER}/ca.pem", "cert_file": f"{FOLDER}/cert.pem", "key_file": f"{FOLDER}/key.pem"}
-SETTINGS = {**NAMES, "verify_incoming": True, "verify_server_hostname": True}
+TLS_DIRECTORY = "/etc/tls"
+TLS_FILES = {
+    "ca_file": f"{TLS_DIRECTORY}/ca.pem",
+    "cert_file": f"{TLS_DIRECTORY}/cert.pem",
+    "key_file": f"{TLS_DIRECTORY}/key.pem",
+}
+TLS_SETTINGS = {**TLS_FILES, "verify_incoming": True, "verify_server_hostname": True}
 
 
 @functools.cache
@@ -27,9 +31,9 @@ def enable_tls(cluster: Cluster) -> None:
     for node in cluster.nodes.values():
         certificate, key = pairs["server" if node.is_server else "client"]
         files = make_env(cluster.world, node.host).files
-        files.make_dirs(FOLDER)
-        for path, content in zip(NAMES.values(), (ca, certificate, key), strict=True):
+        files.make_dirs(TLS_DIRECTORY)
+        for path, content in zip(TLS_FILES.values(), (ca, certificate, key), strict=True):
             files.write_atomic(path, content)
-        for folder in (FOLDER, "/etc", "/"):
+        for folder in (TLS_DIRECTORY, "/etc", "/"):
             files.sync_dir(folder)
-        node.flags |= SETTINGS
+        node.flags |= TLS_SETTINGS

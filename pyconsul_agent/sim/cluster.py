@@ -27,7 +27,7 @@ from pyconsul_agent.server.node import ServerNode
 from pyconsul_agent.sim.containers import ContainerNetwork
 from pyconsul_agent.sim.env import SyncingWorker
 from pyconsul_agent.sim.host import SimHost
-from pyconsul_agent.sim.owner import OWNER, is_dead
+from pyconsul_agent.sim.owner import CURRENT_OWNER, is_dead
 from pyconsul_agent.sim.process import SimProcess
 from pyconsul_agent.sim.world import World
 from pyconsul_agent.structs.raft import LogEntry
@@ -43,7 +43,7 @@ class Unmet(AssertionError):
     """An expected condition did not become true in time."""
 
 
-class Probes(MutableRecord):
+class AgentObservers(MutableRecord):
     """Callbacks that observe the agents. They are called synchronously on the event loop and must not raise."""
 
     elected: list[Callable[[Node, int], None]] = field(default_factory=list)
@@ -274,7 +274,7 @@ class Cluster:
     def __init__(self, world: World, *, verbose: Callable[[str], None] | None = None) -> None:
         self.world = world
         self.nodes: dict[str, Node] = {}
-        self.probes = Probes()
+        self.probes = AgentObservers()
         self.complaints: list[str] = []
         """Log lines that indicate a bug in the agent."""
         self.restored: list[float] = []
@@ -316,7 +316,7 @@ class Cluster:
 
     def log(self, node: Node, text: str) -> None:
         """Process a line of an agent's log, ignoring output from the cleanup code of dead processes."""
-        if is_dead(OWNER.get()):
+        if is_dead(CURRENT_OWNER.get()):
             return
         if "task failed" in text or "Connection failed" in text or "raft stopped" in text or "Traceback" in text:
             self.complaints.append(f"{node.name} at {self.world.loop.time():.3f}: {text.rstrip()}")

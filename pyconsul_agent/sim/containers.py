@@ -9,11 +9,11 @@ from typing import Any, Protocol
 from pyconsul_agent.sim.host import SimHost
 from pyconsul_agent.sim.world import World
 
-FIRST = 11
+FIRST_HOST_NUMBER = 11
 """The host number of the first address, 10.0.0.11, which matches the example cluster."""
 USED, UNUSED = "10.0", "10.1"
 
-IMAGE: Mapping[str, Any] = {"rejoin_after_leave": True, "search_network": True, "leave_on_terminate": True}
+IMAGE_SETTINGS: Mapping[str, Any] = {"rejoin_after_leave": True, "search_network": True, "leave_on_terminate": True}
 """The Docker image's settings that affect the simulation."""
 
 
@@ -43,13 +43,13 @@ class ContainerNetwork:
         self._network = cluster.world.network
         self._uses_fresh_addresses = fresh
         self._has_dns_names = named
-        self._host_numbers = itertools.count(FIRST)
+        self._host_numbers = itertools.count(FIRST_HOST_NUMBER)
         self._nodes_by_host_number: dict[int, Node] = {}
 
     def attach(self, node: Node) -> None:
         """Assign an address and name to a node that is about to start."""
         self.detach(node)
-        numbers = self._host_numbers if self._uses_fresh_addresses else itertools.count(FIRST)
+        numbers = self._host_numbers if self._uses_fresh_addresses else itertools.count(FIRST_HOST_NUMBER)
         number = next(number for number in numbers if number not in self._nodes_by_host_number)
         self._nodes_by_host_number[number] = node
         node.ip = f"{UNUSED if self._uses_fresh_addresses else USED}.{number >> 8}.{number & 0xFF}"

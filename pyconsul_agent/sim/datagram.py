@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 from pyconsul_agent.env.base import Address
 from pyconsul_agent.sim.host import SimHost
-from pyconsul_agent.sim.owner import OWNER, is_dead
+from pyconsul_agent.sim.owner import CURRENT_OWNER, is_dead
 from pyconsul_agent.sim.protocols import Network
 
 RECEIVE_BUFFER_DATAGRAMS = 256
@@ -22,7 +22,7 @@ class SimDatagrams:
         self, network: Network, host: SimHost, local: Address, receive: Callable[[bytes, Address], None]
     ) -> None:
         self.host = host
-        self.owner = OWNER.get()
+        self.owner = CURRENT_OWNER.get()
         self.dropped = 0
         self._network = network
         self._local_address = local

@@ -15,7 +15,7 @@ from pyconsul_agent.sim.disk import SimDisk, SimFiles
 from pyconsul_agent.sim.host import LOOPBACK, SimHost, is_loopback
 from pyconsul_agent.sim.loop import SimLoop, deliver_outcome
 from pyconsul_agent.sim.net import SimNetwork
-from pyconsul_agent.sim.owner import OWNER, Owner, is_dead
+from pyconsul_agent.sim.owner import CURRENT_OWNER, Owner, is_dead
 
 T = TypeVar("T")
 
@@ -24,7 +24,7 @@ WALL_START_NS = 1_767_225_600 * 10**9
 
 BOOTTIME_AHEAD_S = 500.0
 SYNC_POLL_S = 0.25
-LOOKUP_S = 0.002
+DNS_LOOKUP_S = 0.002
 SILENT_LOOKUP_S = 20.0
 
 
@@ -157,7 +157,7 @@ class SimBlocking:
             await worker.close()
 
 
-class SimChildren:
+class SimSubprocesses:
     """Implements `env.base.Process` by calling the functions registered in `host.commands`.
 
     A command is looked up by its full, space-separated command line, and then by its first word.
@@ -206,7 +206,7 @@ class SimResolver:
         if host in self._network.silent_names:
             await asyncio.sleep(SILENT_LOOKUP_S)
             raise NetError(f"lookup {host}: Temporary failure in name resolution")
-        await asyncio.sleep(LOOKUP_S)
+        await asyncio.sleep(DNS_LOOKUP_S)
         found = self._network.names.get(host.lower().rstrip("."))
         if not found:
             raise NetError(f"lookup {host}: no such host")
@@ -244,7 +244,7 @@ def make_env(
     world: WorldView, host: SimHost, *, rng: random.Random | None = None, environ: dict[str, str] | None = None
 ) -> Env:
     """Create an environment on `host` for the current process. Each process needs its own; `SimProcess` creates one."""
-    owner: Owner | None = OWNER.get()
+    owner: Owner | None = CURRENT_OWNER.get()
     rng = rng or world.draw(f"env/{host.name}")
     # Use a separate generator, so that generating an extra ID does not change the protocol's random choices.
     entropy = random.Random(rng.getrandbits(64))  # noqa: S311 - a simulation
@@ -255,7 +255,7 @@ def make_env(
         net=world.network.host(host),
         user_net=world.network.host(host),
         files=SimFiles(host.disk, lambda: is_dead(owner)),
-        process=SimChildren(host),
+        process=SimSubprocesses(host),
         resolver=SimResolver(world.network),
         user_resolver=SimResolver(world.network),
         interfaces=SimInterfaces(host),

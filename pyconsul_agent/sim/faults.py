@@ -33,7 +33,7 @@ class Fault(Record, order=True):
         return f"{self.at:6.2f} {self.kind}{strength} {','.join(self.nodes)} for {self.lasts_s:.2f} s"
 
 
-KINDS: dict[str, int] = {
+FAULT_WEIGHTS: dict[str, int] = {
     "kill": 5,
     "power": 3,
     "stop": 2,
@@ -50,7 +50,7 @@ KINDS: dict[str, int] = {
     "leave": 1,
 }
 
-CONTAINER_KINDS: dict[str, int] = {
+CONTAINER_FAULT_WEIGHTS: dict[str, int] = {
     "leave": 6,
     "kill": 4,
     "power": 2,
@@ -64,7 +64,7 @@ CONTAINER_KINDS: dict[str, int] = {
     "replace": 2,
 }
 """The fault weights for containers. The `all_` faults stop every node and restart them in a different order."""
-LATE_S = 12.0
+LAST_SERVER_DELAY_S = 12.0
 """How much longer than the other nodes the last server to stop may stay down."""
 
 
@@ -74,11 +74,11 @@ class FaultOptions(Record, kw_only=True):
     span_s: float = 30.0
     count: int = 6
     longest_s: float = 12.0
-    kinds: tuple[tuple[str, int], ...] = tuple(KINDS.items())
+    kinds: tuple[tuple[str, int], ...] = tuple(FAULT_WEIGHTS.items())
 
     @classmethod
     def draw(
-        cls, rng: random.Random, *, span_s: tuple[float, float], weights: Mapping[str, int] = KINDS
+        cls, rng: random.Random, *, span_s: tuple[float, float], weights: Mapping[str, int] = FAULT_WEIGHTS
     ) -> FaultOptions:
         """Choose random fault options. Some seeds use only a few kinds of fault."""
         names = sorted(rng.sample(sorted(weights), rng.randint(3, len(weights))))
@@ -205,7 +205,7 @@ class FaultDriver:
         for node in nodes:
             await self._start_again(node, rng.uniform(0, 1))
         for node in late:
-            await self._start_again(node, LATE_S)
+            await self._start_again(node, LAST_SERVER_DELAY_S)
 
     async def _replace(self, fault: Fault, node: Node) -> None:
         """Replace a container with a new one that has the same name but an empty disk."""

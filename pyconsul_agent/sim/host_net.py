@@ -16,8 +16,8 @@ from pyconsul_agent.errors import DialError, NetError
 from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.sim.datagram import SimDatagrams
 from pyconsul_agent.sim.host import SimHost
-from pyconsul_agent.sim.listener import Factory, SimListener
-from pyconsul_agent.sim.owner import OWNER, is_dead
+from pyconsul_agent.sim.listener import ProtocolFactory, SimListener
+from pyconsul_agent.sim.owner import CURRENT_OWNER, is_dead
 from pyconsul_agent.sim.protocols import Network
 from pyconsul_agent.sim.stream import SimTransport
 
@@ -34,7 +34,9 @@ class SimNet:
         self._network = network
         self._host = host
 
-    async def listen(self, factory: Factory, host: str, port: int, *, tls: ssl.SSLContext | None = None) -> Listener:
+    async def listen(
+        self, factory: ProtocolFactory, host: str, port: int, *, tls: ssl.SSLContext | None = None
+    ) -> Listener:
         check_process_alive()
         local = self._host.take_port(list(self._host.listeners), "tcp", host, port)
         listener = SimListener(self._network, self._host, local, factory, tls)
@@ -88,7 +90,7 @@ class SimNet:
         check_process_alive()
         local = self._host.take_port(list(self._host.datagrams), "udp", host, port)
         if connected is not None:  # datagrams are never refused here; a missing peer is just silent
-            receive = only_from(connected[0], receive)
+            receive = receive_only_from(connected[0], receive)
         socket = SimDatagrams(self._network, self._host, local, receive)
         self._host.datagrams[local] = socket
         return socket
@@ -117,7 +119,7 @@ class SimNet:
         return socket
 
     async def listen_unix(
-        self, factory: Factory, path: str, *, mode: int, owner: tuple[int, int] = (-1, -1)
+        self, factory: ProtocolFactory, path: str, *, mode: int, owner: tuple[int, int] = (-1, -1)
     ) -> Listener:
         check_process_alive()
         if path in self._host.unix:
@@ -136,7 +138,7 @@ class SimNet:
         return client, attach_protocol(client, factory())
 
 
-def only_from(peer: Address, receive: Callable[[bytes, Address], None]) -> Callable[[bytes, Address], None]:
+def receive_only_from(peer: Address, receive: Callable[[bytes, Address], None]) -> Callable[[bytes, Address], None]:
     """Wrap a receive callback so that it accepts only datagrams from `peer`, like a connected UDP socket."""
 
     def receive_peer(data: bytes, from_: Address) -> None:
@@ -148,7 +150,7 @@ def only_from(peer: Address, receive: Callable[[bytes, Address], None]) -> Calla
 
 def check_process_alive() -> None:
     """Raise NetError if the current process is dead, so that its cleanup code cannot open sockets."""
-    if is_dead(OWNER.get()):
+    if is_dead(CURRENT_OWNER.get()):
         raise NetError("the simulated process is no longer running")
 
 

@@ -49,7 +49,7 @@ async def request(
             reader, writer = await open_stream(net, *address, timeout_s=timeout_s)
             sent = True
             writer.write(message)
-            return await read_answer(reader)
+            return await read_response(reader)
     except (NetError, OSError, ValueError) as error:  # a TimeoutError is an OSError
         raise NoAnswer(repr(error), sent=sent) from error
     finally:
@@ -66,7 +66,7 @@ def encode(host: str, method: str, path: str, body: bytes = b"", *, token: str =
     return head.encode() + body
 
 
-async def read_answer(reader: asyncio.StreamReader) -> HTTPResponse:
+async def read_response(reader: asyncio.StreamReader) -> HTTPResponse:
     """Read one response, continuing to EOF if it has `Connection: close`. Raises ValueError if it is truncated."""
     data = b""
     while part := await reader.read(RESPONSE_BYTES_MAX):

@@ -11,24 +11,24 @@ from typing import Any
 
 from pyconsul_agent.env.base import Address
 from pyconsul_agent.sim.host import SimHost
-from pyconsul_agent.sim.owner import OWNER, is_dead
+from pyconsul_agent.sim.owner import CURRENT_OWNER, is_dead
 from pyconsul_agent.sim.protocols import Network
 from pyconsul_agent.sim.stream import SimTransport
 
 BACKLOG_MAX = 128
 """How many connections the operating system queues for a process that is not accepting them."""
 
-Factory = Callable[[], asyncio.BaseProtocol]
+ProtocolFactory = Callable[[], asyncio.BaseProtocol]
 
 
 class SimListener:
     """A simulated listening socket that implements `env.base.Listener`."""
 
     def __init__(
-        self, network: Network, host: SimHost, local: Address, factory: Factory, tls: ssl.SSLContext | None
+        self, network: Network, host: SimHost, local: Address, factory: ProtocolFactory, tls: ssl.SSLContext | None
     ) -> None:
         self.host = host
-        self.owner = OWNER.get()
+        self.owner = CURRENT_OWNER.get()
         self.backlog = 0
         self._network = network
         self._local_address = local

@@ -24,7 +24,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
 from pyconsul_agent.env.inline import Job
-from pyconsul_agent.sim.owner import OWNER, Owner, State, is_dead
+from pyconsul_agent.sim.owner import CURRENT_OWNER, Owner, ProcessState, is_dead
 
 T = TypeVar("T")
 
@@ -177,9 +177,9 @@ class SimLoop(asyncio.BaseEventLoop):
             handle = self._ready.popleft()
             if handle.cancelled():
                 continue
-            owner: Owner | None = handle._context.get(OWNER)  # type: ignore[attr-defined]
-            if owner is not None and owner.state is not State.RUNNING:
-                if owner.state is State.PAUSED:
+            owner: Owner | None = handle._context.get(CURRENT_OWNER)  # type: ignore[attr-defined]
+            if owner is not None and owner.state is not ProcessState.RUNNING:
+                if owner.state is ProcessState.PAUSED:
                     owner.held.append(handle)
                 continue
             if self.postponed_steps and self._maybe_postpone(handle):
@@ -229,7 +229,7 @@ class SimLoop(asyncio.BaseEventLoop):
         """Randomly interleave the ready callbacks of different processes, preserving the order within each process."""
         queues: dict[Owner | None, collections.deque[asyncio.Handle]] = {}
         for handle in self._ready:
-            owner = handle._context.get(OWNER)  # type: ignore[attr-defined]
+            owner = handle._context.get(CURRENT_OWNER)  # type: ignore[attr-defined]
             queues.setdefault(owner, collections.deque()).append(handle)
         if len(queues) == 1:
             return
@@ -258,7 +258,7 @@ class SimLoop(asyncio.BaseEventLoop):
 
     def adopt(self, task: asyncio.Task[Any], context: contextvars.Context | None) -> None:
         """Assign a new task or `env.inline` job to the process that created it."""
-        owner = OWNER.get() if context is None else context.get(OWNER)
+        owner = CURRENT_OWNER.get() if context is None else context.get(CURRENT_OWNER)
         if is_dead(owner):
             discard_task(task)
         elif owner is not None:
@@ -274,12 +274,12 @@ class SimLoop(asyncio.BaseEventLoop):
 
     def _asyncgen_firstiter_hook(self, agen: Any) -> None:
         # By ID, because weak references to a generator are cleared before its finalizer runs.
-        self._generator_owners[id(agen)] = OWNER.get()
+        self._generator_owners[id(agen)] = CURRENT_OWNER.get()
         super()._asyncgen_firstiter_hook(agen)  # type: ignore[misc]
 
     def _asyncgen_finalizer_hook(self, agen: Any) -> None:
         """Close an abandoned generator unless its process is dead. It may be collected while any process is running."""
-        if is_dead(self._generator_owners.pop(id(agen), None)) or is_dead(OWNER.get()):
+        if is_dead(self._generator_owners.pop(id(agen), None)) or is_dead(CURRENT_OWNER.get()):
             if inspect.iscoroutine(awaited := getattr(agen, "ag_await", None)):
                 _close_coroutine(awaited)  # closing a task does not reach into the generators that it uses
             return

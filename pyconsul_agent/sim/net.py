@@ -23,7 +23,7 @@ from pyconsul_agent.sim.host_net import SimNet
 from pyconsul_agent.sim.listener import BACKLOG_MAX, SimListener
 from pyconsul_agent.sim.loop import SimLoop
 from pyconsul_agent.sim.owner import Owner, is_dead
-from pyconsul_agent.sim.stream import RST, SEGMENT_BYTES_MAX, SimTransport, join
+from pyconsul_agent.sim.stream import RST, SEGMENT_BYTES_MAX, SimTransport, connect_transports
 
 SYN_RETRY_S = (0.0, 1.0, 3.0, 7.0, 15.0, 31.0)
 LOOPBACK_LATENCY_S = 0.00003
@@ -323,7 +323,7 @@ class SimNetwork:
     def establish(self, client: SimTransport, listener: SimListener) -> None:
         """Create the server side of a connection and queue it for the listening process."""
         server = listener.open_end(client.peer, client.local, client.kind)
-        join(self, client, server)
+        connect_transports(self, client, server)
         self._transports[client] = None
         self._transports[server] = None
         listener.accept(server)

@@ -1,8 +1,8 @@
 """Tracks the simulated process that owns each callback.
 
 asyncio copies the current `contextvars` context into every task and callback handle. A simulated process's root task
-starts in a context in which `OWNER` is set, so everything it spawns inherits that value. This lets the loop hold back
-the callbacks of a paused process and drop those of a dead one.
+starts in a context in which `CURRENT_OWNER` is set, so everything it spawns inherits that value. This lets the loop
+hold back the callbacks of a paused process and drop those of a dead one.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import Any
 PRUNE_TASKS_MIN = 64
 
 
-class State(enum.Enum):
+class ProcessState(enum.Enum):
     """A process state, which determines whether the loop runs, holds back or drops the process's callbacks."""
 
     RUNNING = "running"
@@ -28,14 +28,14 @@ class Owner:
 
     def __init__(self, name: str) -> None:
         self.name = name
-        self.state = State.RUNNING
+        self.state = ProcessState.RUNNING
         self.held: list[asyncio.Handle] = []
         self._tasks: dict[asyncio.Task[Any], None] = {}
         self._prune_threshold = PRUNE_TASKS_MIN
 
     @property
     def dead(self) -> bool:
-        return self.state is State.DEAD
+        return self.state is ProcessState.DEAD
 
     def adopt(self, task: asyncio.Task[Any]) -> None:
         """Track a task so that it can be discarded when the process dies."""
@@ -53,7 +53,7 @@ class Owner:
         self._tasks.clear()
 
 
-OWNER: contextvars.ContextVar[Owner | None] = contextvars.ContextVar("sim_owner", default=None)
+CURRENT_OWNER: contextvars.ContextVar[Owner | None] = contextvars.ContextVar("sim_owner", default=None)
 
 
 def is_dead(owner: Owner | None) -> bool:

@@ -11,7 +11,7 @@ from pyconsul_agent.env.base import Env
 from pyconsul_agent.sim.env import WorldView, make_env
 from pyconsul_agent.sim.host import SimHost
 from pyconsul_agent.sim.loop import discard_task
-from pyconsul_agent.sim.owner import OWNER, Owner, State
+from pyconsul_agent.sim.owner import CURRENT_OWNER, Owner, ProcessState
 
 T = TypeVar("T")
 
@@ -56,7 +56,7 @@ class SimProcess:
 
     @property
     def paused(self) -> bool:
-        return self._owner is not None and self._owner.state is State.PAUSED
+        return self._owner is not None and self._owner.state is ProcessState.PAUSED
 
     def pending_tasks(self) -> list[asyncio.Task[Any]]:
         """Return the unfinished tasks of the current run."""
@@ -70,7 +70,7 @@ class SimProcess:
         self._owner = Owner(f"{self.name}#{self.lives}")
         self._ended = self._world.loop.create_future()
         self._context = contextvars.Context()
-        self._context.run(OWNER.set, self._owner)
+        self._context.run(CURRENT_OWNER.set, self._owner)
         rng = self._world.draw(f"env/{self._owner.name}")
         self.env = self._context.run(make_env, self._world, self.host, rng=rng, environ=self._environ)
         self._task = self._world.loop.create_task(self._main(self.env), name=self._owner.name, context=self._context)
@@ -96,13 +96,13 @@ class SimProcess:
         With `power_loss`, peers are not notified that the sockets closed; see `World.power_off`.
         """
         if self.running:
-            assert OWNER.get() is not self._owner, "a process cannot kill itself"
+            assert CURRENT_OWNER.get() is not self._owner, "a process cannot kill itself"
             self._finish_run(power_loss=power_loss)
 
     def _finish_run(self, *, power_loss: bool) -> None:
         owner = self._owner
         assert owner is not None
-        owner.state = State.DEAD
+        owner.state = ProcessState.DEAD
         owner.held.clear()
         self._world.network.kill_owner(owner, power_loss=power_loss)
         for task in owner.pending_tasks():
@@ -118,12 +118,12 @@ class SimProcess:
     def pause(self) -> None:
         """Pause the process as SIGSTOP would. Its sockets keep receiving data until their buffers are full."""
         assert self._owner is not None and not self._owner.dead
-        self._owner.state = State.PAUSED
+        self._owner.state = ProcessState.PAUSED
 
     def resume(self) -> None:
         """Resume the process as SIGCONT would. Timers that became due during the pause fire immediately."""
-        if self._owner is not None and self._owner.state is State.PAUSED:
-            self._owner.state = State.RUNNING
+        if self._owner is not None and self._owner.state is ProcessState.PAUSED:
+            self._owner.state = ProcessState.RUNNING
             self._world.loop.release(self._owner)
 
     def stall(self, seconds: float) -> None:

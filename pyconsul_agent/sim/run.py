@@ -30,8 +30,8 @@ from pyconsul_agent.sim.checkers.election_deadline import ElectionDeadlineChecke
 from pyconsul_agent.sim.checkers.one_leader import SingleLeaderChecker
 from pyconsul_agent.sim.checkers.same_sequence import ApplyOrderChecker
 from pyconsul_agent.sim.cluster import Cluster, Node, Unmet
-from pyconsul_agent.sim.containers import IMAGE, ContainerNetwork
-from pyconsul_agent.sim.faults import CONTAINER_KINDS, KINDS, Fault, FaultDriver, FaultOptions, schedule
+from pyconsul_agent.sim.containers import IMAGE_SETTINGS, ContainerNetwork
+from pyconsul_agent.sim.faults import CONTAINER_FAULT_WEIGHTS, FAULT_WEIGHTS, Fault, FaultDriver, FaultOptions, schedule
 from pyconsul_agent.sim.history import AppliedLog, History, Violation
 from pyconsul_agent.sim.loop import START_S, SimError
 from pyconsul_agent.sim.net import LinkOptions
@@ -40,16 +40,16 @@ from pyconsul_agent.sim.world import World
 from pyconsul_agent.structs.raft import LogEntry, Suffrage
 
 LEADER_WITHIN_ELECTIONS = 10
-ELECTION_S = 1.0
+ELECTION_TIMEOUT_S = 1.0
 """The base election timeout, which is multiplied by `raft_multiplier`."""
 LEADER_WITHIN_S = 10.0
 """How quickly a quorum of containers must elect a leader after any fault."""
-WRITES = 20
+LIVENESS_WRITES = 20
 WRITE_WITHIN_S = 20.0
 AGREE_WITHIN_S = 120.0
 VOTE_WITHIN_S = 90.0
 EQUAL_WITHIN_S = 30.0
-PATIENT_EVERY = 4
+ANTI_ENTROPY_CHECK_EVERY = 4
 """Only one in this many seeds waits for anti-entropy, which takes minutes of virtual time."""
 CATALOG_WITHIN_S = 250.0
 STEPS_MAX = 3_000_000
@@ -150,7 +150,9 @@ def choose_plan(seed: int, profile: Profile) -> RunPlan:
             loss=rng.choice((0.0, 0.0, 0.01, 0.05)),
         ),
         load=WorkloadOptions.draw(rng),
-        faults=FaultOptions.draw(rng, span_s=profile.span_s, weights=CONTAINER_KINDS if profile.containers else KINDS),
+        faults=FaultOptions.draw(
+            rng, span_s=profile.span_s, weights=CONTAINER_FAULT_WEIGHTS if profile.containers else FAULT_WEIGHTS
+        ),
     )
 
 
@@ -234,7 +236,7 @@ class SeedRun:
         rng = self.world.draw("containers")
         named = rng.random() < 0.5
         self.cluster.containers = ContainerNetwork(self.cluster, fresh=named and rng.random() < 0.3, named=named)
-        return {**IMAGE, **({"join": "server1"} if named else {})}
+        return {**IMAGE_SETTINGS, **({"join": "server1"} if named else {})}
 
     # --- watching ---------------------------------------------------------------------------------------------------
 
@@ -298,12 +300,12 @@ class SeedRun:
             self._print_line(f"{self.world.loop.time():10.4f} ===== {text}\n")
 
     async def _check_liveness(self) -> None:
-        within = LEADER_WITHIN_ELECTIONS * ELECTION_S * self.drawn.raft_multiplier + 10.0
+        within = LEADER_WITHIN_ELECTIONS * ELECTION_TIMEOUT_S * self.drawn.raft_multiplier + 10.0
         if self._election_checker is not None:
             within = LEADER_WITHIN_S
         await self.cluster.ready(within)
         self._log_phase("ready")
-        for number in range(WRITES):
+        for number in range(LIVENESS_WRITES):
             await self._write_one(number)
         self._log_phase("written")
         # A server that was declared dead rejoins Raft once gossip finds it (push/pull runs every 30 s).
@@ -314,7 +316,7 @@ class SeedRun:
         await self.cluster.until("all servers are voters", self._are_all_voters, VOTE_WITHIN_S)
         await self.cluster.until("equal applied indexes", self._states_equal, EQUAL_WITHIN_S)
         same_state.check(self._server_states())
-        if self.drawn.seed % PATIENT_EVERY == 0:
+        if self.drawn.seed % ANTI_ENTROPY_CHECK_EVERY == 0:
             await self._check_catalog_sync()
 
     async def _write_one(self, number: int) -> None:

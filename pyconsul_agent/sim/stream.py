@@ -22,7 +22,7 @@ from typing import Any
 
 from pyconsul_agent.env.base import Address
 from pyconsul_agent.sim.host import SimHost
-from pyconsul_agent.sim.owner import OWNER, is_dead
+from pyconsul_agent.sim.owner import CURRENT_OWNER, is_dead
 from pyconsul_agent.sim.protocols import Network
 
 WINDOW_BYTES = 256 * 1024
@@ -116,9 +116,9 @@ class SimTransport(asyncio.Transport):
         self.local = local
         self.peer = peer
         self.kind = kind
-        self.owner = OWNER.get()
+        self.owner = CURRENT_OWNER.get()
         self.joined = False
-        self.pipe: Pipe  # the outgoing pipe; `join` sets both this and `incoming`
+        self.pipe: Pipe  # the outgoing pipe; `connect_transports` sets both this and `incoming`
         self.incoming: Pipe
         self.gone = False  # the socket no longer exists for the operating system
         self._network = network
@@ -358,7 +358,7 @@ class SimTransport(asyncio.Transport):
         self._protocol.connection_lost(error)
 
 
-def join(network: Network, a: SimTransport, b: SimTransport) -> None:
+def connect_transports(network: Network, a: SimTransport, b: SimTransport) -> None:
     """Connect two transports by a pipe in each direction."""
     a.pipe = b.incoming = Pipe(network, a, b)
     b.pipe = a.incoming = Pipe(network, b, a)

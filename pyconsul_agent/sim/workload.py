@@ -20,10 +20,10 @@ from pyconsul_agent.sim.cluster import HTTP_PORT, Cluster, Node
 from pyconsul_agent.sim.history import AppliedLog, History, Operation
 from pyconsul_agent.sim.http_client import HTTPResponse, NoAnswer, request
 
-MODES = ("default", "consistent", "stale")
+CONSISTENCY_MODES = ("default", "consistent", "stale")
 SESSION_TTL_S = 10
 WATCH_S = 2
-GENERAL_EVERY = 5
+GENERAL_PATH_EVERY = 5
 """One in this many requests sends `Connection: close`, which forces the general path instead of the fast path."""
 
 
@@ -141,7 +141,7 @@ class Workload:
                 path,
                 body,
                 timeout_s=self._options.timeout_s,
-                keep_alive=operation.number % GENERAL_EVERY != 0,
+                keep_alive=operation.number % GENERAL_PATH_EVERY != 0,
             )
         except NoAnswer as error:
             operation.outcome, operation.detail = "info" if error.sent else "fail", str(error)
@@ -254,7 +254,7 @@ class _Worker:
 
     async def _get(self, node: Node) -> None:
         key = self._random.choice((self._key(), self._key(), self._random_lock_key()))
-        operation = await self._workload.get(self._number, node, key, self._random.choice(MODES))
+        operation = await self._workload.get(self._number, node, key, self._random.choice(CONSISTENCY_MODES))
         if operation.outcome == "ok":
             self._modify_indexes[key] = operation.index
 

@@ -15,7 +15,7 @@ from pathlib import Path
 import dnslib
 
 import pyconsul_agent
-from pyconsul_agent.sim.owner import OWNER
+from pyconsul_agent.sim.owner import CURRENT_OWNER
 from tests.support.acl_cluster import ROOT, USER_ADDRESS, rule
 
 CONNECTIONS = 32
@@ -52,7 +52,7 @@ def counted_calls():
     calls = Counter()
 
     def profile(frame, event, _):
-        if event == "call" and (owner := OWNER.get(None)) is not None and is_counted(frame.f_code):
+        if event == "call" and (owner := CURRENT_OWNER.get(None)) is not None and is_counted(frame.f_code):
             calls[owner.name.partition("#")[0], frame.f_code] += 1
 
     before = sys.getprofile()

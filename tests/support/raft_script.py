@@ -19,7 +19,7 @@ from collections.abc import Callable
 from pyconsul_agent.raft.config import RaftConfig
 from pyconsul_agent.raft.types import Change, CompletedWork, HardState, Outgoing, Ready, Reply, Request, TicketResult
 from pyconsul_agent.record import MutableRecord, fields, replace
-from pyconsul_agent.sim.raft.invariants import InvariantChecker, Machine, Node
+from pyconsul_agent.sim.raft.invariants import HashStateMachine, InvariantChecker, Node
 from pyconsul_agent.structs.raft import (
     AppendEntriesRequest,
     Configuration,
@@ -46,7 +46,7 @@ class Parcel(MutableRecord):
     sequence: int
     request: RaftRequest | None = None
     answer: RaftResponse | str | None = None
-    stream: Machine | None = None
+    stream: HashStateMachine | None = None
 
     @property
     def way(self) -> str:

@@ -11,7 +11,7 @@ from pyconsul_agent.api.transport import Reply
 from pyconsul_agent.cli import http_api
 from pyconsul_agent.cli.command import Context
 from pyconsul_agent.cli.commands.troubleshoot import diagnose_agent, print_outcome
-from pyconsul_agent.sim.certificates import FOLDER, NAMES, SETTINGS
+from pyconsul_agent.sim.certificates import TLS_DIRECTORY, TLS_FILES, TLS_SETTINGS
 from pyconsul_agent.sim.cluster import DATA_DIR, Cluster
 from pyconsul_agent.sim.env import WALL_START_NS, make_env
 from pyconsul_agent.sim.world import World
@@ -66,7 +66,7 @@ class SecuredCluster:
                 retry_join=[ADDRESSES[each] for each in ("s1", "s2", "s3") if each != name], retry_interval="3s",
                 encrypt=KEY, acl={"enabled": True, "default_policy": "deny", "tokens": tokens}, log_level="INFO",
                 ports={"dns": -1, "serf_wan": -1}, connect={"enabled": True},
-                telemetry={"prometheus_retention_time": "1h", "disable_hostname": True}, **SETTINGS, **flags,
+                telemetry={"prometheus_retention_time": "1h", "disable_hostname": True}, **TLS_SETTINGS, **flags,
             )  # fmt: skip
             node.host.wall_offset_s = self.right_offset_s
             self.certify(name)
@@ -98,8 +98,8 @@ class SecuredCluster:
         subject = subject or (SERVER if self.nodes[name].is_server else "client.dc1.consul")
         pair = (signer or authority()).sign(subject, valid=valid)
         files = self.files(name)
-        files.make_dirs(FOLDER)
-        for path, text in zip(NAMES.values(), (trusted or authority().pem, *pair), strict=True):
+        files.make_dirs(TLS_DIRECTORY)
+        for path, text in zip(TLS_FILES.values(), (trusted or authority().pem, *pair), strict=True):
             files.write_atomic(path, text.encode())
 
     async def restart(self, name):

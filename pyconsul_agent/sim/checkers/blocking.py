@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from pyconsul_agent.sim.history import History, Violation
 
 JITTER_FRACTION = 16
-LATE_S = 20.0
+LATENESS_ALLOWED_S = 20.0
 
 
 def check(history: History, restored: Sequence[float] = ()) -> None:
@@ -24,5 +24,5 @@ def check(history: History, restored: Sequence[float] = ()) -> None:
         ended_by_restore = any(operation.begin <= at <= operation.end for at in restored)
         if operation.header == operation.guard and took < wait - 1e-6 and not ended_by_restore:
             raise Violation(f"I13 blocking query woken without a change: {operation}")
-        if took > wait * (1 + 1 / JITTER_FRACTION) + LATE_S:
+        if took > wait * (1 + 1 / JITTER_FRACTION) + LATENESS_ALLOWED_S:
             raise Violation(f"I13 blocking query returned later than its deadline: {operation}")

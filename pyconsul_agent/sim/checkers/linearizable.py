@@ -16,23 +16,23 @@ from pyconsul_agent.sim.history import AppliedLog, History, Operation, Violation
 REGISTER_OPERATIONS = ("set", "cas", "delete", "delete-cas")
 
 
-class Version(Record):
+class KeyVersion(Record):
     """A key's value from `index` onward. `value` is None if the key did not exist."""
 
     index: int
     value: str | None
 
 
-def versions_of(truth: AppliedLog) -> dict[str, list[Version]]:
+def key_versions(truth: AppliedLog) -> dict[str, list[KeyVersion]]:
     """Return each key's history by replaying the log on a simple model. Raises Violation if the results differ.
 
     Keys that were ever locked are excluded, because sessions can change them without a KV log entry.
     """
-    versions: dict[str, list[Version]] = {}
+    versions: dict[str, list[KeyVersion]] = {}
     locked: set[str] = set()
     for index, applied, request in truth.key_writes():
         key = request.dir_ent.key.decode("utf-8", "replace")
-        history = versions.setdefault(key, [Version(0, None)])
+        history = versions.setdefault(key, [KeyVersion(0, None)])
         now, guard = history[-1], request.dir_ent.modify_index
         if request.op not in REGISTER_OPERATIONS:
             locked.add(key)
@@ -45,15 +45,15 @@ def versions_of(truth: AppliedLog) -> dict[str, list[Version]]:
         ):
             raise Violation(f"P2 wrong condition: {request.op} of {key} guard {guard} at {index}: {applied.result!r}")
         if request.op == "set" or (request.op == "cas" and holds):
-            history.append(Version(index, (request.dir_ent.value or b"").decode("utf-8", "replace")))
+            history.append(KeyVersion(index, (request.dir_ent.value or b"").decode("utf-8", "replace")))
         elif now.value is not None and (request.op == "delete" or (request.op == "delete-cas" and holds)):
-            history.append(Version(index, None))
+            history.append(KeyVersion(index, None))
     return {key: history for key, history in versions.items() if key not in locked}
 
 
 def check(history: History, truth: AppliedLog) -> None:
     """Raise Violation if any read or conditional write in the history is not linearizable."""
-    versions = versions_of(truth)
+    versions = key_versions(truth)
     made = {
         (request.dir_ent.value or b"").decode("utf-8", "replace"): index for index, _, request in truth.key_writes()
     }
@@ -73,7 +73,7 @@ def check(history: History, truth: AppliedLog) -> None:
             continue
         before = bisect_right(times, operation.begin - 1e-9)
         floor = floors[before - 1] if before and operation.mode != "stale" else 0
-        _check_read(operation, versions.get(operation.key, [Version(0, None)]), floor)
+        _check_read(operation, versions.get(operation.key, [KeyVersion(0, None)]), floor)
 
 
 def _min_visible_index(operation: Operation, made: dict[str, int]) -> int:
@@ -85,7 +85,7 @@ def _min_visible_index(operation: Operation, made: dict[str, int]) -> int:
     return made.get(operation.value, 0) if operation.f in ("put", "cas", "acquire", "release") else 0
 
 
-def _check_read(operation: Operation, history: list[Version], floor: int) -> None:
+def _check_read(operation: Operation, history: list[KeyVersion], floor: int) -> None:
     for number, version in enumerate(history):
         until = history[number + 1].index if number + 1 < len(history) else None
         if version.index > operation.applied_after or (until is not None and until <= floor):

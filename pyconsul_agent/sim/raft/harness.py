@@ -25,7 +25,7 @@ from pyconsul_agent.raft.types import (
     TicketResult,
 )
 from pyconsul_agent.record import Record, replace
-from pyconsul_agent.sim.raft.invariants import InvariantChecker, Machine, Node, require
+from pyconsul_agent.sim.raft.invariants import HashStateMachine, InvariantChecker, Node, require
 from pyconsul_agent.structs.raft import (
     AppendEntriesRequest,
     Configuration,
@@ -261,7 +261,7 @@ class Simulation:
         return True
 
     def _delivery_callback(
-        self, source: Node, life: int, target: Node, request: Request, stream: Machine | None
+        self, source: Node, life: int, target: Node, request: Request, stream: HashStateMachine | None
     ) -> Callable[[], None]:
         def deliver() -> None:
             if target.raft is None:
@@ -418,7 +418,7 @@ class Simulation:
             return
         self.counter += 1
         index = place.index + self.rng.choice([0, 0, 0, 7])
-        meta, state = replace(place, index=index, id=f"s{index}"), Machine(index, self.counter)
+        meta, state = replace(place, index=index, id=f"s{index}"), HashStateMachine(index, self.counter)
         step = self.rng.randrange(8)
         if step == 0:
             self.crash(node)

@@ -45,7 +45,7 @@ def require(holds: bool, invariant: str, *details: object) -> None:
         raise InvariantBroken(f"{invariant}: {details!r}")
 
 
-class Machine(MutableRecord):
+class HashStateMachine(MutableRecord):
     """A state machine that is only a rolling hash."""
 
     index: int = 0
@@ -58,9 +58,9 @@ class Machine(MutableRecord):
         )
         self.index = entry.index
 
-    def copy(self) -> Machine:
+    def copy(self) -> HashStateMachine:
         """Return a snapshot of the state machine."""
-        return Machine(self.index, self.digest)
+        return HashStateMachine(self.index, self.digest)
 
 
 class Disk(MutableRecord):
@@ -71,12 +71,12 @@ class Disk(MutableRecord):
     first: int = 0
     last: int = 0
     snapshot: SnapshotMeta | None = None
-    state: Machine = field(default_factory=Machine)
+    state: HashStateMachine = field(default_factory=HashStateMachine)
     votes: dict[int, bytes] = field(default_factory=dict)
     kept: Disk | None = None
     """The state replaced by a restored snapshot, which is kept until the restore is committed."""
 
-    def restored(self, meta: SnapshotMeta, state: Machine) -> None:
+    def restored(self, meta: SnapshotMeta, state: HashStateMachine) -> None:
         """Install a restored snapshot provisionally, keeping the previous state in case it must be reverted."""
         log = {index: entry for index, entry in self.log.items() if index < meta.index}
         self.kept = Disk(
@@ -104,7 +104,7 @@ class Disk(MutableRecord):
         """Return whether the entry, or a snapshot that covers it, is durable."""
         return self.term(index) == term or (self.snapshot is not None and index <= self.snapshot.index)
 
-    def store(self, ready: Ready, received: Machine | None) -> None:
+    def store(self, ready: Ready, received: HashStateMachine | None) -> None:
         """Perform the storage part of a Ready."""
         if ready.hard_state is not None:
             hard = ready.hard_state
@@ -159,13 +159,13 @@ class Node(MutableRecord):
     server: Server
     disk: Disk = field(default_factory=Disk)
     raft: Raft | None = None
-    machine: Machine = field(default_factory=Machine)
+    machine: HashStateMachine = field(default_factory=HashStateMachine)
     storing: Ready | None = None
     life: int = 0
     """A counter that increases with each crash and start. Events scheduled for an earlier run are dropped."""
     tokens: dict[int, tuple[Node, int, int, RaftRequest]] = field(default_factory=dict)
     """Pending incoming requests by token, as (sender, sender's `life`, sequence number, request)."""
-    streams: dict[int, Machine] = field(default_factory=dict)
+    streams: dict[int, HashStateMachine] = field(default_factory=dict)
     seen: tuple[int, int] = (0, 0)
     armed: float = float("inf")
     asked: dict[int, tuple[str, int]] = field(default_factory=dict)
@@ -214,7 +214,7 @@ class InvariantChecker:
         require(self.terms.setdefault(entry.index, entry.term) == entry.term, "I4 term differs", node.id, entry.index)
         self.committed = max(self.committed, entry.index)
 
-    def check_restore(self, node: Node, meta: SnapshotMeta, state: Machine) -> None:
+    def check_restore(self, node: Node, meta: SnapshotMeta, state: HashStateMachine) -> None:
         """Check that a committed snapshot restore agrees with what other servers have committed (I3 and I4)."""
         require(self.digests.setdefault(meta.index, state.digest) == state.digest, "I4 restored states differ", node.id)
         require(

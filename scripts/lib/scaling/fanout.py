@@ -19,7 +19,7 @@ from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
 from pyconsul_agent.runtime.rpc.pool import RPCPool, ServerAddress
 from pyconsul_agent.sim.cluster import Cluster
-from pyconsul_agent.sim.owner import OWNER
+from pyconsul_agent.sim.owner import CURRENT_OWNER
 from pyconsul_agent.sim.world import World
 from pyconsul_agent.structs.methods import CATALOG_REGISTER
 from pyconsul_agent.structs.requests import ServiceSpecificRequest
@@ -53,7 +53,7 @@ def servers_metered(around: contextlib.AbstractContextManager[object]) -> Iterat
     run = asyncio.Handle._run
 
     def metered(handle: asyncio.Handle) -> None:
-        owner = handle._context.get(OWNER)
+        owner = handle._context.get(CURRENT_OWNER)
         if owner is None or not owner.name.startswith("server"):
             run(handle)
             return

@@ -7,7 +7,7 @@ import json
 from typing import Any
 
 from pyconsul_agent.sim.http_client import HTTPResponse as Parsed
-from pyconsul_agent.sim.http_client import NoAnswer, encode, read_answer
+from pyconsul_agent.sim.http_client import NoAnswer, encode, read_response
 
 __all__ = ["Answer", "NoAnswer", "ask"]
 HTTP_PORT = 8500
@@ -40,7 +40,7 @@ async def ask(ip: str, method: str, path: str, body: bytes = b"", *, timeout_s: 
                 reader, writer = await asyncio.open_connection(ip, HTTP_PORT)
             sent = True
             writer.write(encode(ip, method, path, body, keep_alive=True))
-            return Answer(await read_answer(reader))
+            return Answer(await read_response(reader))
     except (OSError, ValueError) as error:  # a TimeoutError is an OSError
         raise NoAnswer(repr(error), sent=sent) from error
     finally:

@@ -11,7 +11,7 @@ from pyconsul_agent.client.router import Router
 from pyconsul_agent.client.server_list import REBALANCE_MIN_S
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.runtime.rpc.session import ServerSession
-from pyconsul_agent.sim.owner import OWNER
+from pyconsul_agent.sim.owner import CURRENT_OWNER
 from tests.support.example_cluster import WARM, example
 
 
@@ -30,7 +30,7 @@ def servers_called(site, method):
     counts, real = Counter(), ServerSession.call
 
     def call(session, name, *arguments, **options):
-        if name == method and OWNER.get().name.startswith(site.client.name):
+        if name == method and CURRENT_OWNER.get().name.startswith(site.client.name):
             pool = router_of(site)._pool
             counts.update(server.name for server, other in pool._sessions.items() if other is session)
         return real(session, name, *arguments, **options)

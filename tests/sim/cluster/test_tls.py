@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from pyconsul_agent.sim.certificates import NAMES, enable_tls
+from pyconsul_agent.sim.certificates import TLS_FILES, enable_tls
 from pyconsul_agent.sim.run import PROFILES, SeedRun, choose_plan, run_seed
 from pyconsul_agent.sim.workload import WorkloadOptions
 from pyconsul_agent.sim.world import World
@@ -20,8 +20,8 @@ def test_tls_cluster_survives_faults(seed):
 
 
 STAGES = (
-    ("certificates on servers", "server", NAMES),
-    ("certificates on clients", "client", NAMES),
+    ("certificates on servers", "server", TLS_FILES),
+    ("certificates on clients", "client", TLS_FILES),
     ("servers call over TLS", "server", {"verify_outgoing": True}),
     ("clients call over TLS", "client", {"verify_outgoing": True}),
     ("certificates are required", "", {"verify_incoming": True}),

@@ -12,7 +12,7 @@ from pyconsul_agent.env import issuing
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
 from pyconsul_agent.server.anonymous import AgentCertificates
-from pyconsul_agent.sim.certificates import NAMES, SETTINGS, enable_tls
+from pyconsul_agent.sim.certificates import TLS_FILES, TLS_SETTINGS, enable_tls
 from pyconsul_agent.structs.connect_ca import CASignRequest
 from pyconsul_agent.wire.netrpc import FirstByte
 from tests.sim.connect_ca_support import CONFIGURE, LEAF, active, builtin
@@ -28,8 +28,8 @@ async def started(site, node_name="client", name="client", cloud=None):
         client.flags["retry_join"], client.host.commands[sys.executable] = ["provider=aws tag_key=role"], cloud
     await server.node.stop()
     enable_tls(site.cluster)
-    client.flags = {key: value for key, value in client.flags.items() if key not in SETTINGS}
-    client.flags["ca_file"] = NAMES["ca_file"]
+    client.flags = {key: value for key, value in client.flags.items() if key not in TLS_SETTINGS}
+    client.flags["ca_file"] = TLS_FILES["ca_file"]
     server.node.flags["auto_encrypt"] = {"allow_tls": True}
     for node in (server.node, client):
         # OpenSSL judges certificates by the real clock.

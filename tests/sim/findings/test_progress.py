@@ -14,7 +14,7 @@ from pyconsul_agent.runtime.enrollment.exchange import EnrollmentClient
 from pyconsul_agent.server.evidence.commits import IDLE_S
 from pyconsul_agent.sim.cluster import DATA_DIR, HTTP_PORT
 from pyconsul_agent.sim.disk import SimFiles
-from pyconsul_agent.sim.owner import OWNER
+from pyconsul_agent.sim.owner import CURRENT_OWNER
 from tests.sim.enrollment_support import simulate
 from tests.sim.oracle_support import HEARTBEAT_S, QUIET_S, SERVER_PORT, start_cluster
 from tests.support.acl_cluster import API
@@ -287,7 +287,9 @@ def test_rate_limit_is_reported_only_when_rejecting(mode):
 def test_file_descriptor_exhaustion_is_reported(monkeypatch):
     async def scenario(idle):
         with monkeypatch.context() as patch:
-            patch.setattr(NoHost, "can_accept_clients", lambda host: not OWNER.get().name.startswith(idle.client.name))
+            patch.setattr(
+                NoHost, "can_accept_clients", lambda host: not CURRENT_OWNER.get().name.startswith(idle.client.name)
+            )
             await idle.found("descriptors-exhausted", "critical", idle.client)
         await idle.until_well()
 

@@ -13,7 +13,7 @@ from pyconsul_agent.env.base import open_stream
 from pyconsul_agent.interfaces.http.server import compression, message
 from pyconsul_agent.runtime.rpc import decoded_replies
 from pyconsul_agent.sim.cluster import HTTP_PORT
-from pyconsul_agent.sim.http_client import read_answer
+from pyconsul_agent.sim.http_client import read_response
 from pyconsul_agent.wire.go import gojson
 from tests.sim.cluster_support import run_example
 from tests.sim.single import send
@@ -64,7 +64,7 @@ async def woken(run, node, path, secrets, change):
         try:
             head = f"GET {path}&index={index} HTTP/1.1\r\nHost: a\r\nAccept-Encoding: gzip\r\nX-Consul-Token: {secret}"
             writer.write(f"{head}\r\n\r\n".encode())
-            return await read_answer(reader)
+            return await read_response(reader)
         finally:
             writer.close()
 

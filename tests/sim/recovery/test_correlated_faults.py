@@ -18,7 +18,7 @@ from pyconsul_agent.recovery.states import ClusterState
 from pyconsul_agent.runtime.enrollment.identity_store import load_machine_key
 from pyconsul_agent.runtime.raft import recovery
 from pyconsul_agent.sim.cluster import DATA_DIR
-from pyconsul_agent.sim.containers import IMAGE
+from pyconsul_agent.sim.containers import IMAGE_SETTINGS
 from pyconsul_agent.sim.env import make_env
 from tests.sim.enrollment_support import simulate
 from tests.sim.takeover_support import QUIET, authority, leading, restore
@@ -285,7 +285,7 @@ def test_interrupted_recovery_resumes_and_reports_a_client_that_is_off():
 @pytest.mark.heavy
 def test_left_servers_are_reported_and_rejoin_without_data_loss():
     async def scenario(site):
-        last, *others = servers = (await start_cluster(site, **IMAGE))[:3]
+        last, *others = servers = (await start_cluster(site, **IMAGE_SETTINGS))[:3]
         for server in others:
             assert await server.leave()
         await asyncio.sleep(15)

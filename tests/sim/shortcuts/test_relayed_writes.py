@@ -11,7 +11,7 @@ import pytest
 from pyconsul_agent.client.shortcuts import ClientWrites
 from pyconsul_agent.fsm.machine import StateMachine
 from pyconsul_agent.server.write_shortcuts import ServerWrites
-from pyconsul_agent.sim.owner import OWNER
+from pyconsul_agent.sim.owner import CURRENT_OWNER
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.wire import msgpack, yamux
 from tests.sim.writes_support import ACLS, put, request, slow_followers
@@ -153,7 +153,7 @@ def test_each_server_decodes_a_write_once(line, body):
         def counted(decode):
             def count_and_decode(data, **options):
                 is_request = b"marked" in data and b"Entries" not in data
-                decodes[OWNER.get().name.partition("#")[0]] += is_request
+                decodes[CURRENT_OWNER.get().name.partition("#")[0]] += is_request
                 return decode(data, **options)
 
             return decode and count_and_decode

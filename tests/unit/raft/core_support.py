@@ -5,7 +5,7 @@ import random
 from pyconsul_agent.raft.config import RaftConfig
 from pyconsul_agent.raft.core import Raft
 from pyconsul_agent.raft.types import CompletedWork, Reply, Request, Role
-from pyconsul_agent.sim.raft.invariants import Disk, Machine
+from pyconsul_agent.sim.raft.invariants import Disk, HashStateMachine
 from pyconsul_agent.structs.raft import (
     AppendEntriesRequest,
     AppendEntriesResponse,
@@ -50,7 +50,7 @@ class One:
                     installed=installed if ready.install else None, install_error="failed to restore snapshot x"
                 )
                 if not ready.install or installed:
-                    self.disk.store(ready, Machine(9))
+                    self.disk.store(ready, HashStateMachine(9))
                 self.sent += ready.after_sync
                 reverted = self.disk.initial() if ready.revert else None
                 done = CompletedWork(self.disk.last, done.installed, done.install_error, "snap", reverted)

@@ -22,7 +22,7 @@ from pyconsul_agent.raft.types import (
     VoteRejection,
 )
 from pyconsul_agent.record import replace
-from pyconsul_agent.sim.raft.invariants import Disk, Machine
+from pyconsul_agent.sim.raft.invariants import Disk, HashStateMachine
 from pyconsul_agent.structs.raft import (
     AppendEntriesRequest,
     AppendEntriesResponse,
@@ -311,7 +311,7 @@ def test_waiting_entries_join_a_transaction_that_is_due_anyway():
     for _ in range(4):
         one.raft.propose(0, b"x", one.now)
     first = one.raft.ready(one.now)
-    one.disk.store(first, Machine(9))
+    one.disk.store(first, HashStateMachine(9))
     for sent in first.before_sync:
         one.raft.received_reply(sent.sequence, AppendEntriesResponse(term=one.raft.term, success=True), one.now)
     for _ in range(2):  # while the disk is busy four are released, and four have to wait
@@ -609,7 +609,7 @@ def test_user_restore_leaves_log_gap_that_forces_snapshot(jump):
         configuration=place.configuration,
         configuration_index=place.configuration_index,
     )
-    one.disk.restored(meta, Machine(meta.index))
+    one.disk.restored(meta, HashStateMachine(meta.index))
     assert one.raft.restored(meta, one.now)
     one.raft.propose(4, None, one.now)
     one.pump()
@@ -627,7 +627,7 @@ def test_unreplicated_restore_blocks_conflicting_entries(jump):
     meta = SnapshotMeta(
         id="r", index=place.index + jump, term=place.term, configuration=CONFIGURATION, configuration_index=1
     )
-    one.disk.restored(meta, Machine(meta.index))
+    one.disk.restored(meta, HashStateMachine(meta.index))
     assert one.raft.restored(meta, one.now)
     one.pump()
     one.sent.clear()
@@ -643,7 +643,7 @@ def test_deposed_leader_keeps_restore_that_successor_has(restarted):
     one = One().lead().follow_up()
     place = one.raft.begin_restore(one.now)
     meta = replace(place, id="r")
-    one.disk.restored(meta, Machine(meta.index))
+    one.disk.restored(meta, HashStateMachine(meta.index))
     assert one.raft.restored(meta, one.now)
     one.pump()
     if restarted:
@@ -662,7 +662,7 @@ def test_restore_stays_revertible_across_restart():
     one = One().lead().follow_up()
     last, place = one.raft.last_index, one.raft.begin_restore(one.now)
     meta = replace(place, id="r")
-    one.disk.restored(meta, Machine(meta.index))
+    one.disk.restored(meta, HashStateMachine(meta.index))
     again = One(disk=one.disk)  # crashed before the core knew
     assert (again.raft.unproven, again.raft.last_index, again.raft.last_term) == (meta.index, meta.index, meta.term)
     assert not again.ask(vote(meta.term + 1, index=last, last_term=meta.term)).granted
@@ -675,7 +675,7 @@ def test_leader_marks_restore_unproven_and_does_not_commit_it():
     one = One().lead().follow_up()
     place = one.raft.begin_restore(one.now)
     meta = replace(place, id="r")
-    one.disk.restored(meta, Machine(meta.index))
+    one.disk.restored(meta, HashStateMachine(meta.index))
     assert one.raft.restored(meta, one.now)
     ticket = one.raft.verify(one.now)
     one.raft.propose(1, None, one.now)
@@ -692,7 +692,7 @@ def test_leader_marks_restore_unproven_and_does_not_commit_it():
 def test_second_restore_waits_until_the_first_is_committed():
     one = One().lead().follow_up()
     meta = replace(one.raft.begin_restore(one.now), id="r")
-    one.disk.restored(meta, Machine(meta.index))
+    one.disk.restored(meta, HashStateMachine(meta.index))
     assert one.raft.restored(meta, one.now)
     assert not one.raft.lease_valid(one.now)
     with pytest.raises(NotLeader):
@@ -745,7 +745,7 @@ def test_restore_commits_only_with_quorum():
     while answer("n2", "n3"):
         pass
     meta = replace(one.raft.begin_restore(one.now), id="r")
-    one.disk.restored(meta, Machine(meta.index))
+    one.disk.restored(meta, HashStateMachine(meta.index))
     assert one.raft.restored(meta, one.now)
     one.raft.propose(1, None, one.now)
     one.pump()
