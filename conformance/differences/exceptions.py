@@ -12,7 +12,7 @@ from urllib.parse import parse_qsl
 from conformance.differences.compare import Difference
 from conformance.differences.families import SERVICES
 from conformance.differences.messages import SNAPSHOT, Json, Request
-from pyconsul_agent.state.mixed_servers import MISSPELLED_ENTRY, OVERLOOKED_CAS
+from pyconsul_agent.state.mixed_servers import ENTRY_CASE_MISMATCH, OVERLOOKED_CAS
 
 Steps = Sequence[Request]
 EMPTY = ("<absent>", None, "", 0, {}, [])
@@ -432,7 +432,7 @@ EXCEPTIONS = [
             _has_two_spellings,
         ),
         Case(r"^text: (discovery chain|service does not have|detected circular)", r"/v1/config", _has_two_spellings),
-        Case(r"^state: ", r"/v1/config", lambda found, _: MISSPELLED_ENTRY in found.diagnosis),
+        Case(r"^state: ", r"/v1/config", lambda found, _: ENTRY_CASE_MISMATCH in found.diagnosis),
         Case(r"^answer: discovery-chain 200 for 500 ", holds=_names_another_spelling),
     ),
     Documented(

@@ -220,10 +220,10 @@ def _apply_intention(txn: Txn, body: bytes) -> None:
     match request.op:
         case "create" | "update":
             intention.check_not_migrated(txn)
-            intention.put_row(txn, row)
+            intention.put_legacy_row(txn, row)
         case "delete":
             intention.check_not_migrated(txn)
-            intention.delete_row(txn, row.id)
+            intention.delete_legacy_row(txn, row.id)
         case "delete-all":
             intention.delete_all_rows(txn)
         case _:
@@ -283,7 +283,7 @@ def _apply_system_metadata(txn: Txn, body: bytes) -> bool | None:
 
 
 def _manual_virtual_ips(txn: Txn, body: bytes) -> ManualIPsResponse:
-    return virtual_ip.set_manual(txn, decode_noting_losses(txn, ServiceVirtualIP, body))
+    return virtual_ip.set_manual_ips(txn, decode_noting_losses(txn, ServiceVirtualIP, body))
 
 
 def _opaque_handler(kind: int) -> Handler:

@@ -42,7 +42,7 @@ def _apply_legacy(txn: Txn, body: bytes) -> str | bool | ACL | None:
             acl.delete_token_by_secret(txn, request.acl.id)
             return None
         case "bootstrap-init":
-            return txn.tables.index.get(exact_key(acl.BOOTSTRAP)) is None
+            return txn.tables.index.get(exact_key(acl.BOOTSTRAP_INDEX)) is None
         case "bootstrap-now":
             acl.bootstrap(txn, acl.from_legacy_token(request.acl), 0, LEGACY_TOKEN_RULES)
             return acl.to_legacy_token(txn.tables.acl_tokens.rows[exact_key(request.acl.id)])

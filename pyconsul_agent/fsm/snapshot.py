@@ -18,12 +18,12 @@ from pyconsul_agent.record import Record, replace
 from pyconsul_agent.state import config_entry, dropped_data, gateway, node_index, virtual_ip
 from pyconsul_agent.state.imports import checks_of
 from pyconsul_agent.state.key_expiry import Expiry
-from pyconsul_agent.state.keys import SINGLETON, check_key, peer_index, peer_key, row_id, service_index, service_key
+from pyconsul_agent.state.keys import SINGLETON_KEY, check_key, peer_index, peer_key, row_id, service_index, service_key
 from pyconsul_agent.state.registration import node_from_request
 from pyconsul_agent.state.schema import INDEX_TABLE, OpaqueRecord, ServiceRow, Tombstone
 from pyconsul_agent.state.store import Store, StoreSnapshot
 from pyconsul_agent.state.table import fold, join
-from pyconsul_agent.state.watch import IMPORTED
+from pyconsul_agent.state.watch import IMPORTED_TABLE_PREFIX
 from pyconsul_agent.structs.base import convert_struct, wire
 from pyconsul_agent.structs.catalog import Node, NodeService, ServiceName
 from pyconsul_agent.structs.commands import CommandType
@@ -96,7 +96,7 @@ def _records(image: StoreSnapshot, chunks: dict[str, Any]) -> Iterator[tuple[int
     yield from _opaque_records(image, OPAQUE_FIRST)
     for request in _registration_records(image):
         yield CommandType.REGISTER, encode(request)
-    for request in _registration_records(image, IMPORTED):
+    for request in _registration_records(image, IMPORTED_TABLE_PREFIX):
         yield CommandType.REGISTER, encode(request)
     for row in _sorted_rows(image, "coordinates"):
         yield CommandType.COORDINATES, encode([row])
@@ -165,7 +165,7 @@ def _opaque_records(image: StoreSnapshot, kinds: tuple[int, ...]) -> Iterator[tu
 
 
 def _registration_records(image: StoreSnapshot, prefix: str = "") -> Iterator[RegisterRequest]:
-    """Yield the rows of the local catalog, or with the prefix `IMPORTED` those of cluster peers."""
+    """Yield the rows of the local catalog, or with the prefix `IMPORTED_TABLE_PREFIX` those of cluster peers."""
     services: dict[bytes, list[ServiceRow]] = {}
     checks: dict[bytes, list[Any]] = {}
     for row in _sorted_rows(image, f"{prefix}services"):
@@ -264,7 +264,7 @@ class _Loader:
         self.tables.prepared_queries.put(row_id(query.id), query)
 
     def _restore_autopilot(self, value: Any) -> None:
-        self.tables.autopilot.put(SINGLETON, self._build(AutopilotConfig, value))
+        self.tables.autopilot.put(SINGLETON_KEY, self._build(AutopilotConfig, value))
 
     def _restore_index(self, value: Any) -> None:
         index = build(IndexEntry, value)

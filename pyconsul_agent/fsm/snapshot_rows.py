@@ -7,7 +7,7 @@ from typing import Any
 
 from pyconsul_agent.record import replace
 from pyconsul_agent.state import acl
-from pyconsul_agent.state.keys import SINGLETON, exact_key, row_id
+from pyconsul_agent.state.keys import SINGLETON_KEY, exact_key, row_id
 from pyconsul_agent.state.schema import Tables
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.structs.acl import ACL, ACLAuthMethod, ACLBindingRule, ACLPolicy, ACLRole, ACLToken
@@ -44,7 +44,7 @@ def load_record(tables: Tables, kind: int, value: Any, build: Callable[[Any, Any
             state = build(CAConsulProviderState, value)
             tables.ca_provider.put(exact_key(state.id), state)
         case CommandType.CONNECT_CA_CONFIG:
-            tables.ca_config.put(SINGLETON, build(CAConfiguration, value))
+            tables.ca_config.put(SINGLETON_KEY, build(CAConfiguration, value))
 
 
 def _restore_token(tables: Tables, token: ACLToken) -> None:

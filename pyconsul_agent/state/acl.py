@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.record import Record, replace
 from pyconsul_agent.state.keys import exact_key, row_id
-from pyconsul_agent.state.rows import delete_known, put_indexed
+from pyconsul_agent.state.rows import delete_if_present, put_indexed
 from pyconsul_agent.state.store import Txn
 from pyconsul_agent.state.table import Table, fold
 from pyconsul_agent.structs.acl import (
@@ -36,8 +36,8 @@ TOKENS, POLICIES, ROLES = "acl-tokens", "acl-policies", "acl-roles"
 AUTHORIZATION_TABLES = (TOKENS, POLICIES, ROLES)
 """The tables that determine a token's permissions."""
 BINDING_RULES, AUTH_METHODS = "acl-binding-rules", "acl-auth-methods"
-BOOTSTRAP = "acl-token-bootstrap"
-BOOTSTRAP_OVER = "ACL bootstrap no longer allowed"
+BOOTSTRAP_INDEX = "acl-token-bootstrap"
+BOOTSTRAP_NOT_ALLOWED = "ACL bootstrap no longer allowed"
 
 
 class TokenRules(Record):
@@ -53,21 +53,21 @@ class TokenRules(Record):
 # --- tokens -----------------------------------------------------------------------------------------------------
 
 
-USUAL_RULES = TokenRules()
+DEFAULT_TOKEN_RULES = TokenRules()
 
 
-def bootstrap(txn: Txn, token: ACLToken, reset_index: int, rules: TokenRules = USUAL_RULES) -> None:
+def bootstrap(txn: Txn, token: ACLToken, reset_index: int, rules: TokenRules = DEFAULT_TOKEN_RULES) -> None:
     """Store the initial management token. A repeated bootstrap must give the index of the previous one."""
-    known = txn.tables.index.get(exact_key(BOOTSTRAP))
+    known = txn.tables.index.get(exact_key(BOOTSTRAP_INDEX))
     if known is not None and reset_index == 0:
-        raise RPCError(BOOTSTRAP_OVER)
+        raise RPCError(BOOTSTRAP_NOT_ALLOWED)
     if known is not None and reset_index != known:
         raise RPCError("Invalid ACL bootstrap reset index")
     try:
         put_token(txn, token, rules)
     except RPCError as error:
         raise RPCError(f"failed inserting bootstrap token: {error}") from None
-    txn.set_index(BOOTSTRAP)
+    txn.set_index(BOOTSTRAP_INDEX)
 
 
 def put_token(txn: Txn, token: ACLToken, rules: TokenRules) -> None:
@@ -285,7 +285,7 @@ def _role_link(txn: Txn, link: ACLRolePolicyLink, allow_missing: bool) -> ACLRol
 
 def delete_role(txn: Txn, role_id: str) -> None:
     """Delete a role, if it exists."""
-    delete_known(txn, txn.tables.acl_roles, row_id(role_id), ROLES)
+    delete_if_present(txn, txn.tables.acl_roles, row_id(role_id), ROLES)
 
 
 # --- binding rules and auth methods -----------------------------------------------------------------------------
@@ -305,7 +305,7 @@ def put_binding_rule(txn: Txn, rule: ACLBindingRule) -> None:
 
 def delete_binding_rule(txn: Txn, rule_id: str) -> None:
     """Delete a binding rule, if it exists."""
-    delete_known(txn, txn.tables.acl_binding_rules, row_id(rule_id), BINDING_RULES)
+    delete_if_present(txn, txn.tables.acl_binding_rules, row_id(rule_id), BINDING_RULES)
 
 
 def put_auth_method(txn: Txn, method: ACLAuthMethod) -> None:

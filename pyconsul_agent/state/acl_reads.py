@@ -11,7 +11,7 @@ from typing import TypeVar
 
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.record import replace
-from pyconsul_agent.state.acl import AUTH_METHODS, BINDING_RULES, BOOTSTRAP, POLICIES, ROLES, TOKENS
+from pyconsul_agent.state.acl import AUTH_METHODS, BINDING_RULES, BOOTSTRAP_INDEX, POLICIES, ROLES, TOKENS
 from pyconsul_agent.state.keys import exact_key, row_id, uuid_key
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.table import Table, fold
@@ -44,7 +44,7 @@ def token_by_accessor(store: Store, watch: WatchSet, accessor_id: str) -> tuple[
 def tokens(store: Store, watch: WatchSet, wanted: Callable[[ACLToken], bool]) -> tuple[int, list[ACLToken]]:
     """List the tokens that `wanted` accepts. compat: they are sorted by secret."""
     rows = sorted(filter(wanted, store.tables.acl_tokens.rows.values()), key=lambda row: row.secret_id)
-    return _tokens_index(store, watch, rows), [with_names(store, row) for row in rows]
+    return _tokens_index(store, watch, rows), [with_link_names(store, row) for row in rows]
 
 
 def policy(store: Store, watch: WatchSet, policy_id: str) -> tuple[int, ACLPolicy | None]:
@@ -108,7 +108,7 @@ def auth_methods(store: Store, watch: WatchSet) -> tuple[int, list[ACLAuthMethod
 
 def bootstrap_index(store: Store) -> int:
     """Return the index of the last bootstrap, or 0 if there was none."""
-    return store.index(BOOTSTRAP)
+    return store.index(BOOTSTRAP_INDEX)
 
 
 def _rows(table: Table[RowT], ids: Iterable[str] | None) -> list[RowT]:
@@ -153,10 +153,10 @@ def _roles_index(store: Store, watch: WatchSet, rows: Sequence[ACLRole]) -> int:
 
 
 def _token_result(store: Store, watch: WatchSet, row: ACLToken | None) -> tuple[int, ACLToken | None]:
-    return _tokens_index(store, watch, [row] if row else []), row and with_names(store, row)
+    return _tokens_index(store, watch, [row] if row else []), row and with_link_names(store, row)
 
 
-def with_names(store: Store, token: ACLToken) -> ACLToken:
+def with_link_names(store: Store, token: ACLToken) -> ACLToken:
     """Return the token with the current names of its linked policies and roles."""
     if not token.policies and not token.roles:
         return token

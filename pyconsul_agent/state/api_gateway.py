@@ -44,14 +44,14 @@ RuleProblems = Callable[[HTTPRouteRule, Chains], list[str]]
 """A function that returns the reasons why a route rule cannot be combined with its services' routers."""
 
 
-class Write(Record):
+class EntryWrite(Record):
     """One command for the log. It applies only if the stored entry still has this entry's `ModifyIndex`."""
 
     op: str
     entry: ConfigEntry
 
 
-def pending_writes(tables: Tables, now: GoTime, rule_problems: RuleProblems) -> Steps[list[Write]]:
+def pending_writes(tables: Tables, now: GoTime, rule_problems: RuleProblems) -> Steps[list[EntryWrite]]:
     """Return the writes that bring statuses and bindings up to date, in the order in which to apply them.
 
     A gateway's status comes first, because Consul's agents must see a conflict before they see its second route.
@@ -75,12 +75,12 @@ def pending_writes(tables: Tables, now: GoTime, rule_problems: RuleProblems) -> 
         if count % ROUTES_PER_SLICE == 0:
             yield
 
-    writes: list[Write] = []
+    writes: list[EntryWrite] = []
     for gateway in gateways.values():
         writes += _status_write(gateway.entry, gateway.conditions(), now)
     for gateway in gateways.values():
         writes += _binding_write(gateway.binding(), stored_bindings.pop(gateway.entry.name.lower(), None))
-    writes += [Write(DELETE, orphan) for orphan in stored_bindings.values()]
+    writes += [EntryWrite(DELETE, orphan) for orphan in stored_bindings.values()]
     for route, acceptance in zip(routes, acceptances, strict=True):
         bindings = [_parent_condition(route, parent, gateways) for parent in route.parents or ()]
         writes += _status_write(route, [acceptance, *bindings], now)
@@ -169,7 +169,7 @@ def _service_problems(protocol: str, names: Sequence[str], tables: Tables, chain
     """
     for name in names:
         if name not in chains:
-            request = CompileRequest(name, config_entry.TRIAL_DATACENTER, config_entry.TRIAL_TRUST_DOMAIN)
+            request = CompileRequest(name, config_entry.VALIDATION_DATACENTER, config_entry.TRIAL_TRUST_DOMAIN)
             try:
                 chains[name] = compile_chain(request, config_entry.chain_entries(tables, name)[0])
             except RPCError as error:
@@ -297,7 +297,7 @@ def _condition_key(condition: Condition) -> tuple[str, str, str, str]:
     return condition.type, about.kind, about.name, about.section_name
 
 
-def _status_write(entry: ControlledEntry, conditions: Sequence[Condition], now: GoTime) -> list[Write]:
+def _status_write(entry: ControlledEntry, conditions: Sequence[Condition], now: GoTime) -> list[EntryWrite]:
     """Return the status write, if any.
 
     A condition keeps `LastTransitionTime` while its status and reason are unchanged.
@@ -313,15 +313,15 @@ def _status_write(entry: ControlledEntry, conditions: Sequence[Condition], now: 
             wanted.append(replace(condition, last_transition_time=now))
     if wanted == stored:
         return []
-    return [Write(SET_STATUS, replace(entry, status=Status(conditions=tuple(wanted))))]
+    return [EntryWrite(SET_STATUS, replace(entry, status=Status(conditions=tuple(wanted))))]
 
 
-def _binding_write(wanted: BoundAPIGatewayConfigEntry, stored: BoundAPIGatewayConfigEntry | None) -> list[Write]:
+def _binding_write(wanted: BoundAPIGatewayConfigEntry, stored: BoundAPIGatewayConfigEntry | None) -> list[EntryWrite]:
     if stored is None:
-        return [Write(UPSERT, wanted)]
+        return [EntryWrite(UPSERT, wanted)]
     if _comparable_binding(stored) == _comparable_binding(wanted):
         return []
-    return [Write(UPSERT, replace(wanted, modify_index=stored.modify_index))]
+    return [EntryWrite(UPSERT, replace(wanted, modify_index=stored.modify_index))]
 
 
 def _comparable_binding(entry: BoundAPIGatewayConfigEntry) -> object:

@@ -29,10 +29,10 @@ from pyconsul_agent.structs.slices import Steps, filter_in_slices, map_in_slices
 NODES = "nodes"
 SERVICES = "services"
 CHECKS = "checks"
-EXTINCTION = "service_last_extinction"
-UNLINKED = "pyconsul-last-unlinked"
+LAST_EXTINCTION_INDEX = "service_last_extinction"
+LAST_UNLINK_INDEX = "pyconsul-last-unlinked"
 """The index at which a gateway or a proxy was last unlinked from a service."""
-INDEX = "index"
+INDEX_TABLE = "index"
 
 ZERO_WEIGHTS = Weights()
 
@@ -54,7 +54,7 @@ def list_nodes(store: Store, watch: WatchSet, filters: Mapping[str, str] | None 
     return store.index(NODES), [node for node in store.tables.nodes.scan() if matches_meta(node, filters)]
 
 
-def on_nodes(store: Store, rows: list[RowT], filters: Mapping[str, str] | None) -> Steps[list[RowT]]:
+def filter_by_node_meta(store: Store, rows: list[RowT], filters: Mapping[str, str] | None) -> Steps[list[RowT]]:
     """Return the rows whose nodes match the metadata filters."""
     if not filters:
         return rows
@@ -72,7 +72,7 @@ def list_services(
     if filters:
         watch.table(NODES)
         index = store.index(SERVICES, NODES)
-    rows = yield from on_nodes(store, (yield from store.tables.services.scan_in_steps()), filters)
+    rows = yield from filter_by_node_meta(store, (yield from store.tables.services.scan_in_steps()), filters)
     return index, (yield from tags_by_name(rows, lambda row: (row.service.service, row.service.tags)))
 
 
@@ -96,7 +96,7 @@ def all_instances(
     """List all instances, joined with their nodes, on nodes that match the metadata filters."""
     watch.table(SERVICES)
     watch.table(NODES)
-    rows = yield from on_nodes(store, (yield from store.tables.services.scan_in_steps()), filters)
+    rows = yield from filter_by_node_meta(store, (yield from store.tables.services.scan_in_steps()), filters)
     return store.index(SERVICES, NODES), (yield from map_in_slices(rows, partial(service_node, store)))
 
 
@@ -153,9 +153,9 @@ def instances(
     indexes = _service_index_names(rows) + [f"service.{service_name}" for service_name in hidden]
     if not indexes:
         own = _service_index_names(store.tables.services.lookup("name", fold(name)))
-        return store.index(EXTINCTION) or store.index(*own) or store.index(*missing), []
+        return store.index(LAST_EXTINCTION_INDEX) or store.index(*own) or store.index(*missing), []
     for entry in indexes:
-        watch.row(INDEX, exact_key(entry))
+        watch.row(INDEX_TABLE, exact_key(entry))
     return max(floor, store.index(*indexes)), rows
 
 
@@ -165,7 +165,7 @@ def connect_index(store: Store, index: int) -> int:
     compat: Consul's index stays the same or decreases when a gateway is unlinked or the last proxy with a given name is
     removed. Consul's proxies learn of these changes from streams, but pyconsul's rely on blocking queries.
     """
-    return max(index, store.index(GATEWAY_SERVICES, EXTINCTION, UNLINKED))
+    return max(index, store.index(GATEWAY_SERVICES, LAST_EXTINCTION_INDEX, LAST_UNLINK_INDEX))
 
 
 def _service_index_names(rows: Iterable[ServiceRow]) -> list[str]:
@@ -193,7 +193,7 @@ def gateway_services(store: Store, watch: WatchSet, gateway: str) -> tuple[int, 
     """List the services behind a gateway, or behind all gateways if none is named. Wildcards are expanded."""
     watch.table(GATEWAY_SERVICES)
     watch.table(CONFIG_ENTRIES)
-    watch.row(INDEX, exact_key(GATEWAY_SERVICES))
+    watch.row(INDEX_TABLE, exact_key(GATEWAY_SERVICES))
     prefix = gateway_prefix(gateway) if gateway else b""
     index, found = store.index(GATEWAY_SERVICES), []
     kinds_since = enabled_at(store.tables, VIRTUAL_IPS)
@@ -226,7 +226,7 @@ def service_defaults(tables: Tables, name: str) -> ConfigEntry | None:
     return tables.config_entries.get(entry_key(SERVICE_DEFAULTS, name))
 
 
-def instances_at(store: Store, watch: WatchSet, address: str) -> tuple[int, list[ServiceRow]]:
+def instances_at_address(store: Store, watch: WatchSet, address: str) -> tuple[int, list[ServiceRow]]:
     """List the instances at an address. An instance without its own address uses its node's."""
     watch.table(SERVICES)
     watch.table(NODES)

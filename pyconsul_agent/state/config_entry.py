@@ -9,7 +9,7 @@ from pyconsul_agent.errors import RPCError
 from pyconsul_agent.record import replace
 from pyconsul_agent.state import gateway, mixed_servers, virtual_ip
 from pyconsul_agent.state.config_errors import combine_problems
-from pyconsul_agent.state.connect_ca import TRUST_DOMAIN
+from pyconsul_agent.state.connect_ca import TRUST_DOMAIN_INDEX
 from pyconsul_agent.state.discovery_chain import (
     ChainEntries,
     CompileRequest,
@@ -61,7 +61,7 @@ from pyconsul_agent.wire.go.gotypes import quote
 
 CONFIG_ENTRIES = "config-entries"
 GRAPH_KINDS = (SERVICE_ROUTER, SERVICE_SPLITTER, SERVICE_RESOLVER)
-TRIAL_DATACENTER = "dc1"
+VALIDATION_DATACENTER = "dc1"
 TRIAL_TRUST_DOMAIN = "b6fc9da3-03d4-4b5a-9134-c045e9b20152.consul"
 """Placeholders for chains that are compiled only for validation. Both may appear in an error message."""
 
@@ -118,8 +118,8 @@ def put(txn: Txn, entry: ConfigEntry, *, with_status: bool = False) -> None:
 
 
 def _record_case_mismatch(txn: Txn, entry: ConfigEntry) -> None:
-    if mixed_servers.other_spelling(txn.tables, entry):
-        mixed_servers.store_differences(txn, mixed_servers.MISSPELLED_ENTRY)
+    if mixed_servers.other_capitalization(txn.tables, entry):
+        mixed_servers.store_differences(txn, mixed_servers.ENTRY_CASE_MISMATCH)
 
 
 def to_log_form(entry: ConfigEntry) -> ConfigEntry:
@@ -266,7 +266,7 @@ def _validate_graph(tables: Tables, kind: str, name: str, entry: ConfigEntry | N
     for service in sorted(concerned.chains.values()):
         entries = chain_entries(tables, service, overrides)[0]
         chain = compile_chain(
-            CompileRequest(service, TRIAL_DATACENTER, TRIAL_TRUST_DOMAIN, with_partitions=is_later), entries
+            CompileRequest(service, VALIDATION_DATACENTER, TRIAL_TRUST_DOMAIN, with_partitions=is_later), entries
         )
         if service in exported:
             _check_exportable(service, entries)
@@ -320,13 +320,13 @@ def _exported_services(tables: Tables, exports: ConfigEntry | None, overrides: O
 def _check_exportable(service: str, entries: ChainEntries) -> None:
     from pyconsul_agent.state import config_exports
 
-    config_exports.check_local(service, entries)
+    config_exports.check_chain_is_local(service, entries)
 
 
 def _check_same_targets(tables: Tables, service: str, entries: ChainEntries) -> None:
     from pyconsul_agent.state import config_exports
 
-    request = CompileRequest(service, TRIAL_DATACENTER, TRIAL_TRUST_DOMAIN, with_partitions=True)
+    request = CompileRequest(service, VALIDATION_DATACENTER, TRIAL_TRUST_DOMAIN, with_partitions=True)
     config_exports.check_targets(
         compile_chain(request, chain_entries(tables, service)[0]), compile_chain(request, entries)
     )
@@ -476,7 +476,7 @@ def discovery_chain(store: Store, watch: WatchSet, asked: CompileRequest) -> tup
     for row_key in looked_at:
         watch.row(CONFIG_ENTRIES, row_key)
     chain = compile_chain(asked, entries)
-    index = store.index(CONFIG_ENTRIES, TRUST_DOMAIN)
+    index = store.index(CONFIG_ENTRIES, TRUST_DOMAIN_INDEX)
     if not asked.with_partitions:
         return index, chain
     assigned, row = virtual_ip.get(store, watch, asked.service)
@@ -493,4 +493,4 @@ def service_protocol(tables: Tables, service: str) -> str:
     defaults = reader.get(SERVICE_DEFAULTS, service, ServiceConfigEntry)
     if defaults is not None:
         entries.services[key(service)] = defaults
-    return compile_chain(CompileRequest(service, TRIAL_DATACENTER, TRIAL_TRUST_DOMAIN), entries).protocol
+    return compile_chain(CompileRequest(service, VALIDATION_DATACENTER, TRIAL_TRUST_DOMAIN), entries).protocol

@@ -43,7 +43,7 @@ def consumers(exports: kinds.ConfigEntry | None, service: str) -> set[str]:
     return {consumer.peer for export in named for consumer in export.consumers or ()}
 
 
-def check_local(service: str, entries: ChainEntries) -> None:
+def check_chain_is_local(service: str, entries: ChainEntries) -> None:
     """Raise RPCError if the chain of an exported service leaves this datacenter."""
     if problem := _nonlocal_target_problem(entries):
         raise RPCError(f"peer exported service {quote(service)} contains {problem}")

@@ -27,7 +27,7 @@ Entries = dict[bytes, ConfigEntry]
 DEPENDENT_KINDS = (kinds.INGRESS_GATEWAY, kinds.SERVICE_ROUTER, kinds.SERVICE_SPLITTER, kinds.SERVICE_RESOLVER)
 
 
-def by_key(entries: Iterable[ConfigEntry]) -> Entries:
+def entries_by_key(entries: Iterable[ConfigEntry]) -> Entries:
     """Return the entries by key, in a form that can be compared across datacenters."""
     return {
         config_entry.entry_key(entry_kind(entry), entry_name(entry)): config_entry.without_local_fields(entry)
@@ -102,7 +102,7 @@ class _ScratchStore:
             config_entry.insert(txn, entry)
 
     def missing(self, there: Entries) -> list[Write]:
-        return differences(by_key(self._store.tables.config_entries.scan()), there)
+        return differences(entries_by_key(self._store.tables.config_entries.scan()), there)
 
     def write_all(self, writes: list[Write]) -> Steps[None]:
         """Apply the writes, each as soon as it is valid. Raises RPCError if one never is."""

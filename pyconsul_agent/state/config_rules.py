@@ -45,7 +45,7 @@ EntryT = TypeVar("EntryT", bound=ConfigEntry)
 WEIGHT_SUM = 100 * 100
 LISTENER_PROTOCOLS = frozenset(["tcp", "http", "http2", "grpc"])
 LOAD_BALANCER_POLICIES = frozenset(["", "random", "round_robin", "least_request", "ring_hash", "maglev"])
-HASH_BASED = frozenset(["ring_hash", "maglev"])
+HASH_BASED_POLICIES = frozenset(["ring_hash", "maglev"])
 HASH_FIELDS = frozenset(["header", "cookie", "query_parameter"])
 SUBSET_LENGTH_MAX = 63
 _SUBSET_NAME_PATTERN = patterns.pattern(r"[a-z0-9]([a-z0-9-]*[a-z0-9])?")
@@ -305,7 +305,7 @@ def _validate_balancer(balancer: LoadBalancer) -> None:
                 f"Bad LoadBalancer configuration. {name} specified for incompatible "
                 f"load balancing policy {quote(policy)}"
             )
-    if balancer.hash_policies and policy not in HASH_BASED:
+    if balancer.hash_policies and policy not in HASH_BASED_POLICIES:
         raise RPCError(
             f"Bad LoadBalancer configuration: HashPolicies specified for non-hash-based Policy: {quote(policy)}"
         )

@@ -28,10 +28,16 @@ Problems = Iterator[str]
 
 TLS_VERSIONS = ("TLSv1_0", "TLSv1_1", "TLSv1_2", "TLSv1_3")
 CONNECTION_BALANCE_MODES = ("", "exact_balance")
-EXTENSIONS = ("builtin/lua", "builtin/aws/lambda", "builtin/property-override", "builtin/wasm", "builtin/ext-authz")
+ENVOY_EXTENSIONS = (
+    "builtin/lua",
+    "builtin/aws/lambda",
+    "builtin/property-override",
+    "builtin/wasm",
+    "builtin/ext-authz",
+)
 UINT32_MAX = 0xFFFF_FFFF
 PORT_MAX = 65535
-ENTERPRISE = "requires Consul Enterprise"
+REQUIRES_ENTERPRISE = "requires Consul Enterprise"
 _VERSION_CONSTRAINT = patterns.pattern(r"\s*(?:=|!=|>=?|<=?|~>)?\s*v?\d+(?:\.\d+)*(?:[-+][0-9A-Za-z.+~-]+)?\s*")
 
 
@@ -57,11 +63,11 @@ def validate_strictly(entry: ConfigEntry) -> None:
 
 def _strict_resolver_problems(entry: routing.ServiceResolverConfigEntry) -> Problems:
     if entry.redirect is not None and entry.redirect.namespace:
-        yield f"Redirect: Setting Namespace {ENTERPRISE}"
+        yield f"Redirect: Setting Namespace {REQUIRES_ENTERPRISE}"
     for subset, rule in sorted((entry.failover or {}).items()):
         where = f"Bad Failover[{quote(subset)}]: "
         if rule.namespace:
-            yield f"{where}Setting Namespace {ENTERPRISE}"
+            yield f"{where}Setting Namespace {REQUIRES_ENTERPRISE}"
         if subset != WILDCARD and subset not in (entry.subsets or {}):
             yield f"{where}not a valid subset subset"
         if not (rule.service or rule.service_subset or rule.datacenters or rule.targets or rule.sameness_group):
@@ -137,7 +143,7 @@ def _extension_problems(extensions: tuple[EnvoyExtension, ...]) -> Problems:
         where = f"invalid EnvoyExtensions[{position}]"
         if not extension.name:
             yield f"{where}: Name is required"
-        elif extension.name not in EXTENSIONS:
+        elif extension.name not in ENVOY_EXTENSIONS:
             yield f"{where}[{extension.name}]: name {quote(extension.name)} is not a built-in extension"
         for name, text in (("EnvoyVersion", extension.envoy_version), ("ConsulVersion", extension.consul_version)):
             if text and not all(map(_VERSION_CONSTRAINT.fullmatch, text.split(","))):
@@ -160,7 +166,7 @@ def _proxy_problems(entry: entries.ProxyConfigEntry) -> Problems:
 
 def _locality_problems(entry: entries.ProxyConfigEntry | routing.ServiceResolverConfigEntry) -> Problems:
     if entry.prioritize_by_locality is not None and entry.prioritize_by_locality.mode:
-        yield f"Prioritize-by-locality {ENTERPRISE} "
+        yield f"Prioritize-by-locality {REQUIRES_ENTERPRISE} "
 
 
 def _access_log_problems(logs: AccessLogsConfig) -> Problems:
@@ -275,13 +281,13 @@ def _router_problems(entry: routing.ServiceRouterConfigEntry) -> Problems:
             if condition not in RETRY_CONDITIONS:
                 yield f"Route[{position}] contains an invalid retry condition: {quote(condition)}"
         if destination.partition not in ("", "default"):
-            yield f"Route[{position}]: Setting Partition {ENTERPRISE}"
+            yield f"Route[{position}]: Setting Partition {REQUIRES_ENTERPRISE}"
 
 
 def _splitter_problems(entry: routing.ServiceSplitterConfigEntry) -> Problems:
     for position, split in enumerate(entry.splits or ()):
         if split.partition not in ("", "default"):
-            yield f"Splits[{position}]: Setting Partition {ENTERPRISE}"
+            yield f"Splits[{position}]: Setting Partition {REQUIRES_ENTERPRISE}"
 
 
 def _resolver_problems(entry: routing.ServiceResolverConfigEntry) -> Problems:
@@ -300,7 +306,7 @@ def _resolver_problems(entry: routing.ServiceResolverConfigEntry) -> Problems:
 def _redirect_problems(redirect: routing.ServiceResolverRedirect) -> Problems:
     for name, given in (("Partition", redirect.partition), ("SamenessGroup", redirect.sameness_group)):
         if given:
-            yield f"Redirect: Setting {name} {ENTERPRISE}"
+            yield f"Redirect: Setting {name} {REQUIRES_ENTERPRISE}"
     for name, given in (("ServiceSubset", redirect.service_subset), ("Datacenter", redirect.datacenter)):
         if redirect.peer and given:
             yield f"Redirect.Peer cannot be set with Redirect.{name}"
@@ -310,9 +316,9 @@ def _redirect_problems(redirect: routing.ServiceResolverRedirect) -> Problems:
 
 def _failover_problems(rule: routing.ServiceResolverFailover) -> Problems:
     if rule.sameness_group:
-        yield f"Setting SamenessGroup {ENTERPRISE}"
+        yield f"Setting SamenessGroup {REQUIRES_ENTERPRISE}"
     if rule.policy is not None and rule.policy.mode:
-        yield f"Setting failover policies {ENTERPRISE}"
+        yield f"Setting failover policies {REQUIRES_ENTERPRISE}"
     others = {"Datacenters": rule.datacenters, "ServiceSubset": rule.service_subset, "Service": rule.service}
     yield from (f"Targets cannot be set with {name}" for name, given in others.items() if given and rule.targets)
 
@@ -320,7 +326,7 @@ def _failover_problems(rule: routing.ServiceResolverFailover) -> Problems:
 def _target_problems(entry: routing.ServiceResolverConfigEntry, target: ServiceResolverFailoverTarget) -> Problems:
     for name, given in (("Partition", target.partition), ("Namespace", target.namespace)):
         if given:
-            yield f"Setting {name} {ENTERPRISE}"
+            yield f"Setting {name} {REQUIRES_ENTERPRISE}"
     for name, given in (("ServiceSubset", target.service_subset), ("Datacenter", target.datacenter)):
         if target.peer and given:
             yield f"Peer cannot be set with {name}"

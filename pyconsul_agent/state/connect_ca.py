@@ -9,24 +9,24 @@ from collections.abc import Sequence
 
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.record import replace
-from pyconsul_agent.state.keys import SINGLETON, exact_key
-from pyconsul_agent.state.rows import delete_known, put_indexed
+from pyconsul_agent.state.keys import SINGLETON_KEY, exact_key
+from pyconsul_agent.state.rows import delete_if_present, put_indexed
 from pyconsul_agent.state.store import Store, Txn
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.connect_ca import CAConfiguration, CAConsulProviderState, CARoot
 
-ROOTS = "connect-ca-roots"
-CONFIG = "connect-ca-config"
-BUILTIN = "connect-ca-builtin"
-SERIAL = "connect-ca-builtin-serial"
-TRUST_DOMAIN = "pyconsul-trust-domain"
+ROOTS_TABLE = "connect-ca-roots"
+CONFIG_TABLE = "connect-ca-config"
+BUILTIN_PROVIDER_TABLE = "connect-ca-builtin"
+SERIAL_INDEX = "connect-ca-builtin-serial"
+TRUST_DOMAIN_INDEX = "pyconsul-trust-domain"
 """The index entry for the last change to the cluster ID, which is part of every name in a discovery chain."""
 
 
 def roots(store: Store, watch: WatchSet) -> tuple[int, list[CARoot]]:
     """List the CA roots, sorted by ID."""
-    watch.table(ROOTS)
-    return store.index(ROOTS), store.tables.ca_roots.scan()
+    watch.table(ROOTS_TABLE)
+    return store.index(ROOTS_TABLE), store.tables.ca_roots.scan()
 
 
 def active_root(store: Store) -> CARoot | None:
@@ -36,18 +36,18 @@ def active_root(store: Store) -> CARoot | None:
 
 def config(store: Store, watch: WatchSet) -> tuple[int, CAConfiguration | None]:
     """Return the CA configuration and its ModifyIndex."""
-    watch.row(CONFIG, SINGLETON)
-    row = store.tables.ca_config.get(SINGLETON)
+    watch.row(CONFIG_TABLE, SINGLETON_KEY)
+    row = store.tables.ca_config.get(SINGLETON_KEY)
     return (row.modify_index if row is not None else 0), row
 
 
 def set_config(txn: Txn, wanted: CAConfiguration, *, compare: bool = False) -> bool:
     """Store the CA configuration. With `compare`, raise RPCError unless its ModifyIndex matches the stored one."""
-    existing = txn.tables.ca_config.get(SINGLETON)
+    existing = txn.tables.ca_config.get(SINGLETON_KEY)
     if compare and (existing.modify_index if existing is not None else 0) != wanted.modify_index:
         raise RPCError("ModifyIndex did not match existing")
     cluster = wanted.cluster_id or (existing.cluster_id if existing is not None else "")
-    put_indexed(txn, txn.tables.ca_config, SINGLETON, wanted, cluster_id=cluster)
+    put_indexed(txn, txn.tables.ca_config, SINGLETON_KEY, wanted, cluster_id=cluster)
     return True
 
 
@@ -55,7 +55,7 @@ def set_roots(txn: Txn, index: int, wanted: Sequence[CARoot]) -> bool:
     """Replace all roots if their table is still at `index`, and return whether it was. Raises RPCError."""
     if sum(root.active for root in wanted) != 1:
         raise RPCError("there must be exactly one active CA")
-    if txn.store.index(ROOTS) != index:
+    if txn.store.index(ROOTS_TABLE) != index:
         return False
     if not all(root.id for root in wanted):
         raise RPCError("Missing CA Root ID")
@@ -66,26 +66,26 @@ def set_roots(txn: Txn, index: int, wanted: Sequence[CARoot]) -> bool:
         existing = known.get(exact_key(root.id))
         created = existing.create_index if existing is not None else txn.index
         txn.put(txn.tables.ca_roots, exact_key(root.id), replace(root, create_index=created, modify_index=txn.index))
-    txn.set_index(ROOTS)
+    txn.set_index(ROOTS_TABLE)
     return True
 
 
 def set_provider_state(txn: Txn, state: CAConsulProviderState) -> bool:
     """Store the state of a built-in provider."""
     put_indexed(txn, txn.tables.ca_provider, exact_key(state.id), state)
-    txn.set_index(BUILTIN)
+    txn.set_index(BUILTIN_PROVIDER_TABLE)
     return True
 
 
 def delete_provider_state(txn: Txn, provider_id: str) -> bool:
     """Delete the state of a built-in provider, if it exists."""
-    delete_known(txn, txn.tables.ca_provider, exact_key(provider_id), BUILTIN)
+    delete_if_present(txn, txn.tables.ca_provider, exact_key(provider_id), BUILTIN_PROVIDER_TABLE)
     return True
 
 
 def next_serial(txn: Txn) -> int:
     """Allocate the next serial number. Serial numbers used to be Raft indexes, so the first continues from those."""
-    known = txn.tables.index.get(exact_key(SERIAL))
-    value = (txn.store.index(BUILTIN) if known is None else known) + 1
-    txn.set_index(SERIAL, value)
+    known = txn.tables.index.get(exact_key(SERIAL_INDEX))
+    value = (txn.store.index(BUILTIN_PROVIDER_TABLE) if known is None else known) + 1
+    txn.set_index(SERIAL_INDEX, value)
     return value

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.record import MutableRecord, Record, field, replace
-from pyconsul_agent.state.config_rules import HASH_BASED, normalized_weight, to_float32
+from pyconsul_agent.state.config_rules import HASH_BASED_POLICIES, normalized_weight, to_float32
 from pyconsul_agent.structs.base import Duration
 from pyconsul_agent.structs.catalog import MeshGatewayConfig, TransparentProxyConfig
 from pyconsul_agent.structs.config_entry import ProxyConfigEntry, ServiceConfigEntry
@@ -50,7 +50,7 @@ HTTP_LIKE = frozenset(["http", "http2", "grpc"])
 DEPTH_MAX = 100
 """The maximum nesting depth of splitters."""
 
-FLATTENING_MAX = 10_000
+FLATTENED_SPLITS_MAX = 10_000
 """The maximum number of splits in one splitter, after nested splitters are flattened."""
 
 
@@ -423,7 +423,7 @@ class _Compiler:
                         if inner.type == "splitter"
                         else [split]
                     )
-                if len(fixed) > FLATTENING_MAX:
+                if len(fixed) > FLATTENED_SPLITS_MAX:
                     raise RPCError(f"discovery chain {quote(self._request.service)} has too many splits")
                 node.splits = fixed
 
@@ -485,7 +485,7 @@ def _is_default_resolver(entry: ServiceResolverConfigEntry) -> bool:
 
 
 def _is_hash_based(entry: ServiceResolverConfigEntry | None) -> bool:
-    return entry is not None and entry.load_balancer is not None and entry.load_balancer.policy in HASH_BASED
+    return entry is not None and entry.load_balancer is not None and entry.load_balancer.policy in HASH_BASED_POLICIES
 
 
 def _changes_headers(split: DiscoverySplit) -> bool:

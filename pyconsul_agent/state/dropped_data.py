@@ -8,14 +8,14 @@ from __future__ import annotations
 
 from pyconsul_agent.state.store import Store, Txn
 
-PREFIX = "pyconsul-lost."
+LOSS_KEY_PREFIX = "pyconsul-lost."
 NOTES_MAX = 64
 
 
 def record_loss(txn: Txn, what: str) -> None:
     """Record the first index at which this kind of data was lost."""
-    if not txn.store.index(PREFIX + what) and len(txn.tables.index.keys(PREFIX.encode())) < NOTES_MAX:
-        txn.set_index(PREFIX + what)
+    if not txn.store.index(LOSS_KEY_PREFIX + what) and len(txn.tables.index.keys(LOSS_KEY_PREFIX.encode())) < NOTES_MAX:
+        txn.set_index(LOSS_KEY_PREFIX + what)
     txn.met_unknown = True
 
 
@@ -29,8 +29,8 @@ def describe_records(store: Store) -> list[str]:
     """Return one line for each kind of lost or ignored data, excluding config entries."""
     index = store.tables.index
     lost = [
-        f"not applied since index {index.rows[key]}: {key.decode(errors='replace').removeprefix(PREFIX)}"
-        for key in index.keys(PREFIX.encode())
+        f"not applied since index {index.rows[key]}: {key.decode(errors='replace').removeprefix(LOSS_KEY_PREFIX)}"
+        for key in index.keys(LOSS_KEY_PREFIX.encode())
     ]
     kept = [what.decode(errors="replace") for what in store.tables.opaque.index_keys("what")][:NOTES_MAX]
     return lost + [f"kept for snapshots, but has no effect here: {what}" for what in kept]

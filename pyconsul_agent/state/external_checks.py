@@ -17,7 +17,7 @@ from pyconsul_agent.wire import external_checks as external
 from pyconsul_agent.wire.external_checks import PREFIX, REPORTS, Report
 
 RUNNING, UNKNOWN, UNATTENDED = "running", "unknown", "unattended"
-NO_AGENT = "no agent with external_checks is running"
+NO_RUNNER_MESSAGE = "no agent with external_checks is running"
 IF_SWITCHED_OFF = f"; if this is permanent, delete the keys under {PREFIX.decode()}"
 
 
@@ -66,7 +66,7 @@ class Runners:
         if not external.is_external(node):
             return UNATTENDED, f'the node lacks the metadata "{EXTERNAL_NODE}": "true"'
         if not agent:
-            return UNATTENDED, NO_AGENT + (IF_SWITCHED_OFF if self.gone else "")
+            return UNATTENDED, NO_RUNNER_MESSAGE + (IF_SWITCHED_OFF if self.gone else "")
         report = self._reports.get(agent)
         if report is None or report.session != self._sessions[agent]:
             return UNKNOWN, f"agent {agent} has not reported: it is still starting or runs an older release"

@@ -28,7 +28,7 @@ from pyconsul_agent.structs.config_kinds import INGRESS_GATEWAY, SERVICE_DEFAULT
 GATEWAY_SERVICES = "gateway-services"
 MESH_TOPOLOGY = "mesh-topology"
 CONNECT_PROXY = "connect-proxy"
-CONSUL = "consul"
+CONSUL_SERVICE = "consul"
 PREPARED_QUERY = "prepared_query"
 SERVICE, DESTINATION = "service", "destination"
 """The values of `ServiceKind`."""
@@ -137,7 +137,11 @@ def _wildcard_link(tables: Tables, wildcard: GatewayService, name: bytes) -> Gat
     if is_ingress and tables.services.first("connect", name) is None:
         return None
     for row in tables.services.each("name", name):
-        if not row.service.kind and row.service.service != CONSUL and (is_ingress or not row.service.connect.native):
+        if (
+            not row.service.kind
+            and row.service.service != CONSUL_SERVICE
+            and (is_ingress or not row.service.connect.native)
+        ):
             return replace(wildcard, service=ServiceName(name=row.service.service), from_wildcard=True)
     if not is_ingress and (defaults := _destination_defaults(tables, name)):
         return replace(wildcard, service=ServiceName(name=defaults.name), from_wildcard=True, service_kind=DESTINATION)
@@ -223,7 +227,7 @@ def service_registered(txn: Txn, node: str, service: NodeService, existing: Node
     if len(txn.tables.gateway_services):
         for name in _affected_service_names(service):
             update_wildcard_links(txn, name, SERVICE)
-        if not service.kind and service.service != CONSUL:
+        if not service.kind and service.service != CONSUL_SERVICE:
             _set_service_kind(txn, service.service, SERVICE)
         for name in _affected_service_names(existing) if existing is not None else ():
             update_wildcard_links(txn, name)

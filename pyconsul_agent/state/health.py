@@ -7,7 +7,15 @@ from functools import partial
 from itertools import groupby
 from operator import attrgetter
 
-from pyconsul_agent.state.catalog import CHECKS, NODES, SERVICES, UNLINKED, gateway_instances, instances, on_nodes
+from pyconsul_agent.state.catalog import (
+    CHECKS,
+    LAST_UNLINK_INDEX,
+    NODES,
+    SERVICES,
+    filter_by_node_meta,
+    gateway_instances,
+    instances,
+)
 from pyconsul_agent.state.keys import exact_key, node_prefix, service_key
 from pyconsul_agent.state.schema import ServiceRow
 from pyconsul_agent.state.store import Store
@@ -19,8 +27,8 @@ from pyconsul_agent.structs.config_kinds import INGRESS_GATEWAY
 from pyconsul_agent.structs.health import CheckServiceNode, HealthCheck, NodeInfo
 from pyconsul_agent.structs.slices import LARGE_ROW_COUNT, Steps, count_rows, in_slices, map_in_slices, run_steps
 
-ANY = "any"
-Filters = Mapping[str, str] | None
+ANY_STATE = "any"
+NodeMetaFilters = Mapping[str, str] | None
 
 
 def node_checks(store: Store, watch: WatchSet, node: str) -> tuple[int, list[HealthCheck]]:
@@ -30,7 +38,7 @@ def node_checks(store: Store, watch: WatchSet, node: str) -> tuple[int, list[Hea
 
 
 def service_checks(
-    store: Store, watch: WatchSet, name: str, filters: Filters = None
+    store: Store, watch: WatchSet, name: str, filters: NodeMetaFilters = None
 ) -> Steps[tuple[int, list[HealthCheck]]]:
     """List the checks of all instances of a service, excluding node checks."""
     watch.lookup(CHECKS, "service", fold(name))
@@ -39,10 +47,10 @@ def service_checks(
 
 
 def checks_in_state(
-    store: Store, watch: WatchSet, state: str, filters: Filters = None
+    store: Store, watch: WatchSet, state: str, filters: NodeMetaFilters = None
 ) -> Steps[tuple[int, list[HealthCheck]]]:
     """List the checks with a given status, or all checks for `any`."""
-    if state == ANY:
+    if state == ANY_STATE:
         watch.table(CHECKS)
         rows = yield from store.tables.checks.scan_in_steps()
     else:
@@ -52,12 +60,12 @@ def checks_in_state(
 
 
 def _filter_by_node_meta(
-    store: Store, watch: WatchSet, rows: list[HealthCheck], filters: Filters
+    store: Store, watch: WatchSet, rows: list[HealthCheck], filters: NodeMetaFilters
 ) -> Steps[tuple[int, list[HealthCheck]]]:
     if not filters:
         return store.index(CHECKS), rows
     watch.table(NODES)
-    return store.index(CHECKS, NODES), (yield from on_nodes(store, rows, filters))
+    return store.index(CHECKS, NODES), (yield from filter_by_node_meta(store, rows, filters))
 
 
 def service_nodes_in_steps(
@@ -92,7 +100,7 @@ def gateway_nodes(store: Store, watch: WatchSet, name: str, kind: str) -> tuple[
     found: list[CheckServiceNode] = []
     for gateway in sorted({row.service.service.lower() for row in gateways}):
         found += service_nodes(store, watch, gateway)[1]
-    return max(index, store.index(UNLINKED)), found
+    return max(index, store.index(LAST_UNLINK_INDEX)), found
 
 
 def with_checks(store: Store, row: ServiceRow) -> CheckServiceNode:

@@ -12,7 +12,7 @@ from pyconsul_agent.errors import RPCError
 from pyconsul_agent.record import replace
 from pyconsul_agent.state import node_index, registration, virtual_ip
 from pyconsul_agent.state.keys import kind_index, peer_index, peer_key, service_index
-from pyconsul_agent.state.registration import CHECKS, CRITICAL, EXTINCTION, NODES, SERVICES
+from pyconsul_agent.state.registration import CHECKS, CRITICAL, LAST_EXTINCTION_INDEX, NODES, SERVICES
 from pyconsul_agent.state.schema import ServiceRow
 from pyconsul_agent.state.store import Txn
 from pyconsul_agent.structs.base import equal_ignoring_indexes
@@ -133,7 +133,7 @@ class ImportedNode:
             self.delete_check(check.check_id)
         self._txn.delete(self._nodes, self._key())
         self._txn.delete_index(peer_index(self._peer, self._node_index_name))
-        self._raise_indexes(NODES, node_index.EXTINCTION)
+        self._raise_indexes(NODES, node_index.LAST_EXTINCTION_INDEX)
 
     def delete_service(self, service_id: str) -> None:
         """Delete an instance with its checks."""
@@ -178,7 +178,7 @@ class ImportedNode:
         other = self._services.first("name", peer_key(self._peer, old.service))
         if other is None:
             self._txn.delete_index(peer_index(self._peer, service_index(old.service)))
-            self._raise_indexes(EXTINCTION)
+            self._raise_indexes(LAST_EXTINCTION_INDEX)
             return False
         self._raise_indexes(service_index(old.service), service_index(other.service.service))
         return True

@@ -39,7 +39,7 @@ def bump_outdated_indexes(txn: Txn) -> None:
 
 def _on_node_change(txn: Txn, old: Node | None, new: Node | None) -> None:
     if old is not None and new is not None and old.id and old.id != new.id:
-        node_index.id_lost(txn)
+        node_index.node_id_removed(txn)
 
 
 def _on_instance_change(txn: Txn, old: ServiceRow | None, new: ServiceRow | None) -> None:
@@ -69,7 +69,7 @@ def _on_service_lost_instance(txn: Txn, name: str) -> None:
     other = txn.tables.services.first("name", fold(name))
     if other is None:
         txn.delete_index(service_index(name))
-        txn.raise_index(catalog.EXTINCTION)
+        txn.raise_index(catalog.LAST_EXTINCTION_INDEX)
     else:
         txn.raise_index(service_index(name), service_index(other.service.service))
 
@@ -78,8 +78,8 @@ def _on_destination_lost_proxy(txn: Txn, destination: bytes) -> None:
     """Raise the unlink index if needed, since the remaining proxies may have other names with unchanged indexes."""
     other = txn.tables.services.first("connect", destination)
     own = () if other is None else (service_index(other.service.service),)
-    if txn.store.index(catalog.EXTINCTION, *own) < txn.index:
-        txn.raise_index(catalog.UNLINKED)
+    if txn.store.index(catalog.LAST_EXTINCTION_INDEX, *own) < txn.index:
+        txn.raise_index(catalog.LAST_UNLINK_INDEX)
 
 
 def _registered_or_not(txn: Txn, name: str) -> None:
@@ -106,7 +106,7 @@ def _on_coordinate_change(txn: Txn, old: Coordinate | None, new: Coordinate | No
 
 def _on_mapping_change(txn: Txn, old: GatewayService | None, new: GatewayService | None) -> None:
     if old is not None and new is None:
-        txn.raise_index(catalog.UNLINKED)
+        txn.raise_index(catalog.LAST_UNLINK_INDEX)
 
 
 def _on_entry_change(txn: Txn, old: ConfigEntry | None, new: ConfigEntry | None) -> None:
@@ -116,13 +116,13 @@ def _on_entry_change(txn: Txn, old: ConfigEntry | None, new: ConfigEntry | None)
 
 def _on_metadata_change(txn: Txn, old: SystemMetadataEntry | None, new: SystemMetadataEntry | None) -> None:
     row, was_written = old or new, txn.store.index(intention.INTENTIONS, CONFIG_ENTRIES) > 0
-    if row is not None and fold(row.key) == fold(intention.FORMAT) and was_written:
-        txn.raise_index(intention.MOVED)
+    if row is not None and fold(row.key) == fold(intention.FORMAT_KEY) and was_written:
+        txn.raise_index(intention.MIGRATION_INDEX)
 
 
 def _on_authority_change(txn: Txn, old: CAConfiguration | None, new: CAConfiguration | None) -> None:
     if old is not None and new is not None and old.cluster_id != new.cluster_id:
-        txn.raise_index(connect_ca.TRUST_DOMAIN)
+        txn.raise_index(connect_ca.TRUST_DOMAIN_INDEX)
 
 
 _RULES_BY_TABLE: dict[str, Callable[[Txn, Any, Any], None]] = {
@@ -133,6 +133,6 @@ _RULES_BY_TABLE: dict[str, Callable[[Txn, Any, Any], None]] = {
     GATEWAY_SERVICES: _on_mapping_change,
     CONFIG_ENTRIES: _on_entry_change,
     SYSTEM_METADATA: _on_metadata_change,
-    connect_ca.CONFIG: _on_authority_change,
+    connect_ca.CONFIG_TABLE: _on_authority_change,
 }
 """The rules by table. Each receives the replaced row and the final row, where None means no row."""

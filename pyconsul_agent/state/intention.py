@@ -34,17 +34,17 @@ from pyconsul_agent.structs.system import SystemMetadataEntry
 from pyconsul_agent.wire.go.gotypes import quote
 
 INTENTIONS = "connect-intentions"
-FORMAT = "intention-format"
+FORMAT_KEY = "intention-format"
 CONFIG_FORMAT = "config-entry"
 SYSTEM_METADATA = "system-metadata"
-MOVED = "pyconsul-intentions-moved"
+MIGRATION_INDEX = "pyconsul-intentions-moved"
 """The index entry that records when intention reads switched tables. It is unset if neither table was ever written."""
-DISABLED = "Legacy intention modifications are disabled after the config entry migration."
+LEGACY_WRITES_DISABLED = "Legacy intention modifications are disabled after the config entry migration."
 
 
 def in_config_entries(tables: Tables) -> bool:
     """Return whether intentions have been migrated to config entries."""
-    row = tables.system_metadata.get(fold(FORMAT))
+    row = tables.system_metadata.get(fold(FORMAT_KEY))
     return row is not None and row.value == CONFIG_FORMAT
 
 
@@ -64,12 +64,12 @@ def any_exist(tables: Tables) -> bool:
 
 def index_of_all(store: Store, watch: WatchSet) -> int:
     """Watch all intentions, and return the index that every intention query uses."""
-    watch.row(SYSTEM_METADATA, fold(FORMAT))
+    watch.row(SYSTEM_METADATA, fold(FORMAT_KEY))
     if not in_config_entries(store.tables):
         watch.table(INTENTIONS)
-        return max(1, store.index(INTENTIONS, MOVED))
+        return max(1, store.index(INTENTIONS, MIGRATION_INDEX))
     watch.prefix(config_entry.CONFIG_ENTRIES, config_entry.entry_key(SERVICE_INTENTIONS, ""))
-    return store.index(config_entry.CONFIG_ENTRIES, MOVED)
+    return store.index(config_entry.CONFIG_ENTRIES, MIGRATION_INDEX)
 
 
 def _all_intentions(store: Store, watch: WatchSet) -> tuple[int, list[Intention]]:
@@ -251,10 +251,10 @@ def _upsert_source(txn: Txn, mutation: IntentionMutation) -> None:
 def check_not_migrated(txn: Txn) -> None:
     """Raise RPCError if intentions have been migrated out of the legacy table."""
     if in_config_entries(txn.tables):
-        raise RPCError(DISABLED)
+        raise RPCError(LEGACY_WRITES_DISABLED)
 
 
-def put_row(txn: Txn, row: Intention) -> None:
+def put_legacy_row(txn: Txn, row: Intention) -> None:
     """Store an intention in the old table. Raises RPCError."""
     if not row.id:
         raise RPCError("Missing Intention ID")
@@ -290,7 +290,7 @@ def _describe(row: Intention) -> str:
     return f"{source} => {destination} (ID: {row.id}, Precedence: {row.precedence})"
 
 
-def delete_row(txn: Txn, intention_id: str) -> None:
+def delete_legacy_row(txn: Txn, intention_id: str) -> None:
     """Delete an intention from the legacy table, if it exists. Raises RPCError."""
     try:
         row_key = uuid_key(intention_id)
@@ -307,4 +307,4 @@ def delete_all_rows(txn: Txn) -> None:
         txn.delete(txn.tables.intentions, row_key)
     txn.set_index(INTENTIONS)
     txn.set_index(config_entry.CONFIG_ENTRIES)
-    system.set_metadata(txn, SystemMetadataEntry(key=FORMAT, value=CONFIG_FORMAT))
+    system.set_metadata(txn, SystemMetadataEntry(key=FORMAT_KEY, value=CONFIG_FORMAT))

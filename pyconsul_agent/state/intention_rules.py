@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from pyconsul_agent.structs.config_options import IntentionJWTRequirement
 
 ACTIONS = ("allow", "deny")
-CONSUL = "consul"
+CONSUL_SOURCE_TYPE = "consul"
 NAMESPACE = "default"
 
 
@@ -60,7 +60,7 @@ def normalized_intentions(entry: ServiceIntentionsConfigEntry, *, legacy: bool =
 def _normalized_source(destination: str, source: SourceIntention, legacy: bool) -> SourceIntention:
     source = replace(
         source,
-        type=source.type or CONSUL,
+        type=source.type or CONSUL_SOURCE_TYPE,
         precedence=precedence(destination, source.name),
         permissions=None if source.permissions is None else tuple(map(_uppercase_methods, source.permissions)),
     )
@@ -134,7 +134,7 @@ def _source_problem(entry: ServiceIntentionsConfigEntry, source: SourceIntention
         return "Action must be omitted if Permissions are specified"
     if source.permissions and entry.name == WILDCARD:
         return "Permissions cannot be specified on intentions with wildcarded destinations"
-    if source.type != CONSUL:
+    if source.type != CONSUL_SOURCE_TYPE:
         return "Type must be set to 'consul'"
     for position, permission in enumerate(source.permissions or ()):
         if (problem := _permission_problem(permission)) is not None:
@@ -232,7 +232,7 @@ def source_to_intention(entry: ServiceIntentionsConfigEntry, source: SourceInten
     return replace(row, hash=intention_hash(row)) if source.legacy_id else row
 
 
-def as_enforced(entry: ServiceIntentionsConfigEntry) -> ServiceIntentionsConfigEntry:
+def without_peers_and_jwts(entry: ServiceIntentionsConfigEntry) -> ServiceIntentionsConfigEntry:
     """Convert the entry for servers that support neither peers nor JWTs.
 
     The result never allows more than the entry.

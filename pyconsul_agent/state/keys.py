@@ -9,7 +9,7 @@ from pyconsul_agent.state.table import fold, join
 
 PEERING_INDEX = "peering"
 UUIDS_CACHED = 1024
-SINGLETON = b""
+SINGLETON_KEY = b""
 """The key of the row in a single-row table."""
 
 _UUID = pattern(r"[0-9a-fA-F]{8}(?:-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}")

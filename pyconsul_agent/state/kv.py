@@ -18,7 +18,7 @@ from pyconsul_agent.structs.slices import LARGE_ROW_COUNT, Steps, in_slices, map
 
 KVS = "kvs"
 TOMBSTONES = "tombstones"
-TREE_DELETED = "pyconsul-kvs-tree-deleted"
+TREE_DELETION_INDEX = "pyconsul-kvs-tree-deleted"
 """Index of the last tree deletion that covered tombstones.
 
 Their own indexes would be too low for an emptied subtree.
@@ -44,7 +44,7 @@ def list_prefix(store: Store, watch: WatchSet, prefix: bytes) -> Steps[tuple[int
     stones = yield from store.tables.tombstones.scan_in_steps(prefix)
     index = max([row.modify_index for row in rows] + [stone.index for stone in stones], default=0)
     if stones and not rows:
-        index = max(index, store.index(TREE_DELETED))
+        index = max(index, store.index(TREE_DELETION_INDEX))
     return index or store.index(KVS, TOMBSTONES), rows
 
 
@@ -190,7 +190,7 @@ def delete_tree(txn: Txn, prefix: bytes) -> None:
             txn.cancel_expiry(key)
     txn.delete_prefix(txn.tables.kvs, prefix)
     if txn.tables.tombstones.count(prefix) > (prefix in txn.tables.tombstones.rows):
-        txn.set_index(TREE_DELETED)  # compat: in Consul, the index of a listing inside the tree decreases
+        txn.set_index(TREE_DELETION_INDEX)  # compat: in Consul, the index of a listing inside the tree decreases
     if prefix:
         _add_tombstone(txn, prefix)
     txn.set_index(KVS)

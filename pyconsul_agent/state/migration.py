@@ -26,18 +26,18 @@ from pyconsul_agent.structs.intention import ServiceIntentionsConfigEntry, jwt_p
 from pyconsul_agent.structs.unsupported import Unsupported, folded_keys
 
 REFUSED_ROUTES = "routes to a service with a different protocol, or with a rule that Envoy rejects: they are not served"
-GATEWAY_ROUTING = (
+GATEWAY_ROUTING_WARNING = (
     "API gateways apply a service's own router and the TLS versions of their listeners, which Consul 1.16 skips."
 )
-CATALOG_SYNC = (
+CATALOG_SYNC_WARNING = (
     "Kubernetes catalog sync: consul-k8s 1.0 and later need gRPC services that pyconsul servers do not have, so these "
     "services are no longer updated"
 )
-OTHER_PRECEDENCE = (
+PRECEDENCE_WARNING = (
     "calls that `source => *` allows and `* => destination` restricts: the second intention decides, whereas Consul's "
     "Envoy follows the first if the default policy is deny. Add an intention for each pair"
 )
-RIGHTS = (
+PERMISSIONS_WARNING = (
     "Some writes need more permissions: session:write for an unnamed prepared query, node:write for registering a "
     "node alone, service:read for a local alias check, service:write on a proxy's DestinationServiceID, and mesh:write "
     "for new Envoy JSON or extensions in service-defaults."
@@ -53,7 +53,10 @@ def unsupported_features(store: Store, defined: Iterable[ServiceDefinition] = ()
             found.setdefault(line, {})[_entry_label(entry)] = None
         if isinstance(entry, Route) and api_gateway.is_newly_refused(entry, tables):
             found.setdefault(REFUSED_ROUTES, {})[_entry_label(entry)] = None
-    for line, names in ((CATALOG_SYNC, _synced_from_kubernetes(tables)), (OTHER_PRECEDENCE, _ambiguous_calls(store))):
+    for line, names in (
+        (CATALOG_SYNC_WARNING, _synced_from_kubernetes(tables)),
+        (PRECEDENCE_WARNING, _ambiguous_calls(store)),
+    ):
         for name in names:
             found.setdefault(line, {})[name] = None
     for row, name in chain(_check_rows(tables), *map(_check_definition, defined)):
@@ -71,8 +74,8 @@ def uncertain_features(store: Store) -> list[str]:
         Unsupported.JWT_STRICTER.effect: any(
             entry_kind(entry) == JWT_PROVIDER for entry in tables.config_entries.scan()
         ),
-        GATEWAY_ROUTING: any(entry_kind(entry) == API_GATEWAY for entry in tables.config_entries.scan()),
-        RIGHTS: len(tables.acl_tokens) > 0,
+        GATEWAY_ROUTING_WARNING: any(entry_kind(entry) == API_GATEWAY for entry in tables.config_entries.scan()),
+        PERMISSIONS_WARNING: len(tables.acl_tokens) > 0,
     }
     return [line for line, applies in is_possible.items() if applies]
 

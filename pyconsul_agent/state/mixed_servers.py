@@ -22,14 +22,16 @@ from pyconsul_agent.structs.config_kinds import (
 from pyconsul_agent.structs.health import HealthCheck
 
 OVERLOOKED_CAS = "a transaction was aborted because a node or check CAS failed; Consul commits its other operations"
-VAGUE_DELETION = "a transaction deleted a check without specifying its node or ID; Consul aborts the transaction"
+AMBIGUOUS_CHECK_DELETION = (
+    "a transaction deleted a check without specifying its node or ID; Consul aborts the transaction"
+)
 UNSEEN_CHANGE = "a registration changed only SocketPath or Locality; Consul keeps the previous value"
-RESPELLED_NODE = "a node was re-registered with different capitalization; Consul keeps the old name in some rows"
-MISSPELLED_NODE = (
+NODE_CASE_CHANGED = "a node was re-registered with different capitalization; Consul keeps the old name in some rows"
+NODE_CASE_MISMATCH = (
     "a registration was refused because its check capitalizes the node name differently; Consul 1.16 accepts it"
 )
-MISSPELLED_CHECK = "a deleted instance had a check that capitalizes the service ID differently; Consul keeps both"
-MISSPELLED_ENTRY = (
+CHECK_CASE_MISMATCH = "a deleted instance had a check that capitalizes the service ID differently; Consul keeps both"
+ENTRY_CASE_MISMATCH = (
     "an updated config entry capitalizes a service name differently from other entries; "
     "Consul may have validated the change differently"
 )
@@ -46,13 +48,13 @@ def store_differences(txn: Txn, *kinds: str) -> None:
         txn.store.splits.setdefault(what, txn.index)
 
 
-def misspelled_checks(tables: Tables, row: ServiceRow) -> list[HealthCheck]:
+def case_mismatched_checks(tables: Tables, row: ServiceRow) -> list[HealthCheck]:
     """Return the checks that prevent Consul from deleting this instance."""
     checks = tables.checks.lookup("node_service", service_key(row.node, row.service.id))
     return [check for check in checks if check.service_id != row.service.id]
 
 
-def other_spelling(tables: Tables, entry: ConfigEntry) -> str:
+def other_capitalization(tables: Tables, entry: ConfigEntry) -> str:
     """Return a differently cased spelling of the entry's service name in its chains, or an empty string.
 
     Wherever the spelling differs, Consul validates a change against the previous entry.

@@ -12,7 +12,7 @@ from pyconsul_agent.state.system import NODE_INDEXES, enabled_at
 from pyconsul_agent.structs.catalog import Node, NodeService
 
 PREFIX = "node."
-EXTINCTION = "node_last_extinction"
+LAST_EXTINCTION_INDEX = "node_last_extinction"
 
 
 def service_deleted(txn: Txn, node: str) -> None:
@@ -24,13 +24,13 @@ def service_deleted(txn: Txn, node: str) -> None:
 def node_deleted(txn: Txn, node: str) -> None:
     """Remove a node's index after the node and its services were deleted."""
     txn.delete_index(PREFIX + node.lower())
-    id_lost(txn)
+    node_id_removed(txn)
 
 
-def id_lost(txn: Txn) -> None:
+def node_id_removed(txn: Txn) -> None:
     """Raise the extinction index, because a node ID no longer resolves to a node."""
     if enabled_at(txn.tables, NODE_INDEXES):
-        txn.set_index(EXTINCTION)
+        txn.set_index(LAST_EXTINCTION_INDEX)
 
 
 def index_of(store: Store, node: Node | None, services: Iterable[NodeService], seen: int = 0) -> int:
@@ -43,6 +43,6 @@ def index_of(store: Store, node: Node | None, services: Iterable[NodeService], s
     if not since:  # the nodes table's index still wakes watchers of a deleted node
         return store.index("nodes") if node is None and seen > 1 else 0
     if node is None:
-        return max(since if seen > 1 else 1, store.index(EXTINCTION))
+        return max(since if seen > 1 else 1, store.index(LAST_EXTINCTION_INDEX))
     written = (service.modify_index for service in services)
     return max(since, store.index(PREFIX + node.node.lower()), node.modify_index, *written)

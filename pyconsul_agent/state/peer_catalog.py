@@ -8,7 +8,7 @@ from pyconsul_agent.state.keys import exact_key, peer_index, peer_key
 from pyconsul_agent.state.schema import INDEX_TABLE, Tables
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.table import Table
-from pyconsul_agent.state.watch import IMPORTED, WatchSet
+from pyconsul_agent.state.watch import IMPORTED_TABLE_PREFIX, WatchSet
 from pyconsul_agent.structs.slices import Steps
 
 RowT = TypeVar("RowT")
@@ -88,7 +88,7 @@ def watch_at_peer(watch: WatchSet, peer: str, looked_at: WatchSet) -> None:
             if table == INDEX_TABLE:
                 note(table, exact_key(peer_index(peer, "")) + key)
             elif table.partition(".")[0] in CATALOG_TABLES:
-                note(IMPORTED + table, peer_key(peer, "") + key)
+                note(IMPORTED_TABLE_PREFIX + table, peer_key(peer, "") + key)
 
 
 def has_imports(tables: Tables, peer: str) -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.state.keys import row_id, uuid_key
 from pyconsul_agent.state.kv import find_session
-from pyconsul_agent.state.rows import delete_known, put_indexed
+from pyconsul_agent.state.rows import delete_if_present, put_indexed
 from pyconsul_agent.state.schema import is_template
 from pyconsul_agent.state.store import Store, Txn
 from pyconsul_agent.state.table import fold
@@ -76,7 +76,7 @@ def put(txn: Txn, query: PreparedQuery) -> PreparedQuery:
 
 def delete(txn: Txn, query_id: str) -> None:
     """Delete a query, if it exists."""
-    delete_known(txn, txn.tables.prepared_queries, row_id(query_id), QUERIES)
+    delete_if_present(txn, txn.tables.prepared_queries, row_id(query_id), QUERIES)
 
 
 def _is_name_taken(rows: list[PreparedQuery], query: PreparedQuery) -> bool:

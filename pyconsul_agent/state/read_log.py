@@ -17,10 +17,10 @@ from pyconsul_agent.structs.slices import LARGE_ROW_COUNT, ROW_BYTES, Steps, wei
 
 RowT = TypeVar("RowT")
 
-Read = tuple[str, tuple[Any, ...], object]
+RecordedRead = tuple[str, tuple[Any, ...], object]
 """The name of a `Table` method, its arguments, and its result."""
 
-READ_BYTES = 200
+BYTES_PER_READ = 200
 """The approximate memory that a recorded read, or a row that it keeps alive, takes."""
 
 
@@ -32,14 +32,14 @@ class TableReads:
     def __init__(self, version: int) -> None:
         self.version = version
         """The latest version of the table at which the results were known to be current."""
-        self.reads: list[Read] | None = []
+        self.reads: list[RecordedRead] | None = []
         """None if the query depends on the whole table, because repeating its reads would take too long."""
         self.size = 0
 
-    def add(self, read: Read, size: int) -> None:
+    def add(self, read: RecordedRead, size: int) -> None:
         """Record a read whose result takes about `size` bytes."""
         self.size += size
-        if self.size > 2 * LARGE_ROW_COUNT * READ_BYTES:
+        if self.size > 2 * LARGE_ROW_COUNT * BYTES_PER_READ:
             self.reads = None
         elif self.reads is not None:
             self.reads.append(read)
@@ -93,7 +93,7 @@ class _RecordingTable(Generic[RowT]):
 
     def get(self, key: bytes) -> RowT | None:
         row = self._table.get(key)
-        self._reads.add(("get", (key,), row), READ_BYTES)
+        self._reads.add(("get", (key,), row), BYTES_PER_READ)
         return row
 
     def scan(self, prefix: bytes = b"") -> list[RowT]:
@@ -105,7 +105,7 @@ class _RecordingTable(Generic[RowT]):
     def lookup(self, index: str, key: bytes) -> list[RowT]:
         rows = self._table.lookup(index, key)
         if self._reads.reads is None:  # the join of a whole catalog makes thousands of lookups
-            self._reads.size += len(rows) * READ_BYTES
+            self._reads.size += len(rows) * BYTES_PER_READ
             return rows
         return self._record_lookup(index, key, rows)
 
@@ -114,11 +114,11 @@ class _RecordingTable(Generic[RowT]):
 
     def _record_scan(self, prefix: bytes, rows: list[RowT]) -> list[RowT]:
         value_bytes = (weight_of(rows) - len(rows)) * ROW_BYTES
-        self._reads.add(("scan", (prefix,), rows.copy()), (len(rows) or 1) * READ_BYTES + value_bytes)
+        self._reads.add(("scan", (prefix,), rows.copy()), (len(rows) or 1) * BYTES_PER_READ + value_bytes)
         return rows
 
     def _record_lookup(self, index: str, key: bytes, rows: list[RowT]) -> list[RowT]:
-        self._reads.add(("lookup", (index, key), rows.copy()), (len(rows) or 1) * READ_BYTES)
+        self._reads.add(("lookup", (index, key), rows.copy()), (len(rows) or 1) * BYTES_PER_READ)
         return rows
 
 

@@ -20,7 +20,7 @@ from pyconsul_agent.structs.session import Session
 NODES = "nodes"
 SERVICES = "services"
 CHECKS = "checks"
-EXTINCTION = "service_last_extinction"
+LAST_EXTINCTION_INDEX = "service_last_extinction"
 SERF_HEALTH = "serfHealth"
 CRITICAL = "critical"
 
@@ -54,7 +54,7 @@ def node_from_request(request: RegisterRequest) -> Node:
 def _put_matching_check(txn: Txn, node: str, check: HealthCheck) -> None:
     if check.node != node:
         if fold(check.node) == fold(node):
-            mixed_servers.store_differences(txn, mixed_servers.MISSPELLED_NODE)
+            mixed_servers.store_differences(txn, mixed_servers.NODE_CASE_MISMATCH)
         raise RPCError(f'check node "{check.node}" does not match node "{node}"')
     try:
         put_check(txn, check)
@@ -85,7 +85,7 @@ def put_node(txn: Txn, node: Node) -> None:
     if existing is not None and equal_ignoring_indexes(existing, node):
         return
     if existing is not None and existing.node != node.node:
-        mixed_servers.note_difference(txn, mixed_servers.RESPELLED_NODE)
+        mixed_servers.note_difference(txn, mixed_servers.NODE_CASE_CHANGED)
     elif existing is not None and equal_ignoring_indexes(existing, replace(node, locality=existing.locality)):
         mixed_servers.note_difference(txn, mixed_servers.UNSEEN_CHANGE)
     row = replace(node, create_index=existing.create_index if existing else txn.index, modify_index=txn.index)
@@ -281,8 +281,8 @@ def deregister(txn: Txn, node: str, service_id: str, check_id: str) -> None:
 def deregister_service(txn: Txn, node: str, service_id: str) -> None:
     """Delete an instance, keeping its node."""
     row = txn.tables.services.get(service_key(node, service_id))
-    if row is not None and mixed_servers.misspelled_checks(txn.tables, row):
-        mixed_servers.note_difference(txn, mixed_servers.MISSPELLED_CHECK)
+    if row is not None and mixed_servers.case_mismatched_checks(txn.tables, row):
+        mixed_servers.note_difference(txn, mixed_servers.CHECK_CASE_MISMATCH)
     delete_service(txn, node, service_id)
 
 
@@ -324,7 +324,7 @@ def delete_service(txn: Txn, node: str, service_id: str) -> None:
         txn.raise_index(service_index(row.service.service))
     else:
         txn.delete_index(service_index(row.service.service))
-        txn.set_index(EXTINCTION)
+        txn.set_index(LAST_EXTINCTION_INDEX)
 
 
 def delete_check(txn: Txn, node: str, check_id: str) -> None:

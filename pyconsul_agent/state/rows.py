@@ -20,7 +20,7 @@ def put_indexed(txn: Txn, table: Table[RowT], key: bytes, row: RowT, **changes: 
     return stored
 
 
-def delete_known(txn: Txn, table: Table[Any], key: bytes, index: str) -> None:
+def delete_if_present(txn: Txn, table: Table[Any], key: bytes, index: str) -> None:
     """Delete a row and update the `index` entry in the index table. Do nothing if the row does not exist."""
     if table.get(key) is not None:
         txn.delete(table, key)

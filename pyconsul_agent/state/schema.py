@@ -13,7 +13,7 @@ from pyconsul_agent.state.keys import (
     service_key,
 )
 from pyconsul_agent.state.table import Table, fold, join
-from pyconsul_agent.state.watch import IMPORTED
+from pyconsul_agent.state.watch import IMPORTED_TABLE_PREFIX
 from pyconsul_agent.structs.catalog import GatewayService, Node, NodeService
 from pyconsul_agent.structs.config_kinds import ConfigEntry, related_services
 from pyconsul_agent.structs.coordinate import Coordinate
@@ -156,7 +156,7 @@ class Tables:
         )
         """Health checks, keyed by node and check ID (`check_key`). `service_id` is empty for a node-level check."""
         self.imported_nodes: Table[Node] = Table(
-            f"{IMPORTED}nodes", {"id": lambda row: (peer_key(row.peer_name, row.id),) if row.id else ()}
+            f"{IMPORTED_TABLE_PREFIX}nodes", {"id": lambda row: (peer_key(row.peer_name, row.id),) if row.id else ()}
         )
         """Nodes imported from cluster peers.
 
@@ -164,7 +164,7 @@ class Tables:
         rule.
         """
         self.imported_services: Table[ServiceRow] = Table(
-            f"{IMPORTED}services",
+            f"{IMPORTED_TABLE_PREFIX}services",
             {
                 "name": lambda row: (peer_key(row.service.peer_name, row.service.service),),
                 "kind": lambda row: (peer_key(row.service.peer_name, row.service.kind),),
@@ -172,7 +172,7 @@ class Tables:
             },
         )
         self.imported_checks: Table[HealthCheck] = Table(
-            f"{IMPORTED}checks",
+            f"{IMPORTED_TABLE_PREFIX}checks",
             {
                 "service": lambda row: (peer_key(row.peer_name, row.service_name),) if row.service_name else (),
                 "status": lambda row: (peer_key(row.peer_name, row.status),),

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from pyconsul_agent.state.keys import SINGLETON
-from pyconsul_agent.state.rows import delete_known, put_indexed
+from pyconsul_agent.state.keys import SINGLETON_KEY
+from pyconsul_agent.state.rows import delete_if_present, put_indexed
 from pyconsul_agent.state.schema import Tables
 from pyconsul_agent.state.store import Store, Txn
 from pyconsul_agent.state.table import fold
@@ -34,17 +34,17 @@ def enabled_at(tables: Tables, feature: str) -> int:
 
 def autopilot_config(store: Store, watch: WatchSet) -> tuple[int, AutopilotConfig | None]:
     """Return the autopilot configuration and its ModifyIndex."""
-    watch.row("autopilot-config", SINGLETON)
-    row = store.tables.autopilot.get(SINGLETON)
+    watch.row("autopilot-config", SINGLETON_KEY)
+    row = store.tables.autopilot.get(SINGLETON_KEY)
     return (row.modify_index if row else 0), row
 
 
 def set_autopilot_config(txn: Txn, config: AutopilotConfig, *, compare: bool = False) -> bool:
     """Store the autopilot configuration. With `compare`, store it only if its ModifyIndex matches the current one."""
-    existing = txn.tables.autopilot.get(SINGLETON)
+    existing = txn.tables.autopilot.get(SINGLETON_KEY)
     if compare and (existing is None or existing.modify_index != config.modify_index):
         return False
-    put_indexed(txn, txn.tables.autopilot, SINGLETON, config)
+    put_indexed(txn, txn.tables.autopilot, SINGLETON_KEY, config)
     return True
 
 
@@ -56,7 +56,7 @@ def set_metadata(txn: Txn, entry: SystemMetadataEntry) -> None:
 
 def delete_metadata(txn: Txn, name: str) -> None:
     """Delete a system metadata entry, if it exists."""
-    delete_known(txn, txn.tables.system_metadata, fold(name), SYSTEM_METADATA)
+    delete_if_present(txn, txn.tables.system_metadata, fold(name), SYSTEM_METADATA)
 
 
 def federation_state(store: Store, watch: WatchSet, datacenter: str) -> tuple[int, FederationState | None]:
@@ -80,4 +80,4 @@ def set_federation_state(txn: Txn, state: FederationState) -> None:
 
 def delete_federation_state(txn: Txn, datacenter: str) -> None:
     """Delete a datacenter's federation state, if it exists."""
-    delete_known(txn, txn.tables.federation_states, fold(datacenter), FEDERATION_STATES)
+    delete_if_present(txn, txn.tables.federation_states, fold(datacenter), FEDERATION_STATES)

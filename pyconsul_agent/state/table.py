@@ -19,7 +19,7 @@ RowT = TypeVar("RowT")
 Index: TypeAlias = "dict[bytes, tuple[bytes, ...] | SortedList]"
 
 SEPARATOR = b"\0"
-FEW_MAX = 16
+TUPLE_ROWS_MAX = 16
 """The maximum number of rows per secondary key that are stored as a tuple.
 
 Most keys have one row, and a SortedList takes 600 bytes.
@@ -220,7 +220,7 @@ class Table(Generic[RowT]):
         for entries in self._indexes.values():
             for at, under in list(entries.items()):
                 if left := [key for key in under if key in self.rows]:
-                    entries[at] = tuple(left) if len(left) <= FEW_MAX else SortedList(left)
+                    entries[at] = tuple(left) if len(left) <= TUPLE_ROWS_MAX else SortedList(left)
                 else:
                     del entries[at]
         self.rows = dict(self.rows)  # a dict does not shrink automatically
@@ -233,7 +233,7 @@ def _add_to_index(entries: Index, key: bytes, under: Iterable[bytes]) -> None:
         if not isinstance(keys, tuple):
             keys.add(key)
         else:
-            entries[found] = tuple(sorted((*keys, key))) if len(keys) < FEW_MAX else SortedList((*keys, key))
+            entries[found] = tuple(sorted((*keys, key))) if len(keys) < TUPLE_ROWS_MAX else SortedList((*keys, key))
 
 
 def _remove_from_index(entries: Index, key: bytes, under: Iterable[bytes]) -> None:

@@ -9,7 +9,7 @@ from pyconsul_agent.errors import RPCError
 from pyconsul_agent.state import config_entry, health, intention, virtual_ip
 from pyconsul_agent.state.catalog import CHECKS, NODES, SERVICES
 from pyconsul_agent.state.discovery_chain import CompileRequest
-from pyconsul_agent.state.gateway import CONNECT_PROXY, CONSUL, GATEWAY_SERVICES, MESH_TOPOLOGY, gateway_prefix
+from pyconsul_agent.state.gateway import CONNECT_PROXY, CONSUL_SERVICE, GATEWAY_SERVICES, MESH_TOPOLOGY, gateway_prefix
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.config_entry import ServiceConfigEntry
@@ -30,11 +30,11 @@ from pyconsul_agent.structs.topology import ServiceTopology
 TABLES = (NODES, SERVICES, CHECKS, MESH_TOPOLOGY, GATEWAY_SERVICES, config_entry.CONFIG_ENTRIES, intention.INTENTIONS)
 UPSTREAM_TABLES = (SERVICES, config_entry.CONFIG_ENTRIES, intention.INTENTIONS)
 """The tables that determine a transparent proxy's upstreams. Check changes must not wake that query."""
-REGISTRATION = "proxy-registration"
+FROM_REGISTRATION = "proxy-registration"
 ROUTING_KINDS = (SERVICE_ROUTER, SERVICE_SPLITTER, SERVICE_RESOLVER)
 
 
-class Mesh:
+class MeshView:
     """A view of the mesh for one query."""
 
     def __init__(
@@ -47,7 +47,7 @@ class Mesh:
         self._default_allow = default_allow
         for table in (*tables, virtual_ip.TABLE):
             watch.table(table)
-        self.index = store.index(*tables, virtual_ip.TABLE, intention.MOVED)
+        self.index = store.index(*tables, virtual_ip.TABLE, intention.MIGRATION_INDEX)
         self._intentions = {
             (row.source_name.lower(), row.destination_name.lower()): row
             for row in local_sources(intention.list_all(store, watch)[1])
@@ -66,14 +66,14 @@ class Mesh:
         targets = {upstream: self._upstream_targets(upstream) for upstream in sorted({link.upstream for link in links})}
         for link in links:
             if link.downstream == name:
-                upstreams |= dict.fromkeys(targets[link.upstream], REGISTRATION)
+                upstreams |= dict.fromkeys(targets[link.upstream], FROM_REGISTRATION)
             elif name in targets[link.upstream]:
-                downstreams[link.downstream] = REGISTRATION
+                downstreams[link.downstream] = FROM_REGISTRATION
         for gateway, services in self._behind_api_gateways():
             if gateway == name and kind == API_GATEWAY:
-                upstreams |= dict.fromkeys(services, REGISTRATION)
+                upstreams |= dict.fromkeys(services, FROM_REGISTRATION)
             elif name in services:
-                downstreams[gateway] = REGISTRATION
+                downstreams[gateway] = FROM_REGISTRATION
         upstreams.pop(name, None)
         _, endpoints = health.service_nodes(self._store, self._watch, name, connect=True)
         modes = {row.service.proxy.mode for row in endpoints if row.service is not None}
@@ -103,7 +103,9 @@ class Mesh:
         called = {row.service.service for row in self._store.tables.services.lookup("kind", b"")}
         addressed = (row.service for row in self._store.tables.virtual_ips.scan())
         called |= {service.service_name.name for service in addressed if not service.peer}
-        return {other: why for other in sorted(called - {CONSUL, name}) if (why := self._allow_reason(name, other))}
+        return {
+            other: why for other in sorted(called - {CONSUL_SERVICE, name}) if (why := self._allow_reason(name, other))
+        }
 
     def allowed_destinations(self, name: str) -> list[str]:
         """Return the external services, defined by a `Destination` in their defaults, that `name` may call."""

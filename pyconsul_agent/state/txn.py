@@ -57,10 +57,10 @@ def run(txn: Txn, ops: Sequence[TxnOp]) -> Outcome:
             errors.append(TxnError(op_index=position, what=str(error)))
     if not errors:
         return Outcome(rows, errors)
-    return Outcome((), errors, len(errors) < len(ops) and all(is_overlooked(ops, error) for error in errors))
+    return Outcome((), errors, len(errors) < len(ops) and all(is_ignored_by_consul(ops, error) for error in errors))
 
 
-def is_overlooked(ops: Sequence[TxnOp], error: TxnError) -> bool:
+def is_ignored_by_consul(ops: Sequence[TxnOp], error: TxnError) -> bool:
     """Return whether Consul ignores this error: a node or check `cas` that failed for a reason other than its index."""
     part = ops[error.op_index].node or ops[error.op_index].check
     return part is not None and part.verb == "cas" and not error.what.endswith("index is stale")
@@ -259,7 +259,7 @@ def _run_check_op(txn: Txn, op: TxnCheckOp) -> list[TxnResult]:
         if op.verb == "delete-cas" and stored != wanted:
             raise RPCError(f"failed to delete {words}, index is stale")
         if not (op.check.node and op.check.check_id):
-            mixed_servers.note_difference(txn, mixed_servers.VAGUE_DELETION)
+            mixed_servers.note_difference(txn, mixed_servers.AMBIGUOUS_CHECK_DELETION)
         registration.delete_check(txn, op.check.node, op.check.check_id)
         return []
     raise RPCError(f'unknown Check verb "{op.verb}"')
@@ -279,8 +279,8 @@ def _apply_session_op(txn: Txn, op: TxnSessionOp) -> list[TxnResult]:
 def _apply_intention_op(txn: Txn, op: TxnIntentionOp) -> None:
     """Apply an operation on the legacy intentions table. Consul 1.9 and later servers do not write these."""
     if op.op in ("create", "update") and op.intention is not None:
-        intention.put_row(txn, op.intention)
+        intention.put_legacy_row(txn, op.intention)
     elif op.op == "delete" and op.intention is not None:
-        intention.delete_row(txn, op.intention.id)
+        intention.delete_legacy_row(txn, op.intention.id)
     else:
         raise RPCError(f'unknown Intention op "{op.op}"')

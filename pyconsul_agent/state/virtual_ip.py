@@ -28,7 +28,7 @@ from pyconsul_agent.structs.virtual_ip import (
 )
 
 TABLE = "service-virtual-ips"
-NETWORK = 0xF000_0000
+NETWORK_ADDRESS = 0xF000_0000
 OFFSET_END = 0x0FFF_FFFE
 IPV4_IN_IPV6 = bytes(10) + b"\xff\xff"
 COUNTER, RELEASED = b"counter", b"released"
@@ -51,7 +51,7 @@ def row_key(name: str, peer: str = "") -> bytes:
 def address_of(tables: Tables, name: str, peer: str = "") -> str:
     """Return the virtual IP of a service, or an empty string."""
     row = tables.virtual_ips.get(row_key(name, peer))
-    return "" if row is None else ".".join(map(str, (NETWORK | _ip_offset(row.ip)).to_bytes(4)))
+    return "" if row is None else ".".join(map(str, (NETWORK_ADDRESS | _ip_offset(row.ip)).to_bytes(4)))
 
 
 def get(store: Store, watch: WatchSet, name: str) -> tuple[int, ServiceVirtualIP | None]:
@@ -182,7 +182,7 @@ def _update_tagged_addresses(txn: Txn, row: ServiceRow, addresses: dict[str, Ser
         txn.raise_index("services", service_index(service.service), kind_index(service.kind))
 
 
-def set_manual(txn: Txn, asked: ServiceVirtualIP) -> ManualIPsResponse:
+def set_manual_ips(txn: Txn, asked: ServiceVirtualIP) -> ManualIPsResponse:
     """Assign manual addresses to a service, removing them from others. Does nothing if it has no virtual IP."""
     table, key = txn.tables.virtual_ips, row_key(asked.service.service_name.name, asked.service.peer)
     if key not in table.rows:
@@ -201,7 +201,7 @@ def set_manual(txn: Txn, asked: ServiceVirtualIP) -> ManualIPsResponse:
 # --- enabling them in a cluster that already has a mesh ---------------------------------------------------------
 
 
-def is_on(tables: Tables) -> bool:
+def is_enabled(tables: Tables) -> bool:
     """Return whether services get virtual IPs, including services behind terminating gateways."""
     return bool(enabled_at(tables, VIRTUAL_IPS) and enabled_at(tables, GATEWAY_VIRTUAL_IPS))
 
@@ -222,7 +222,7 @@ def lacks_address(tables: Tables, service: NodeService) -> bool:
         tags = {f"{VIRTUAL_TAG}:{name}" for name in _linked_services(entry)}
     else:
         tags = {VIRTUAL_TAG} if service.kind == CONNECT_PROXY or service.connect.native else set()
-    return bool(tags.difference(service.tagged_addresses or ())) and is_on(tables)
+    return bool(tags.difference(service.tagged_addresses or ())) and is_enabled(tables)
 
 
 def instances_without_address(tables: Tables) -> list[ServiceRow]:

@@ -22,15 +22,15 @@ WATCHERS_MAX = 65_536
 ChangedKey = tuple[str, bytes]
 """A (table name, key) pair that identifies a changed or watched row."""
 
-IMPORTED = "imported-"
+IMPORTED_TABLE_PREFIX = "imported-"
 """The name prefix of the tables that contain nodes, services and checks imported from cluster peers."""
 
 WATCHED_INDEXES = {
     "services": ("name", "connect"),
     "checks": ("service", "status"),
     "gateway-services": ("service",),
-    f"{IMPORTED}services": ("name", "connect"),
-    f"{IMPORTED}checks": ("service", "status"),
+    f"{IMPORTED_TABLE_PREFIX}services": ("name", "connect"),
+    f"{IMPORTED_TABLE_PREFIX}checks": ("service", "status"),
 }
 """Secondary indexes by table. A commit touches their keys too, as rows of `<table>.<index>`."""
 

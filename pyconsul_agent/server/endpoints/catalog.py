@@ -178,7 +178,7 @@ def _check_service_id_case(store: Store, request: RegisterRequest) -> None:
 def checks_to_delete_first(store: Store, gate: VersionGate, node: str, service_id: str) -> list[HealthCheck]:
     """Return the checks to delete before their instance, because a Consul server could not delete them together."""
     row = store.tables.services.get(service_key(node, service_id)) if service_id else None
-    checks = [] if row is None else mixed_servers.misspelled_checks(store.tables, row)
+    checks = [] if row is None else mixed_servers.case_mismatched_checks(store.tables, row)
     return checks if checks and gate.own_refusal("") else []
 
 
@@ -346,7 +346,7 @@ class Catalog(StoreService):
             index = max(own, index) if node is None else own or index
         # matched by ID, possibly after another node's deletion
         if node is not None and fold(node.node) != fold(request.node):
-            index = max(index, store.index(node_index.EXTINCTION))
+            index = max(index, store.index(node_index.LAST_EXTINCTION_INDEX))
         return index, node, services
 
     @rpc_handler(methods.CATALOG_VIRTUAL_IP)
@@ -370,13 +370,13 @@ class Catalog(StoreService):
 
 def _instances(store: Store, request: ServiceSpecificRequest, watch: WatchSet) -> Steps[tuple[int, list[ServiceRow]]]:
     if request.service_address:
-        index, rows = catalog.instances_at(store, watch, request.service_address)
+        index, rows = catalog.instances_at_address(store, watch, request.service_address)
     else:
         index, rows = yield from catalog.instances(store, watch, request.service_name, connect=request.connect)
         index = catalog.connect_index(store, index) if request.connect else index
     if not request.connect and not request.service_address and (tags := wanted_tags(request)):
         rows = yield from filter_in_slices(rows, lambda row: catalog.has_tags(row.service, tags))
-    return index, (yield from catalog.on_nodes(store, rows, request.node_meta_filters))
+    return index, (yield from catalog.filter_by_node_meta(store, rows, request.node_meta_filters))
 
 
 def wanted_tags(request: ServiceSpecificRequest) -> tuple[str, ...]:

@@ -137,7 +137,7 @@ class ConfigEntries(StoreService):
 
     def _reject_diverging_entry(self, entry: ConfigEntry) -> None:
         """Raise RPCError for an entry that Consul and pyconsul servers would apply differently."""
-        if (other := mixed_servers.other_spelling(self._store.tables, entry)) and (
+        if (other := mixed_servers.other_capitalization(self._store.tables, entry)) and (
             problem := self._version_gate.own_refusal(
                 f"spelling one service name as both {quote(entry_name(entry))} and {quote(other)}"
             )

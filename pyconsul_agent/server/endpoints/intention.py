@@ -24,7 +24,7 @@ from pyconsul_agent.server.protocols import Endpoint, Proposer
 from pyconsul_agent.state import config_entry, intention
 from pyconsul_agent.state.config_errors import combine_problems
 from pyconsul_agent.state.config_rules import validate_entry
-from pyconsul_agent.state.intention_rules import ACTIONS, CONSUL, NAMESPACE
+from pyconsul_agent.state.intention_rules import ACTIONS, CONSUL_SOURCE_TYPE, NAMESPACE
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs import methods
@@ -169,7 +169,7 @@ class Intentions(StoreService):
         asked = request.check
         if asked is None:
             raise RPCError("Check must be specified on args")
-        if asked.source_type != CONSUL:
+        if asked.source_type != CONSUL_SOURCE_TYPE:
             raise RPCError(f"unsupported SourceType: {quote(asked.source_type)}")
         _, rows = intention.match(self._store, WatchSet(), asked.destination_name, by_source=False)
         for row in enforceable_intentions(rows):
@@ -314,8 +314,8 @@ def _validate_intention(row: Intention) -> Intention:
         problems.append("Action must be set to 'allow' or 'deny'")
     if row.permissions:
         problems.append("Permissions must not be set when using the legacy APIs")
-    row = replace(row, source_type=row.source_type or CONSUL)
-    if row.source_type != CONSUL:
+    row = replace(row, source_type=row.source_type or CONSUL_SOURCE_TYPE)
+    if row.source_type != CONSUL_SOURCE_TYPE:
         problems.append("SourceType must be set to 'consul'")
     if problems:
         raise combine_problems(problems)

@@ -48,7 +48,7 @@ class Topology(StoreService):
         self, request: ServiceSpecificRequest, *, caller: ResolvedToken
     ) -> IndexedServiceTopology:
         """Return a service's upstreams and downstreams. Fails if there is no CA, because there is then no mesh."""
-        from pyconsul_agent.state.topology import Mesh
+        from pyconsul_agent.state.topology import MeshView
 
         name = request.service_name
         if not name:
@@ -61,7 +61,7 @@ class Topology(StoreService):
             if config is None:
                 chain = f'failed to fetch discovery chain for "{name}": {NO_CA_CONFIG}'
                 raise RPCError(f'failed to get sources for discovery chain target "{name}": {chain}')
-            mesh = Mesh(self._store, watch, self._datacenter, default_allow=self._default_allow)
+            mesh = MeshView(self._store, watch, self._datacenter, default_allow=self._default_allow)
             found = mesh.topology_of(name, request.service_kind, caller.authorizer.service_read)
             return IndexedServiceTopology(index=mesh.index, service_topology=found)
 
@@ -72,13 +72,13 @@ class Topology(StoreService):
         self, request: ServiceSpecificRequest, store: Store, watch: WatchSet, *, external: bool = False
     ) -> IndexedServiceList:
         """List the services, or `external` destinations, that a service may call. Used by transparent proxies."""
-        from pyconsul_agent.state.topology import UPSTREAM_TABLES, Mesh
+        from pyconsul_agent.state.topology import UPSTREAM_TABLES, MeshView
 
         if self._ca() is None:
             raise RPCError(CONNECT_DISABLED)
         if not request.service_name:
             raise RPCError("Must provide a service name")
-        mesh = Mesh(store, watch, self._datacenter, default_allow=self._default_allow, tables=UPSTREAM_TABLES)
+        mesh = MeshView(store, watch, self._datacenter, default_allow=self._default_allow, tables=UPSTREAM_TABLES)
         names = (mesh.allowed_destinations if external else mesh.allowed_upstreams)(request.service_name)
         return IndexedServiceList(index=mesh.index, services=tuple(ServiceName(name=name) for name in names))
 

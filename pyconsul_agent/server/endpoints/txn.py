@@ -130,7 +130,7 @@ class Txn(RPCService):
             elif op.kv.verb == "lock" and (not self._ready() or held_by_another(self._store, op.kv.dir_ent)):
                 return True
         errors = self._dry_run(asked).errors if compares else ()
-        return any(transactions.is_overlooked(asked.ops, error) for error in errors)
+        return any(transactions.is_ignored_by_consul(asked.ops, error) for error in errors)
 
     async def _run_read_only(self, request: TxnRequest, caller: ResolvedToken) -> TxnResponse:
         """Run a read-only transaction on the current state.

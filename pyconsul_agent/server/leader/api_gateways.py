@@ -9,7 +9,7 @@ from pyconsul_agent.env.base import Clock
 from pyconsul_agent.env.pacing import run_paced
 from pyconsul_agent.server.endpoints.shared import propose
 from pyconsul_agent.server.protocols import Proposer
-from pyconsul_agent.state.api_gateway import Write, pending_writes
+from pyconsul_agent.state.api_gateway import EntryWrite, pending_writes
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.base import to_go_time
 from pyconsul_agent.structs.commands import CommandType
@@ -27,7 +27,7 @@ async def reconcile_gateways(store: Store, proposer: Proposer, clock: Clock, dat
     does nothing, and cannot bring back the old entry. The user's change also starts the next pass.
     """
 
-    async def apply(write: Write) -> None:
+    async def apply(write: EntryWrite) -> None:
         request = ConfigEntryRequest(op=write.op, datacenter=datacenter, entry=write.entry)
         await propose(proposer, CommandType.CONFIG_ENTRY, request)
 

@@ -19,7 +19,7 @@ from pyconsul_agent.server.endpoints.shared import propose
 from pyconsul_agent.server.protocols import Proposer, RemoteCaller
 from pyconsul_agent.state import config_entry
 from pyconsul_agent.state.intention import in_config_entries
-from pyconsul_agent.state.intention_rules import as_enforced
+from pyconsul_agent.state.intention_rules import without_peers_and_jwts
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.base import duration
@@ -96,10 +96,12 @@ class EntryReplication:
         moved = in_config_entries(self._store.tables)
         kinds = tuple(kind for kind in KINDS if kind not in LOCAL_KINDS and (moved or kind not in SINCE_1_9))
         reply = await self._fetch_entries(kinds, after)
-        there = config_order.by_key(self._storable_entries(entry for entry in reply.entries or () if entry is not None))
+        there = config_order.entries_by_key(
+            self._storable_entries(entry for entry in reply.entries or () if entry is not None)
+        )
 
         def here() -> config_order.Entries:
-            return config_order.by_key(
+            return config_order.entries_by_key(
                 row for row in self._store.tables.config_entries.scan() if entry_kind(row) in kinds
             )
 
@@ -149,7 +151,7 @@ class EntryReplication:
             if line not in told:
                 self._log.error("a config entry from the primary datacenter cannot be replicated in full", error=line)
             if isinstance(entry, ServiceIntentionsConfigEntry):
-                kept.append(as_enforced(entry))
+                kept.append(without_peers_and_jwts(entry))
             elif old := config_entry.get(self._store, WatchSet(), entry_kind(entry), entry_name(entry))[1]:
                 kept.append(old)
         return kept

@@ -56,7 +56,7 @@ class TransparentMode:
         while not virtual_ip.is_transparent_mode_used(self._store.tables):
             await self._wait_for_change()
             await sleep(SCAN_PAUSE_S)
-        if not virtual_ip.is_on(self._store.tables):
+        if not virtual_ip.is_enabled(self._store.tables):
             await self._enable_virtual_ips()
             if self._store.tables.imported_services.rows:
                 await self._reimport()

@@ -78,7 +78,7 @@ class Exporter:
             if addresses := self._own_addresses():  # if there are none, the peer keeps its current addresses
                 self._stream.publish(key, NAMES.encode(Names(names=addresses)))
         elif type_url == BUNDLE:
-            watch.table(connect_ca.ROOTS)
+            watch.table(connect_ca.ROOTS_TABLE)
             self._watch(key, watch)
             if (bundle := own_trust_bundle(store)) is not None:
                 self._stream.publish(key, TRUST_BUNDLE.encode(bundle))

@@ -11,7 +11,7 @@ from pyconsul_agent.server.config import ServerConfig
 from pyconsul_agent.server.datacenters import Datacenters
 from pyconsul_agent.server.peering.gateways import ADDRESSES_MAX, gateway_addresses, peers_through_gateways
 from pyconsul_agent.state import connect_ca
-from pyconsul_agent.state.keys import SINGLETON
+from pyconsul_agent.state.keys import SINGLETON_KEY
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.structs.connect_ca import trust_domain
@@ -24,7 +24,7 @@ _HOST_PATTERN = patterns.pattern(r"[A-Za-z0-9_.:%-]{1,253}")
 
 def own_trust_bundle(store: Store) -> TrustBundle | None:
     """Return the roots of this cluster's Connect CA, or None while it has none."""
-    config = store.tables.ca_config.get(SINGLETON)
+    config = store.tables.ca_config.get(SINGLETON_KEY)
     if config is None or connect_ca.active_root(store) is None:
         return None
     roots = tuple(root.root_cert.removesuffix("\n") + "\n" for root in store.tables.ca_roots.scan())

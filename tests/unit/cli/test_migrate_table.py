@@ -9,8 +9,8 @@ import pytest
 import pyconsul_agent
 from pyconsul_agent.server.ca.vault_login import REQUIRED_PARAMS
 from pyconsul_agent.state.migration import (
-    CATALOG_SYNC,
-    OTHER_PRECEDENCE,
+    CATALOG_SYNC_WARNING,
+    PRECEDENCE_WARNING,
     REFUSED_ROUTES,
     uncertain_features,
     unsupported_features,
@@ -124,13 +124,15 @@ def test_route_accepted_only_by_consul_is_reported(accepted, expected):
 
 def test_kubernetes_synced_service_is_reported():
     synced = NodeService(service="orders", meta={"external-source": "kubernetes"})
-    assert unsupported_features(state_with(("services", ServiceRow("k8s-sync", synced)))) == {CATALOG_SYNC: ["orders"]}
+    assert unsupported_features(state_with(("services", ServiceRow("k8s-sync", synced)))) == {
+        CATALOG_SYNC_WARNING: ["orders"]
+    }
 
 
 @pytest.mark.parametrize(
     ("to_all", "sources_of_web", "expected"),
     [
-        ("allow", {"*": "deny"}, {OTHER_PRECEDENCE: ["api => web"]}),
+        ("allow", {"*": "deny"}, {PRECEDENCE_WARNING: ["api => web"]}),
         ("allow", {"*": "allow"}, {}),
         ("allow", {"*": "deny", "api": "allow"}, {}),
         ("deny", {"*": "allow"}, {}),

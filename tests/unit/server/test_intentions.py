@@ -36,7 +36,7 @@ class World:
         self.features = {"si": 1}
         with self.store.begin(5) as txn:
             for each in rows:
-                intention.put_row(txn, each)
+                intention.put_legacy_row(txn, each)
 
     def servers(self):
         return [ServerInfo(name="s", id="", address="", port=1, datacenter="dc1", features=self.features)]

@@ -161,7 +161,7 @@ async def test_case_mismatched_entry_is_rejected_or_reported(kind, name, fields)
     ):
         await mixed.write(resolver)
     assert await ours.write(resolver)
-    assert (mixed.store.splits, ours.store.splits) == ({}, {mixed_servers.MISSPELLED_ENTRY: 102})
+    assert (mixed.store.splits, ours.store.splits) == ({}, {mixed_servers.ENTRY_CASE_MISMATCH: 102})
 
 
 class SlowLeader(Leader):
@@ -216,11 +216,11 @@ async def test_pyconsul_only_cluster_does_not_serialize_entries():
 SET = {"KV": {"Verb": "set", "DirEnt": {"Key": "k"}}}
 WEB = {"ID": "Web", "Service": "Web", "Port": 80}
 SPLITS = {
-    mixed_servers.MISSPELLED_CHECK: (CommandType.DEREGISTER, {"Node": "n", "ServiceID": "web"}),
-    mixed_servers.MISSPELLED_NODE: (CommandType.REGISTER, {"Node": "n", "Check": {"Node": "N", "CheckID": "d"}}),
-    mixed_servers.RESPELLED_NODE: (CommandType.REGISTER, {"Node": "N"}),
+    mixed_servers.CHECK_CASE_MISMATCH: (CommandType.DEREGISTER, {"Node": "n", "ServiceID": "web"}),
+    mixed_servers.NODE_CASE_MISMATCH: (CommandType.REGISTER, {"Node": "n", "Check": {"Node": "N", "CheckID": "d"}}),
+    mixed_servers.NODE_CASE_CHANGED: (CommandType.REGISTER, {"Node": "N"}),
     mixed_servers.UNSEEN_CHANGE: (CommandType.REGISTER, {"Node": "n", "Service": {**WEB, "SocketPath": "/s"}}),
-    mixed_servers.VAGUE_DELETION: (
+    mixed_servers.AMBIGUOUS_CHECK_DELETION: (
         CommandType.TXN,
         {"Ops": [SET, {"Check": {"Verb": "delete", "Check": {"Node": "n"}}}]},
     ),
@@ -248,16 +248,16 @@ def test_divergence_is_reported_after_last_consul_server_leaves(looks_again):
     state, servers = with_misspelled_check(Follower()), [CONSUL]
     watch = DivergenceWatch(lambda: servers, lambda: state.store, REFERENCE)
     assert watch.lines() == ()
-    state.apply(*SPLITS[mixed_servers.MISSPELLED_NODE])
+    state.apply(*SPLITS[mixed_servers.NODE_CASE_MISMATCH])
     if looks_again:
         assert watch.lines() == findings(state)
     servers.clear()
     [line] = watch.lines()
     assert line.startswith("a server that got its state from Consul may differ since index 103: a registration")
-    state.apply(*SPLITS[mixed_servers.RESPELLED_NODE])  # among ours alone, this splits nothing
+    state.apply(*SPLITS[mixed_servers.NODE_CASE_CHANGED])  # among ours alone, this splits nothing
     assert watch.lines() == (line,)
     state.fsm.restore([written(state.fsm)])()
-    state.apply(*SPLITS[mixed_servers.MISSPELLED_NODE])
+    state.apply(*SPLITS[mixed_servers.NODE_CASE_MISMATCH])
     assert watch.lines() == ()
 
 

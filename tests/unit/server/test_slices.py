@@ -21,7 +21,7 @@ from pyconsul_agent.server.endpoints.kvs import KeyValues
 from pyconsul_agent.server.endpoints.txn import Txn
 from pyconsul_agent.state import kv, node_index
 from pyconsul_agent.state.store import Store
-from pyconsul_agent.state.table import FEW_MAX, SCAN_SLICE, Table
+from pyconsul_agent.state.table import SCAN_SLICE, TUPLE_ROWS_MAX, Table
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.catalog import Node, NodeService, NodeServices
 from pyconsul_agent.structs.health import HealthCheck, NodeInfo
@@ -136,7 +136,7 @@ def test_large_delete_is_rolled_back_in_order():
     assert store.tables.kvs.lookup("session", b"s") == [locked]
 
 
-@pytest.mark.parametrize("count", [1, FEW_MAX, 3 * FEW_MAX])
+@pytest.mark.parametrize("count", [1, TUPLE_ROWS_MAX, 3 * TUPLE_ROWS_MAX])
 def test_frozen_table_keeps_secondary_index(count):
     table = Table("t", {"all": lambda row: (b"",)})
     for number in reversed(range(count)):

@@ -5,7 +5,7 @@ import pytest
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.interfaces.http.config import decode_entry
 from pyconsul_agent.state import config_entry
-from pyconsul_agent.state.config_order import DELETE, by_key, plan_indirect_writes
+from pyconsul_agent.state.config_order import DELETE, entries_by_key, plan_indirect_writes
 from pyconsul_agent.state.config_rules import validate_entry
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.config_kinds import entry_kind, entry_name
@@ -50,7 +50,7 @@ UNRELATED = entry("service-resolver", "other", ConnectTimeout="1s")
     ids=["gateway", "splitter", "circle", "circle gone", "permissive"],
 )
 def test_intermediate_writes_are_valid_and_skip_unrelated_entries(before, after):
-    here, there, store = by_key([*before, UNRELATED]), by_key([*after, UNRELATED]), Store()
+    here, there, store = entries_by_key([*before, UNRELATED]), entries_by_key([*after, UNRELATED]), Store()
     with store.begin(1) as txn:
         for each in here.values():
             config_entry.insert(txn, each)
@@ -60,9 +60,13 @@ def test_intermediate_writes_are_valid_and_skip_unrelated_entries(before, after)
             config_entry.delete(txn, entry_kind(each), entry_name(each)) if op == DELETE else config_entry.put(
                 txn, each
             )
-    assert by_key(store.tables.config_entries.scan()) == there
+    assert entries_by_key(store.tables.config_entries.scan()) == there
 
 
 def test_incompatible_entries_yield_no_writes():
     with pytest.raises(RPCError, match=r"upsert of ingress-gateway/in: .*does not match"):
-        run_steps(plan_indirect_writes(by_key(gateway("http")), by_key([gateway("grpc")[0], gateway("http")[1]])))
+        run_steps(
+            plan_indirect_writes(
+                entries_by_key(gateway("http")), entries_by_key([gateway("grpc")[0], gateway("http")[1]])
+            )
+        )

@@ -23,7 +23,7 @@ from pyconsul_agent.state import (
 from pyconsul_agent.state.config_rules import validate_entry
 from pyconsul_agent.state.intention_rules import intention_hash
 from pyconsul_agent.state.store import Store
-from pyconsul_agent.state.topology import Mesh
+from pyconsul_agent.state.topology import MeshView
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.acl import ACLPolicy, ACLRole, ACLToken, ACLTokenPolicyLink
 from pyconsul_agent.structs.base import GoTime
@@ -224,7 +224,7 @@ def test_invalid_chain_does_not_break_topology(bench):
             decode_entry({"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}})
         )
         config_entry.put(txn, replace(defaults, logged_protocol=""))
-    mesh = Mesh(bench.store, WatchSet(), "dc1", default_allow=True)
+    mesh = MeshView(bench.store, WatchSet(), "dc1", default_allow=True)
     assert list(mesh.topology_of("web", "").upstream_sources) == ["api"]
     assert not mesh.topology_of("db", "").downstream_sources
 
@@ -367,12 +367,12 @@ def test_legacy_table_rejects_duplicate_intention():
     bench = Bench()
     row = Intention(id=ID, source_ns="default", source_name="a", destination_ns="default", destination_name="b")
     with bench.begin() as txn:
-        intention.put_row(txn, row)
+        intention.put_legacy_row(txn, row)
     assert [each.precedence for each in intention.list_all(bench.store, WatchSet())[1]] == [9]
     with pytest.raises(RPCError, match=r"duplicate intention found: a => b \(ID: 1111"), bench.begin() as txn:
-        intention.put_row(txn, replace(row, id=ID.replace("1", "2")))
+        intention.put_legacy_row(txn, replace(row, id=ID.replace("1", "2")))
     with bench.begin() as txn:
-        intention.delete_row(txn, ID)
+        intention.delete_legacy_row(txn, ID)
     assert intention.list_all(bench.store, WatchSet())[1] == []
 
 

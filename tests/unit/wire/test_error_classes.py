@@ -4,7 +4,7 @@ import pytest
 
 from pyconsul_agent import errors
 from pyconsul_agent.acl.resolved import ACLS_DISABLED_ERROR
-from pyconsul_agent.state.acl import BOOTSTRAP_OVER
+from pyconsul_agent.state.acl import BOOTSTRAP_NOT_ALLOWED
 from pyconsul_agent.structs.connect_ca import RATE_LIMITED
 from pyconsul_agent.wire import netrpc
 
@@ -27,7 +27,7 @@ from pyconsul_agent.wire import netrpc
         ("Query not found", errors.UnknownQuery),
         ("invalid config entry kind: later", errors.UnknownEntryKind),
         ("Sources[0].LegacyID: cannot set this field", errors.LegacyIDRefused),
-        (f"{BOOTSTRAP_OVER} (reset index: 7)", errors.BootstrapOver),
+        (f"{BOOTSTRAP_NOT_ALLOWED} (reset index: 7)", errors.BootstrapOver),
         ("Must provide key", errors.RPCError),
     ],
 )

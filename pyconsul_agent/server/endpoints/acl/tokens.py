@@ -334,7 +334,7 @@ class Tokens(ACLService):
             raise RPCError(ACLS_DISABLED_ERROR)
         last, told = acl_reads.bootstrap_index(self._store), await self._reset_file.index()
         if last and not told:
-            raise RPCError(f"{acl.BOOTSTRAP_OVER} (reset index: {last})")
+            raise RPCError(f"{acl.BOOTSTRAP_NOT_ALLOWED} (reset index: {last})")
         if last and told != last:
             raise RPCError(f"Invalid bootstrap reset index (specified {told}, reset index: {last})")
         secret = request.bootstrap_secret
