@@ -21,7 +21,7 @@ from pyconsul_agent.structs.catalog import NodeService
 from pyconsul_agent.structs.central_config import merged_proxy, request_for
 from pyconsul_agent.structs.config_requests import ServiceConfigResponse
 from pyconsul_agent.structs.methods import CONFIG_ENTRY_RESOLVE_SERVICE_CONFIG
-from pyconsul_agent.structs.proxy_rules import CONNECT_PROXY, GATEWAYS
+from pyconsul_agent.structs.proxy_rules import CONNECT_PROXY, GATEWAY_KINDS
 from pyconsul_agent.version import REFERENCE, Presented
 
 FIRST_ANSWER_WAIT_S = 2.0
@@ -61,7 +61,7 @@ class CentralConfig:
     def register(self, service: NodeService) -> NodeService:
         """Start watching a new service's central defaults, and return the service with the known defaults merged in."""
         before = self._forget_registration(service.id)
-        if service.kind not in GATEWAYS and not (
+        if service.kind not in GATEWAY_KINDS and not (
             service.kind == CONNECT_PROXY and (service.proxy.destination_service_id or not self._needs_id)
         ):
             return service

@@ -97,7 +97,7 @@ class Registry:
         tools: CheckDependencies,
         log: Log,
         *,
-        sidecar_ports: tuple[int, int] = sidecars.PORTS,
+        sidecar_ports: tuple[int, int] = sidecars.DEFAULT_PORT_RANGE,
         expose_ports: tuple[int, int] = exposed.DEFAULT_PORT_RANGE,
         synced: Callable[[], Awaitable[None]] | None = None,
         central: CentralConfig | None = None,

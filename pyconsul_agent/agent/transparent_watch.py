@@ -10,7 +10,7 @@ from pyconsul_agent.record import replace
 from pyconsul_agent.structs import config_kinds as kinds
 from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.catalog import ConnectProxyConfig, Upstream
-from pyconsul_agent.structs.central_config import ANY, SERVICE, PeeredName
+from pyconsul_agent.structs.central_config import SERVICE_DESTINATION, WILDCARD_UPSTREAM, PeeredName
 from pyconsul_agent.structs.config_entry import ServiceConfigEntry
 from pyconsul_agent.structs.config_requests import ConfigEntryQuery
 from pyconsul_agent.structs.health import CheckServiceNode
@@ -95,10 +95,10 @@ def inferred_upstreams(proxy: ConnectProxyConfig, services: Iterable[PeeredName]
     named = {
         (upstream.destination_peer, upstream.destination_name): upstream
         for upstream in proxy.upstreams or ()
-        if upstream.destination_type in ("", SERVICE) and not upstream.datacenter
+        if upstream.destination_type in ("", SERVICE_DESTINATION) and not upstream.datacenter
     }
     for peer, name in services:
-        upstream = named.get((peer, name)) or named.get(ANY) or Upstream(centrally_configured=True)
+        upstream = named.get((peer, name)) or named.get(WILDCARD_UPSTREAM) or Upstream(centrally_configured=True)
         if not upstream.centrally_configured:
             continue
         if peer:  # the peer states the protocol of its service

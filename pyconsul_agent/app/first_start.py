@@ -36,7 +36,7 @@ from pyconsul_agent.runtime.enrollment.init_secret import (
 from pyconsul_agent.runtime.enrollment.renewal import Seeds
 from pyconsul_agent.runtime.enrollment.server_prober import ServerProber
 from pyconsul_agent.runtime.raft.storage import RaftStorage
-from pyconsul_agent.structs.enrollment import NODE_NAME, SERVER, GrantRequest, Identity
+from pyconsul_agent.structs.enrollment import NODE_NAME_PATTERN, SERVER, GrantRequest, Identity
 from pyconsul_agent.wire.cloud_join import is_cloud
 from pyconsul_agent.wire.join_token import JoinToken, parse_join_token
 
@@ -53,7 +53,7 @@ async def enroll(options: Options, env: Env, log: Log, storage: Callable[[Option
         await _start_enrolled(options, env, log, storage)
         return
     token = parse_join_token(options.enrolled.join_token) if options.enrolled.join_token else None
-    if not NODE_NAME.fullmatch(options.node_name):
+    if not NODE_NAME_PATTERN.fullmatch(options.node_name):
         raise ConfigError(
             "an enrolled node's name must have at most 128 letters, digits, dots, - and _: choose one with -node"
         )

@@ -30,7 +30,7 @@ from pyconsul_agent.server.config import HistoryConfig, ServerConfig
 from pyconsul_agent.server.request_limits import RequestRates
 from pyconsul_agent.structs.base import duration
 from pyconsul_agent.structs.member import Member, MemberStatus
-from pyconsul_agent.structs.notifications import digest
+from pyconsul_agent.structs.notifications import settings_digest
 from pyconsul_agent.structs.operator import AutopilotConfig
 from pyconsul_agent.structs.peering import DEFAULT_PORT
 from pyconsul_agent.swim.config import LAN, WAN, SwimConfig
@@ -413,4 +413,4 @@ def notifications_digest(options: Options) -> str:
         (block.name, block.url, block.format, block.after, block.severity, sorted(block.services))
         for block in options.notifications
     ]
-    return digest(sorted(receivers), options.heartbeat.url, options.heartbeat.interval)
+    return settings_digest(sorted(receivers), options.heartbeat.url, options.heartbeat.interval)

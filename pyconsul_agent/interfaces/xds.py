@@ -20,7 +20,7 @@ from pyconsul_agent.errors import ConsulError, TokenNotFound
 from pyconsul_agent.structs.catalog import NodeService
 from pyconsul_agent.structs.observations import ProxyFault
 from pyconsul_agent.structs.proxy_rules import CONNECT_PROXY
-from pyconsul_agent.structs.unsupported import SERVED_PROXIES, Unsupported
+from pyconsul_agent.structs.unsupported import SUPPORTED_PROXY_KINDS, Unsupported
 from pyconsul_agent.telemetry.log_limits import OnceLog
 from pyconsul_agent.version import ENVOY_VERSION_MIN
 from pyconsul_agent.wire.grpc import STATUS_TEXT_MAX, GRPCError, Status, encode_message
@@ -131,7 +131,7 @@ class Discovery:
             raise GRPCError(Status.PERMISSION_DENIED, "permission denied")
         if not service.kind:
             raise GRPCError(Status.INVALID_ARGUMENT, f'service "{proxy_id}" is not a proxy')
-        if service.kind not in SERVED_PROXIES:
+        if service.kind not in SUPPORTED_PROXY_KINDS:
             raise GRPCError(Status.UNIMPLEMENTED, Unsupported.GATEWAY_KIND.refusal(service.kind))
         return service
 

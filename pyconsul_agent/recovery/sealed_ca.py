@@ -12,7 +12,7 @@ from typing import IO, Any
 
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs.commands import CommandType
-from pyconsul_agent.structs.connect_ca import SEALED_ID, CAConfiguration, CAConsulProviderState
+from pyconsul_agent.structs.connect_ca import SEALED_CA_STATE_ID, CAConfiguration, CAConsulProviderState
 from pyconsul_agent.structs.raft import SnapshotMeta
 from pyconsul_agent.wire.msgpack import build, encode
 from pyconsul_agent.wire.snapshot import ArchiveReader, write_archive
@@ -59,8 +59,8 @@ class ArchivedCA:
             build(CAConfiguration, config) for config in self._record_values(CommandType.CONNECT_CA_CONFIG)
         ]
         rows = [build(CAConsulProviderState, state) for state in self._record_values(CommandType.CONNECT_CA_PROVIDER)]
-        self._sealed_key = next((row.private_key for row in rows if row.id == SEALED_ID), "")
-        self.has_clear_key = any(row.private_key and row.id != SEALED_ID for row in rows)
+        self._sealed_key = next((row.private_key for row in rows if row.id == SEALED_CA_STATE_ID), "")
+        self.has_clear_key = any(row.private_key and row.id != SEALED_CA_STATE_ID for row in rows)
         self.is_sealed = bool(self._sealed_key) and not self._record_values(CommandType.CONNECT_CA)
 
     def sealed(self, key: bytes) -> Iterator[bytes]:
@@ -71,8 +71,8 @@ class ArchivedCA:
         from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
         nonce, clear = os.urandom(NONCE_BYTES), b"".join(part for is_ca, part in self._flagged_chunks() if is_ca)
-        text = base64.b64encode(nonce + AESGCM(key).encrypt(nonce, clear, SEALED_ID.encode())).decode()
-        row = CAConsulProviderState(id=SEALED_ID, private_key=text)
+        text = base64.b64encode(nonce + AESGCM(key).encrypt(nonce, clear, SEALED_CA_STATE_ID.encode())).decode()
+        row = CAConsulProviderState(id=SEALED_CA_STATE_ID, private_key=text)
         records = [bytes([CommandType.CONNECT_CA_PROVIDER]) + encode(row)]
         records += [bytes([CommandType.CONNECT_CA_CONFIG]) + encode(_without_key(config)) for config in self._configs]
         return self._archive_with_records(b"".join(records))
@@ -91,7 +91,7 @@ class ArchivedCA:
 
         data = base64.b64decode(self._sealed_key)
         try:
-            return AESGCM(key).decrypt(data[:NONCE_BYTES], data[NONCE_BYTES:], SEALED_ID.encode())
+            return AESGCM(key).decrypt(data[:NONCE_BYTES], data[NONCE_BYTES:], SEALED_CA_STATE_ID.encode())
         except InvalidTag:
             raise ValueError("the archive was saved with another key") from None
 

@@ -28,7 +28,7 @@ from pyconsul_agent.structs.acl import (
     ACLTokenPolicyLink,
     ACLTokenRoleLink,
 )
-from pyconsul_agent.structs.acl_builtin import ANONYMOUS_ID, MANAGEMENT_POLICY, covers
+from pyconsul_agent.structs.acl_builtin import ANONYMOUS_ID, MANAGEMENT_POLICY, matches_builtin_rules
 from pyconsul_agent.structs.base import convert_struct
 from pyconsul_agent.wire.go.gotypes import quote
 
@@ -234,7 +234,7 @@ def put_policy(txn: Txn, policy: ACLPolicy) -> None:
         raise RPCError("Missing ACL Policy Name")
     existing = txn.tables.acl_policies.get(row_id(policy.id))
     if existing is not None and policy.id == MANAGEMENT_POLICY.id:
-        if not covers(policy.rules, MANAGEMENT_POLICY):
+        if not matches_builtin_rules(policy.rules, MANAGEMENT_POLICY):
             raise RPCError(f"Changing the Rules for the builtin {MANAGEMENT_POLICY.name} policy is not permitted")
         if policy.datacenters:
             raise RPCError(f"Changing the Datacenters of the builtin {MANAGEMENT_POLICY.name} policy is not permitted")

@@ -118,7 +118,7 @@ def _check_rows(tables: Tables) -> Iterator[tuple[Unsupported, str]]:
     for config in tables.ca_config.scan():
         yield from _check_ca(config)
     for method in tables.acl_auth_methods.scan():
-        if method.type not in unsupported.AUTH_METHODS:
+        if method.type not in unsupported.SUPPORTED_AUTH_METHODS:
             yield Unsupported.AUTH_METHOD, method.name
 
 
@@ -152,7 +152,7 @@ def _check_definition(service: ServiceDefinition) -> Iterator[tuple[Unsupported,
 
 def _check_instance(kind: str, given: ConnectProxyConfig | None, address: str) -> Iterator[Unsupported]:
     proxy = given or ConnectProxyConfig()
-    if kind and kind not in unsupported.SERVED_PROXIES:
+    if kind and kind not in unsupported.SUPPORTED_PROXY_KINDS:
         yield Unsupported.GATEWAY_KIND
     if kind == "connect-proxy" and address and not _is_ip(address):
         yield Unsupported.HOST_NAME
@@ -169,7 +169,7 @@ def _check_config(config: Mapping[str, Any] | None) -> Iterator[Unsupported]:
 
 
 def _check_ca(config: CAConfiguration) -> Iterator[tuple[Unsupported, str]]:
-    if config.provider not in unsupported.CA_PROVIDERS:
+    if config.provider not in unsupported.SUPPORTED_CA_PROVIDERS:
         yield Unsupported.CA_PROVIDER, config.provider
     elif config.provider == "vault":
         keys = folded_keys(config.config)
@@ -177,7 +177,7 @@ def _check_ca(config: CAConfiguration) -> Iterator[tuple[Unsupported, str]]:
         login = keys.get("authmethod")
         for block in login if isinstance(login, list | tuple) else [login]:  # HCL wraps each block in a list
             kind = folded_keys(block).get("type") if isinstance(block, Mapping) else None
-            if kind and kind not in unsupported.VAULT_LOGINS:
+            if kind and kind not in unsupported.SUPPORTED_VAULT_LOGINS:
                 yield Unsupported.VAULT_LOGIN, str(kind)
 
 

@@ -12,7 +12,7 @@ from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.base import convert_struct
 from pyconsul_agent.structs.catalog import MeshGatewayConfig, ServiceName
-from pyconsul_agent.structs.central_config import ANY, TRANSPARENT, PeeredName, with_gateway_modes
+from pyconsul_agent.structs.central_config import TRANSPARENT, WILDCARD_UPSTREAM, PeeredName, with_gateway_modes
 from pyconsul_agent.structs.config_entry import (
     ProxyConfigEntry,
     ServiceConfigEntry,
@@ -63,7 +63,9 @@ def resolve(store: Store, watch: WatchSet, request: ServiceConfigRequest) -> Ser
             if check := config.get("passive_health_check"):
                 config["passive_health_check"] = convert_struct(check, WholePassiveHealthCheck)
         return replace(reply, named_upstream_configs=_named_upstream_configs(configs, request, reply))
-    always = ANY if request.upstream_service_names is not None else None  # pyconsul agents send both request formats
+    always = (
+        WILDCARD_UPSTREAM if request.upstream_service_names is not None else None
+    )  # pyconsul agents send both request formats
     local = {key[1]: config for key, config in configs.items() if not key[0] and (config or key == always)}
     if not local:
         return reply
@@ -168,7 +170,7 @@ def _upstream_configs(
     overrides = {
         (other_service.peer, other_service.name): other_service for other_service in named if other_service.name
     }
-    configs = {} if defaults is None else {ANY: _settings(defaults)}
+    configs = {} if defaults is None else {WILDCARD_UPSTREAM: _settings(defaults)}
     for peer, name in sorted({*asked, *overrides}):
         own = None if peer else reader.service(name)
         spoken = own.protocol if own is not None and own.protocol else protocol

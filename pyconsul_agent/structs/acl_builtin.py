@@ -5,7 +5,7 @@ from __future__ import annotations
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs.acl import ACLPolicy
 
-RESERVED_IDS = "00000000-0000-0000-0000-0000000000"
+RESERVED_ID_PREFIX = "00000000-0000-0000-0000-0000000000"
 """The prefix of the IDs reserved for built-in rows."""
 
 ANONYMOUS_ID = "00000000-0000-0000-0000-000000000002"
@@ -60,7 +60,7 @@ READ_ONLY_POLICY = ACLPolicy(
 BUILTIN_POLICIES = {policy.id: policy for policy in (MANAGEMENT_POLICY, READ_ONLY_POLICY)}
 
 
-def covers(rules: str, builtin: ACLPolicy) -> bool:
+def matches_builtin_rules(rules: str, builtin: ACLPolicy) -> bool:
     """Return whether `rules` match a built-in policy from this or a later Consul version.
 
     They match if they contain every line of the Consul 1.10 policy.

@@ -49,7 +49,7 @@ Duration = NewType("Duration", int)
 Float32 = NewType("Float32", float)
 """A float that is encoded in single precision (four bytes)."""
 
-NUMBER_POINTERS: tuple[Any, ...] = (int | None, Duration | None)
+OPTIONAL_NUMBER_TYPES: tuple[Any, ...] = (int | None, Duration | None)
 """The optional number types. A zero of these types is encoded even where empty fields are omitted."""
 
 ClassT = TypeVar("ClassT")
@@ -118,7 +118,7 @@ def write_condition(field_: Field, hint: Any, mark: str) -> str:
         return f"value.{field_.name} is not True"
     if not field_.metadata.get(mark):
         return ""
-    empty_counts = hint in NUMBER_POINTERS or field_.metadata.get("keep_empty")
+    empty_counts = hint in OPTIONAL_NUMBER_TYPES or field_.metadata.get("keep_empty")
     return f"value.{field_.name} is not None" if empty_counts else f"value.{field_.name}"
 
 
@@ -148,15 +148,18 @@ def equal_ignoring_indexes(one: ClassT, other: ClassT) -> bool:
     return bool(values(one) == values(other))
 
 
-OWN_FORMS: set[type] = set()
+CUSTOM_ENCODED_STRUCTS: set[type] = set()
 """Structs that are encoded as a raw string containing nested msgpack. `wire.config_entry` has their codecs."""
 OWN_FORMS_PLUGIN = "pyconsul_agent.wire.config_entry"
-"""The codec module for `OWN_FORMS`. It depends on the general codec, which therefore imports it lazily by name."""
+"""The codec module for `CUSTOM_ENCODED_STRUCTS`.
+
+It depends on the general codec, which therefore imports it lazily by name.
+"""
 
 
-def own_form(cls: type[ClassT]) -> type[ClassT]:
-    """Mark a struct as one of `OWN_FORMS`."""
-    OWN_FORMS.add(cls)
+def custom_encoded(cls: type[ClassT]) -> type[ClassT]:
+    """Mark a struct as one of `CUSTOM_ENCODED_STRUCTS`."""
+    CUSTOM_ENCODED_STRUCTS.add(cls)
     return cls
 
 

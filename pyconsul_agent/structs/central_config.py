@@ -19,14 +19,14 @@ from pyconsul_agent.structs.catalog import (
 from pyconsul_agent.structs.config_requests import ServiceConfigRequest, ServiceConfigResponse
 from pyconsul_agent.structs.virtual_ip import PeeredServiceName
 
-SERVICE = "service"
+SERVICE_DESTINATION = "service"
 TRANSPARENT = "transparent"
 OUTBOUND_PORT = 15001
 """The default port to which the connections of a service with a transparent proxy are redirected."""
 PeeredName = tuple[str, str]
 """A (peer, service name) pair. The peer is empty for a local service."""
-ANY: PeeredName = ("", "*")
-Configs = dict[PeeredName, dict[str, Any]]
+WILDCARD_UPSTREAM: PeeredName = ("", "*")
+UpstreamConfigs = dict[PeeredName, dict[str, Any]]
 
 
 def request_for(service: NodeService) -> ServiceConfigRequest:
@@ -66,19 +66,25 @@ def merged_proxy(
     )
 
 
-def with_gateway_modes(configs: Configs, own: MeshGatewayConfig, central: ServiceConfigResponse) -> Configs:
+def with_gateway_modes(
+    configs: UpstreamConfigs, own: MeshGatewayConfig, central: ServiceConfigResponse
+) -> UpstreamConfigs:
     """Fill in the mesh gateway modes of upstreams as Consul 1.16 does.
 
     Upstreams inherit the central mode. The wildcard upstream also inherits the proxy's mode.
     """
     gateway = central.mesh_gateway if central.mesh_gateway.mode else (central.proxy_config or {}).get("mesh_gateway")
     inherited = {"mesh_gateway": gateway} if gateway else {}
-    wildcard = configs.get(ANY, {}) | ({"mesh_gateway": own} if own.mode else {})
-    merged = {key: inherited | config for key, config in (configs | {ANY: wildcard}).items()}
-    return {key: config for key, config in merged.items() if config or (key == ANY and ANY in configs)}
+    wildcard = configs.get(WILDCARD_UPSTREAM, {}) | ({"mesh_gateway": own} if own.mode else {})
+    merged = {key: inherited | config for key, config in (configs | {WILDCARD_UPSTREAM: wildcard}).items()}
+    return {
+        key: config
+        for key, config in merged.items()
+        if config or (key == WILDCARD_UPSTREAM and WILDCARD_UPSTREAM in configs)
+    }
 
 
-def _upstream_configs_by_name(central: ServiceConfigResponse) -> Configs:
+def _upstream_configs_by_name(central: ServiceConfigResponse) -> UpstreamConfigs:
     """Return the upstream configurations from whichever form the server's response uses."""
     named = central.named_upstream_configs or ()
     found = (
@@ -117,7 +123,7 @@ def _merge_access_logs(own: AccessLogsConfig, central: AccessLogsConfig) -> Acce
 
 
 def _merge_upstreams(
-    proxy: ConnectProxyConfig, central: Configs, *, inherit_gateway: bool
+    proxy: ConnectProxyConfig, central: UpstreamConfigs, *, inherit_gateway: bool
 ) -> tuple[Upstream, ...] | None:
     """Merge central settings into the upstreams.
 
@@ -130,7 +136,7 @@ def _merge_upstreams(
                 own, central.get(_key(own), {}), proxy.mesh_gateway.mode if inherit_gateway else ""
             )
         elif _is_service(own) and (inherit_gateway or _key(own) in central):  # a peer has its own protocol
-            config = central.get(_key(own), central.get(ANY, {}))
+            config = central.get(_key(own), central.get(WILDCARD_UPSTREAM, {}))
             rows[position] = _merge_upstream(own, {key: item for key, item in config.items() if key != "protocol"})
     if proxy.mode == TRANSPARENT:
         others = sorted(central.keys() - {_key(row) for row in rows if _is_service(row)})
@@ -157,7 +163,7 @@ def _central_upstream(key: PeeredName, central: Mapping[str, Any], *, inherit_ga
         Upstream(destination_peer=key[0], destination_name=key[1], centrally_configured=True), central
     )
     if not inherit_gateway:
-        return replace(row, destination_type=SERVICE)
+        return replace(row, destination_type=SERVICE_DESTINATION)
     config = dict(central) or None
     return replace(row, destination_namespace="default", destination_partition="default", config=config)
 
@@ -167,7 +173,7 @@ def _key(upstream: Upstream) -> PeeredName:
 
 
 def _is_service(upstream: Upstream) -> bool:
-    return upstream.destination_type in ("", SERVICE)
+    return upstream.destination_type in ("", SERVICE_DESTINATION)
 
 
 def _overlay(below: Mapping[str, Any], above: Mapping[str, Any]) -> dict[str, Any]:

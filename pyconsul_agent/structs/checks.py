@@ -99,9 +99,9 @@ class CheckDefinition(CheckType):
         return CheckType(**{field.name: getattr(self, field.name) for field in fields(CheckType)})
 
 
-WITHOUT_MEANING = ("service_id", "serviceid")
+IGNORED_CHECK_KEYS = ("service_id", "serviceid")
 """Keys that are accepted but ignored in a service's check, since it always belongs to that service."""
-WITHOUT_MEANING_IN_FILES = (*WITHOUT_MEANING, "token")
+WITHOUT_MEANING_IN_FILES = (*IGNORED_CHECK_KEYS, "token")
 
 
 def _no_problem(check: CheckType) -> str | None:

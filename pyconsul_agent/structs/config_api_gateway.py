@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import ClassVar
 
-from pyconsul_agent.structs.base import Duration, GoTime, Open, newer_field, own_form, wire
+from pyconsul_agent.structs.base import Duration, GoTime, Open, custom_encoded, newer_field, wire
 from pyconsul_agent.structs.config_entry import UpstreamLimits
 
 HEADERS_KB_MAX = 8192
@@ -83,7 +83,7 @@ class BoundAPIGatewayListener(Open):
     certificates: tuple[ResourceReference, ...] | None = wire("Certificates", default=None)
 
 
-@own_form
+@custom_encoded
 class BoundAPIGatewayConfigEntry(Open):
     """The `bound-api-gateway` config entry, where the leader records a gateway's bound routes and certificates."""
 

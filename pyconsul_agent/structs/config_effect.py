@@ -13,10 +13,10 @@ from pyconsul_agent.structs.config_kinds import ConfigEntry, entry_kind
 from pyconsul_agent.version import introduced_in
 
 NAME_MAX = 64
-SAMENESS = "sameness groups: they require Consul Enterprise"
-UNSUPPORTED_BY_KIND = {kinds.SAMENESS_GROUP: SAMENESS}
-REQUIRED_EXTENSIONS = "required Envoy extensions: their sidecars serve no traffic, except on Consul agents"
-OPTIONAL_EXTENSIONS = "optional Envoy extensions: they are ignored, except on Consul agents"
+SAMENESS_GROUPS_NOTE = "sameness groups: they require Consul Enterprise"
+UNSUPPORTED_BY_KIND = {kinds.SAMENESS_GROUP: SAMENESS_GROUPS_NOTE}
+REQUIRED_EXTENSIONS_NOTE = "required Envoy extensions: their sidecars serve no traffic, except on Consul agents"
+OPTIONAL_EXTENSIONS_NOTE = "optional Envoy extensions: they are ignored, except on Consul agents"
 AFTER_1_16 = {
     ("ServiceRouteHTTPMatch", "CaseInsensitive"): "case_insensitive_routes",
     ("IntentionHTTPHeaderPermission", "Contains"): "later_mesh_fields",
@@ -45,7 +45,9 @@ def unserved_features(entry: ConfigEntry) -> list[str]:
         if not name:
             found.update(f"field {owner}.{ascii(key)[1:-1][:NAME_MAX]}" for key in value if value[key])
         elif name == "EnvoyExtensions":
-            found.update(REQUIRED_EXTENSIONS if extension.required else OPTIONAL_EXTENSIONS for extension in value)
+            found.update(
+                REQUIRED_EXTENSIONS_NOTE if extension.required else OPTIONAL_EXTENSIONS_NOTE for extension in value
+            )
     return sorted(found)
 
 

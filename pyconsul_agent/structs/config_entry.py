@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
-from pyconsul_agent.structs.base import Deferred, Duration, Open, newer_field, own_form, wire
+from pyconsul_agent.structs.base import Deferred, Duration, Open, custom_encoded, newer_field, wire
 from pyconsul_agent.structs.catalog import (
     AccessLogsConfig,
     EnvoyExtension,
@@ -93,7 +93,7 @@ class ServiceConfigEntry(Open):
     modify_index: int = wire("ModifyIndex", default=0)
 
 
-@own_form
+@custom_encoded
 class ProxyConfigEntry(Open):
     """The `proxy-defaults` config entry: settings for all proxies."""
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
-from pyconsul_agent.structs.base import Deferred, GoStruct, newer_field, own_form, wire
+from pyconsul_agent.structs.base import Deferred, GoStruct, custom_encoded, newer_field, wire
 from pyconsul_agent.structs.catalog import (
     AccessLogsConfig,
     EnvoyExtension,
@@ -60,7 +60,7 @@ class ConfigEntryListAllRequest(QueryOptions):
     """A pyconsul extension. Senders that do not set it receive `Contains` and `IgnoreCase` as regular expressions."""
 
 
-@own_form
+@custom_encoded
 class ConfigEntryRequest(WriteRequest):
     """Arguments of `ConfigEntry.Apply` and `ConfigEntry.Delete`."""
 
@@ -69,14 +69,14 @@ class ConfigEntryRequest(WriteRequest):
     entry: ConfigEntry | None = wire("Entry", default=None)
 
 
-@own_form
+@custom_encoded
 class ConfigEntryResponse(QueryMeta):
     """Reply of `ConfigEntry.Get`."""
 
     entry: ConfigEntry | None = wire("Entry", default=None)
 
 
-@own_form
+@custom_encoded
 class IndexedConfigEntries(QueryMeta):
     """Reply of `ConfigEntry.List`."""
 
@@ -84,14 +84,14 @@ class IndexedConfigEntries(QueryMeta):
     entries: tuple[ConfigEntry | None, ...] | None = wire("Entries", default=None)
 
 
-@own_form
+@custom_encoded
 class IndexedGenericConfigEntries(QueryMeta):
     """Reply of `ConfigEntry.ListAll`."""
 
     entries: tuple[ConfigEntry | None, ...] | None = wire("Entries", default=None)
 
 
-@own_form
+@custom_encoded
 class ServiceConfigRequest(QueryOptions):
     """Arguments of `ConfigEntry.ResolveServiceConfig`."""
 
@@ -108,7 +108,7 @@ class ServiceConfigRequest(QueryOptions):
     """
 
 
-@own_form
+@custom_encoded
 class ServiceConfigResponse(QueryMeta):
     """Reply of `ConfigEntry.ResolveServiceConfig`."""
 

@@ -10,7 +10,7 @@ from pyconsul_agent.structs.requests import QueryMeta, WriteRequest
 
 NOT_INITIALIZED = "CA has not finished initializing"
 RATE_LIMITED = "Rate limit reached, try again later"
-SEALED_ID = "pyconsul-sealed-v1"
+SEALED_CA_STATE_ID = "pyconsul-sealed-v1"
 """The ID of the provider state record that contains the encrypted CA in a `snapshot save` archive."""
 
 

@@ -13,7 +13,7 @@ CRITICAL, WARNING, UNKNOWN = SEVERITIES = ("critical", "warning", "unknown")
 
 Critical means that something is broken, warning that it will break, and unknown that it could not be checked.
 """
-ERROR_CLASS = patterns.pattern(r"(?<=\()(?:DialRefused|NetTimeout|ConnectionLost|\w+Error): ")
+ERROR_CLASS_PATTERN = patterns.pattern(r"(?<=\()(?:DialRefused|NetTimeout|ConnectionLost|\w+Error): ")
 """Matches the error class that precedes a dial failure in a `Reason`, which is meant for the log."""
 
 

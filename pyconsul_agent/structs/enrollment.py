@@ -18,13 +18,13 @@ from pyconsul_agent.structs.requests import WriteRequest
 SERVER, CLIENT = "server", "client"
 CONSUL, HTTPS = "consul", "https"
 """The roles for which credentials can be issued: a Consul client agent and a remote user."""
-AUDIENCE = "pyconsul://server/"
+AUDIENCE_URI_PREFIX = "pyconsul://server/"
 """The prefix of the URI that names, by fingerprint, the server that a request is meant for."""
 CREDENTIALS_AUDIENCE = "credentials"
 """The audience that `cluster credentials` uses in certificate requests instead of a server's fingerprint."""
 SHUT, SPREAD, SWITCH, DROP = "shut", "spread", "switch", "drop"
 """The stages of a key rotation, in order."""
-NODE_NAME = patterns.pattern(r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}")
+NODE_NAME_PATTERN = patterns.pattern(r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}")
 """The valid names of enrolled nodes. They are restricted because the name becomes part of the token's rules."""
 JOIN_TOKEN_TTL_S_MAX = 10 * 365 * 86400
 GENERATION_TAG = "enrolled"
@@ -36,9 +36,9 @@ EPHEMERAL = "ephemeral"
 RETIRE_AFTER_S_MIN, RETIRE_AFTER_S_MAX = 1, 365 * 86400
 NEXT_KEY_FILE = "enrollment.next-key"
 """The file that stores a retired ephemeral machine's new private key until the machine has re-enrolled."""
-UNDECIDED = "it is not certain yet that the machine is gone"
+UNDECIDED_ERROR = "it is not certain yet that the machine is gone"
 """The error text that tells a caller to retry, because gossip takes a few seconds to detect a crash."""
-FORMAT = 1
+FORMAT_VERSION = 1
 """The newest format of `enrollment.json` and the trust record that this release can read. See `wire.enrollment`."""
 
 GENERATIONS_SKIPPED = 1_000_000
@@ -82,7 +82,7 @@ class Takeover(GoStruct):
 class Trust(GoStruct):
     """The trust material that a cluster's machines share. Each change increments `generation`."""
 
-    format: int = wire("Format", default=FORMAT)
+    format: int = wire("Format", default=FORMAT_VERSION)
     cluster: str = wire("Cluster", default="")
     """The fingerprint of the cluster's founding server."""
     generation: int = wire("Generation", default=0)
@@ -187,7 +187,7 @@ class Identity(GoStruct):
     `founding` is set if this server created the cluster's trust record and has not yet seen it in the replicated state.
     """
 
-    format: int = wire("Format", default=FORMAT)
+    format: int = wire("Format", default=FORMAT_VERSION)
     name: str = wire("Name", default="")
     grant: Grant = wire("Grant", default=Grant())
     servers: tuple[str, ...] = wire("Servers", default=())

@@ -11,7 +11,7 @@ from pyconsul_agent.structs.slices import HoldsRows
 
 EXTERNAL_NODE, EXTERNAL_PROBE = "external-node", "external-probe"
 """The node metadata keys that mark an external node, which has no agent."""
-EXTERNAL_CHECKS = b"_external-checks/"
+EXTERNAL_CHECKS_PREFIX = b"_external-checks/"
 """The KV prefix used by the agents that run checks for external nodes."""
 
 
@@ -121,7 +121,7 @@ class ServiceInfo(GoStruct):
     gateway_service: GatewayService | None = wire("GatewayService", default=None)
 
 
-def of_peer(rows: Sequence[CheckServiceNode], peer: str) -> Sequence[CheckServiceNode]:
+def rows_of_peer(rows: Sequence[CheckServiceNode], peer: str) -> Sequence[CheckServiceNode]:
     """Return the rows of a reply, discarding local rows if the request was for `peer`.
 
     Servers before Consul 1.13 ignore the peer name.

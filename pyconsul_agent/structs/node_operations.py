@@ -12,8 +12,10 @@ BY_AGENT, BY_CATALOG = "agent", "catalog"
 NODE_MAINTENANCE = "_node_maintenance"
 SERVICE_MAINTENANCE = "_service_maintenance:"
 MAINTENANCE_TYPE = "maintenance"
-NODE_REASON = "Maintenance mode is enabled for this node, but no reason was provided. This is a default message."
-SERVICE_REASON = NODE_REASON.replace("node", "service")
+DEFAULT_NODE_REASON = (
+    "Maintenance mode is enabled for this node, but no reason was provided. This is a default message."
+)
+DEFAULT_SERVICE_REASON = DEFAULT_NODE_REASON.replace("node", "service")
 
 
 def maintenance_check(node: str, service_id: str, reason: str) -> HealthCheck:
@@ -22,7 +24,7 @@ def maintenance_check(node: str, service_id: str, reason: str) -> HealthCheck:
         node=node,
         check_id=SERVICE_MAINTENANCE + service_id if service_id else NODE_MAINTENANCE,
         name="Service Maintenance Mode" if service_id else "Node Maintenance Mode",
-        notes=reason or (SERVICE_REASON if service_id else NODE_REASON),
+        notes=reason or (DEFAULT_SERVICE_REASON if service_id else DEFAULT_NODE_REASON),
         service_id=service_id,
         status="critical",
         type=MAINTENANCE_TYPE,

@@ -28,10 +28,10 @@ MACHINE_FINDINGS = (
 NETWORK_FINDINGS = ("agent-silent", "link-broken", "packet-loss")
 """The findings that one network fault causes on both sides, so that their node may be healthy."""
 
-Key = tuple[str, str, str]
+ProblemKey = tuple[str, str, str]
 
 
-def digest(*values: object) -> str:
+def settings_digest(*values: object) -> str:
     """Return an ID for these settings that is the same on every server, and does not reveal them."""
     return hashlib.sha256(repr(values).encode("utf-8", "surrogateescape")).hexdigest()[:16]
 
@@ -53,12 +53,12 @@ class Receiver(Record, kw_only=True):
     @property
     def url_id(self) -> str:
         """A digest of the URL."""
-        return digest(self.url)
+        return settings_digest(self.url)
 
     @property
     def settings_id(self) -> str:
         """A digest of the URL, the format and the filters."""
-        return digest(self.url, self.format, self.severity, sorted(self.services))
+        return settings_digest(self.url, self.format, self.severity, sorted(self.services))
 
 
 class Problem(GoStruct):
@@ -82,7 +82,7 @@ class Problem(GoStruct):
     """Whether failing checks in the catalog show this problem."""
 
     @property
-    def key(self) -> Key:
+    def key(self) -> ProblemKey:
         """The identity of the problem, which stays the same while its cause lasts."""
         if self.kind == FINDING and self.name in MACHINE_FINDINGS and self.node:
             return NODE, self.node, ""

@@ -8,7 +8,7 @@ from pyconsul_agent.errors import multi_error
 from pyconsul_agent.structs.catalog import NodeService, ServiceDefinition, Upstream
 
 CONNECT_PROXY = "connect-proxy"
-GATEWAYS = ("mesh-gateway", "terminating-gateway", "ingress-gateway", "api-gateway")
+GATEWAY_KINDS = ("mesh-gateway", "terminating-gateway", "ingress-gateway", "api-gateway")
 DESTINATION_TYPES = ("", "service", "prepared_query")
 LOOPBACK = "127.0.0.1"
 NATIVE_WITHOUT_PORT = "Port or SocketPath must be set for a Connect native service."
@@ -19,7 +19,7 @@ def service_problems(service: NodeService, *, reworded: bool = False) -> str | N
     problems: list[str] = []
     if service.kind == CONNECT_PROXY:
         problems += _proxy_problems(service, reworded)
-    elif service.kind in GATEWAYS:
+    elif service.kind in GATEWAY_KINDS:
         problems += _gateway_problems(service)
     if service.connect.sidecar_service is not None:
         problems += _sidecar_problems(service.connect.sidecar_service)
@@ -28,7 +28,7 @@ def service_problems(service: NodeService, *, reworded: bool = False) -> str | N
     return multi_error(problems) if problems else None
 
 
-def native_problem(service: NodeService) -> str | None:
+def connect_native_problem(service: NodeService) -> str | None:
     """Return why later versions refuse a Connect native service, or None if they do not."""
     if service.connect.native and not (service.port or service.socket_path):
         return multi_error([NATIVE_WITHOUT_PORT])

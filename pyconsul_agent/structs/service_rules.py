@@ -29,7 +29,7 @@ from pyconsul_agent.structs.sidecars import SUFFIX, build_sidecar, with_default_
 META_PAIRS_MAX, META_KEY_MAX, META_VALUE_MAX = 64, 128, 512
 META_RESERVED_PREFIX = "consul-"
 WEIGHT_MAX = PORT_MAX = 65_535
-ANY_PORT = (1, 1)
+PLACEHOLDER_PORT_RANGE = (1, 1)
 """A placeholder port range for validation. A sidecar's real port is assigned at registration."""
 _META_KEY_PATTERN = patterns.pattern(r"[a-zA-Z0-9_-]+")
 _IP_VERSION_BY_TAG = {"lan_ipv4": 4, "wan_ipv4": 4, "lan_ipv6": 6, "wan_ipv6": 6}
@@ -82,7 +82,7 @@ def _proxy_faults(service: NodeService, reworded: bool) -> Iterator[Fault]:
     if problem := meta_problem(asked.meta):
         yield Fault("sidecar", problem)
     try:
-        sidecar = build_sidecar(service, asked, "", taken=(), ports=ANY_PORT)
+        sidecar = build_sidecar(service, asked, "", taken=(), ports=PLACEHOLDER_PORT_RANGE)
     except ValueError as error:
         yield Fault("proxy", str(error))
         return

@@ -17,7 +17,7 @@ from pyconsul_agent.structs.checks import CheckType
 from pyconsul_agent.structs.proxy_rules import CONNECT_PROXY, LOOPBACK, service_problems
 
 SUFFIX = "-sidecar-proxy"
-PORTS = (21000, 21255)
+DEFAULT_PORT_RANGE = (21000, 21255)
 CHECK_INTERVAL = Duration(10_000_000_000)
 
 
@@ -41,7 +41,11 @@ def without_sidecar(service: NodeService) -> NodeService:
 
 
 def build_sidecar(
-    parent: NodeService, asked: ServiceDefinition, token: str, taken: Collection[int], ports: tuple[int, int] = PORTS
+    parent: NodeService,
+    asked: ServiceDefinition,
+    token: str,
+    taken: Collection[int],
+    ports: tuple[int, int] = DEFAULT_PORT_RANGE,
 ) -> Sidecar:
     """Build the sidecar of `parent`. Raises ValueError if it is invalid or no port in the range is free."""
     port = asked.port or free_port(parent, taken, ports)

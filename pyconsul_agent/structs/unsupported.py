@@ -13,12 +13,12 @@ from typing import Any
 from pyconsul_agent.structs.catalog import ConnectProxyConfig
 from pyconsul_agent.version import ENVOY_VERSION_MIN
 
-SERVED_PROXIES = ("connect-proxy", "api-gateway", "ingress-gateway", "mesh-gateway", "terminating-gateway")
-CA_PROVIDERS = ("consul", "vault")
+SUPPORTED_PROXY_KINDS = ("connect-proxy", "api-gateway", "ingress-gateway", "mesh-gateway", "terminating-gateway")
+SUPPORTED_CA_PROVIDERS = ("consul", "vault")
 NOT_FOR_VAULT = ("rootpkinamespace", "intermediatepkinamespace", "privatekey")
-VAULT_LOGINS = ("approle", "cert", "github", "jwt", "kubernetes", "ldap", "okta", "radius", "userpass")
+SUPPORTED_VAULT_LOGINS = ("approle", "cert", "github", "jwt", "kubernetes", "ldap", "okta", "radius", "userpass")
 JWKS_DISCOVERY_TYPES = ("STRICT_DNS", "LOGICAL_DNS", "STATIC")
-AUTH_METHODS = ("jwt", "kubernetes")
+SUPPORTED_AUTH_METHODS = ("jwt", "kubernetes")
 WAN_FEDERATION_KEY = "consul-wan-federation"
 BOOTSTRAP_TEMPLATE = "envoy_bootstrap_json_tpl"
 _ENVOY_MIN = "{}.{}".format(*ENVOY_VERSION_MIN)
@@ -59,12 +59,12 @@ class Unsupported(enum.Enum):
     )
     VAULT_KEY = "{} is not supported with Vault", "unsupported Vault CA settings: no certificates can be signed"
     VAULT_LOGIN = (
-        f'the auth method "{{}}" is not supported: use one of {", ".join(VAULT_LOGINS)}',
+        f'the auth method "{{}}" is not supported: use one of {", ".join(SUPPORTED_VAULT_LOGINS)}',
         "the CA's Vault auth method: no certificates can be signed",
     )
     AUTH_METHOD = (
-        f"Invalid Auth Method: Type should be one of: [{' '.join(AUTH_METHODS)}]",
-        f"auth methods of types other than {' and '.join(AUTH_METHODS)}: logins are refused",
+        f"Invalid Auth Method: Type should be one of: [{' '.join(SUPPORTED_AUTH_METHODS)}]",
+        f"auth methods of types other than {' and '.join(SUPPORTED_AUTH_METHODS)}: logins are refused",
     )
     ENVOY_JSON = (
         "Permission denied: Missing mesh:write for {}",

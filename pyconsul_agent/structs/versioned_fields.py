@@ -27,9 +27,9 @@ from pyconsul_agent.structs.txn import TxnCheckOp, TxnNodeOp, TxnOp, TxnServiceO
 
 T = TypeVar("T")
 
-IGNORED = ("udp", "os_service", "tcp_use_tls", "h2ping_use_tls")
+IGNORED_CHECK_FIELDS = ("udp", "os_service", "tcp_use_tls", "h2ping_use_tls")
 """Check definition fields that are silently dropped, as in Consul 1.10."""
-THRESHOLDS = ("success_before_passing", "failures_before_warning", "failures_before_critical")
+THRESHOLD_FIELDS = ("success_before_passing", "failures_before_warning", "failures_before_critical")
 """Fields of a check's definition that no version stores."""
 PROXY_FIELDS = ("access_logs", "envoy_extensions", "mutual_tls_mode")
 UPSTREAM_FIELDS = ("destination_peer", "destination_partition")
@@ -37,7 +37,7 @@ FEATURE_BY_FIELD: Mapping[str, str] = {
     "locality": "locality",
     "ports": "named_ports",
     "session_name": "session_checks",
-    **dict.fromkeys(IGNORED, "check_definitions"),
+    **dict.fromkeys(IGNORED_CHECK_FIELDS, "check_definitions"),
     **dict.fromkeys((*PROXY_FIELDS, *UPSTREAM_FIELDS), "later_entries"),
 }
 """The `Presented` feature flag that each newer catalog field requires."""
@@ -51,7 +51,7 @@ FIELDS_BY_STRUCT: Mapping[type, tuple[str, ...]] = {
     ServiceDefinition: ("locality", "ports", "proxy", "connect"),
     ServiceConnect: ("sidecar_service",),
     HealthCheck: ("definition",),
-    HealthCheckDefinition: ("expect", "session_name", *IGNORED, *THRESHOLDS),
+    HealthCheckDefinition: ("expect", "session_name", *IGNORED_CHECK_FIELDS, *THRESHOLD_FIELDS),
     TxnOp: ("node", "service", "check"),
     TxnNodeOp: ("node",),
     TxnServiceOp: ("service",),
@@ -61,14 +61,14 @@ FIELDS_BY_STRUCT: Mapping[type, tuple[str, ...]] = {
 
 
 def unsupported_field_error(
-    item: Any, gate: VersionGate, ignored: tuple[str, ...] = IGNORED + THRESHOLDS
+    item: Any, gate: VersionGate, ignored: tuple[str, ...] = IGNORED_CHECK_FIELDS + THRESHOLD_FIELDS
 ) -> str | None:
     """Return an error message for the first field that is set but cannot be stored, or None if there is none."""
     for element in item if isinstance(item, tuple) else (item,):
         for name in FIELDS_BY_STRUCT[type(element)]:
             if not (inner := getattr(element, name)) or name in ignored:
                 continue
-            if name in THRESHOLDS:
+            if name in THRESHOLD_FIELDS:
                 return f"the catalog cannot store {name}"
             if name == "expect":
                 if problem := gate.own_refusal("Expect"):
@@ -100,7 +100,7 @@ def _strip_unsupported(item: Any, gate: VersionGate) -> Any:
     for name in FIELDS_BY_STRUCT[type(item)]:
         if name in FEATURE_BY_FIELD:
             changes[name] = getattr(type(item)() if gate.refusal(FEATURE_BY_FIELD[name], name) else item, name)
-        elif name in THRESHOLDS:
+        elif name in THRESHOLD_FIELDS:
             changes[name] = 0
         elif name != "expect" and (inner := getattr(item, name)):
             changes[name] = _strip_unsupported(inner, gate)

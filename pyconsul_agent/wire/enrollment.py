@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.structs.base import GoStruct
-from pyconsul_agent.structs.enrollment import FORMAT, Grant, Identity
+from pyconsul_agent.structs.enrollment import FORMAT_VERSION, Grant, Identity
 from pyconsul_agent.wire.go import gojson
 from pyconsul_agent.wire.go.gojson_reader import decode, parse, scan
 
@@ -33,7 +33,8 @@ class NewerFormat(DecodeError):
 
     def __init__(self, what: str, found: int) -> None:
         super().__init__(
-            f"{what} has format {found}, but this release supports up to {FORMAT}: upgrade pyconsul on this machine"
+            f"{what} has format {found}, but this release supports up to {FORMAT_VERSION}: upgrade "
+            "pyconsul on this machine"
         )
         self.found = found
 
@@ -103,7 +104,7 @@ def decode_identity(data: bytes, terms: bytes = b"", extras: bytes = b"") -> Ide
 
 def _check_format(what: str, fields: Any) -> None:
     found = fields.get("Format") if isinstance(fields, dict) else None
-    if isinstance(found, int) and found > FORMAT:
+    if isinstance(found, int) and found > FORMAT_VERSION:
         raise NewerFormat(what, found)
 
 

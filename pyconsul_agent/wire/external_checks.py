@@ -15,9 +15,9 @@ from collections.abc import Mapping, Sequence
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.record import Record
 from pyconsul_agent.structs.catalog import Node
-from pyconsul_agent.structs.health import EXTERNAL_CHECKS, EXTERNAL_NODE, EXTERNAL_PROBE, HealthCheck
+from pyconsul_agent.structs.health import EXTERNAL_CHECKS_PREFIX, EXTERNAL_NODE, EXTERNAL_PROBE, HealthCheck
 
-PREFIX = EXTERNAL_CHECKS
+PREFIX = EXTERNAL_CHECKS_PREFIX
 REPORTS = PREFIX + b"reports/"
 NODE_CHECK = "externalNodeHealth"
 """The ID that consul-esm gives the check of a probed node."""

@@ -8,7 +8,7 @@ from functools import cache
 from typing import Any
 
 from pyconsul_agent.record import fields, is_record, set_frozen_fields
-from pyconsul_agent.structs.base import OWN_FORMS, GoStruct, Open
+from pyconsul_agent.structs.base import CUSTOM_ENCODED_STRUCTS, GoStruct, Open
 from pyconsul_agent.wire.go.compiled import field_types
 
 DERIVED_FIELDS = frozenset({b"Hash", b"TemplateID"})
@@ -20,7 +20,11 @@ ZERO_TIME = b"\x01" + bytes(12) + b"\xff\xff"
 
 def is_plain_struct(hint: Any) -> bool:
     """Return whether a type is a struct that is encoded as a map of exactly its declared fields."""
-    return isinstance(hint, type) and issubclass(hint, GoStruct) and not (issubclass(hint, Open) or hint in OWN_FORMS)
+    return (
+        isinstance(hint, type)
+        and issubclass(hint, GoStruct)
+        and not (issubclass(hint, Open) or hint in CUSTOM_ENCODED_STRUCTS)
+    )
 
 
 def keeping_unknown(form: type, builder: Callable[[Any], Any]) -> Callable[[Any], Any]:

@@ -22,7 +22,15 @@ import msgpack
 
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.record import fields, is_record
-from pyconsul_agent.structs.base import OWN_FORMS, OWN_FORMS_PLUGIN, Duration, Float32, GoTime, Open, write_condition
+from pyconsul_agent.structs.base import (
+    CUSTOM_ENCODED_STRUCTS,
+    OWN_FORMS_PLUGIN,
+    Duration,
+    Float32,
+    GoTime,
+    Open,
+    write_condition,
+)
 from pyconsul_agent.structs.slices import HoldsRows
 from pyconsul_agent.wire.field_shapes import keeping_unknown, struct_shape
 from pyconsul_agent.wire.go.compiled import ByType, compile_function, dict_lines, field_types
@@ -164,7 +172,7 @@ def _shallow_converter(kind: type) -> Convert:
         return list
     if kind is GoTime:
         return encode_time
-    if kind in OWN_FORMS:
+    if kind in CUSTOM_ENCODED_STRUCTS:
         return _custom_codec(kind)[0]
     if kind is not Single and is_record(kind):
         return _fields_converter(kind)
@@ -215,7 +223,7 @@ def _builder(form: Any, strict: bool = False) -> Convert:
         return _sequence_builder(_builder(arguments[0], strict), list)
     if origin in (Mapping, dict) or origin is typing.get_origin(Mapping[str, int]):
         return _mapping_builder(_builder(arguments[1], strict))
-    if form in OWN_FORMS:
+    if form in CUSTOM_ENCODED_STRUCTS:
         return _reject_opaque if strict else _custom_codec(cast(Any, form))[1]
     if is_record(form):
         return fields_builder(cast(type, form), strict)

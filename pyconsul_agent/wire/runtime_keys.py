@@ -10,11 +10,11 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from pyconsul_agent.patterns import pattern
-from pyconsul_agent.structs.health import EXTERNAL_CHECKS
+from pyconsul_agent.structs.health import EXTERNAL_CHECKS_PREFIX
 
 LOCK_MARKS = (0x2DDCCBC058A50C18, 0xE0F69A2BAA414DE0)
 """The flags with which Consul's client libraries mark the keys of locks and semaphores."""
-AGENT_PREFIXES = (EXTERNAL_CHECKS.decode(), "_rexec/")
+AGENT_PREFIXES = (EXTERNAL_CHECKS_PREFIX.decode(), "_rexec/")
 
 _VAULT_UNIQUE_KEYS = ("core/keyring", "core/seal-config")
 _VAULT_OTHER_KEYS = ("core/master", "core/mounts", "core/auth", "core/audit", "core/lock", "core/cluster/local/info")

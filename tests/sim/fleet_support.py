@@ -7,7 +7,7 @@ from pyconsul_agent.config.enrolled import stored_identity
 from pyconsul_agent.errors import ConsulError
 from pyconsul_agent.record import Record
 from pyconsul_agent.sim.cluster import DATA_DIR
-from pyconsul_agent.structs.enrollment import UNDECIDED, Grant
+from pyconsul_agent.structs.enrollment import UNDECIDED_ERROR, Grant
 from tests.sim.enrollment_support import ROUTES, connect, is_cut
 
 
@@ -41,7 +41,7 @@ async def retire(site, name):
     """Do what `cluster retire` does, and return the status and the text of the last response."""
     for _ in range(30):
         status, text = await site.said(f"POST {ROUTES}retirement", {"Subject": name})
-        if UNDECIDED not in text:
+        if UNDECIDED_ERROR not in text:
             break
         await asyncio.sleep(0.5)
     return status, text

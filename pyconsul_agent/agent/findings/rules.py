@@ -9,7 +9,7 @@ from pyconsul_agent.agent.findings.fault import Fault
 from pyconsul_agent.agent.findings.peering_rules import peering_faults
 from pyconsul_agent.error_codes import ErrorCode, find_code
 from pyconsul_agent.structs.base import GoTime
-from pyconsul_agent.structs.diagnosis import CRITICAL, ERROR_CLASS, UNKNOWN, WARNING
+from pyconsul_agent.structs.diagnosis import CRITICAL, ERROR_CLASS_PATTERN, UNKNOWN, WARNING
 from pyconsul_agent.structs.member import MemberStatus
 from pyconsul_agent.structs.observations import ACLS_OFF, CA_REPLACEMENT, OWN_NODE, Observations, Peer
 from pyconsul_agent.wire.go.gotime import format_time
@@ -121,7 +121,9 @@ def _check_leader(seen: Observations) -> Iterator[Fault]:
         )
         yield Fault("certificate-refused", CRITICAL, seen.node, summary, "peers")
     if seen.leaderless and not _gossip_key_error(seen):  # with a wrong gossip key, the cluster itself may be healthy
-        yield Fault("no-leader", CRITICAL, seen.node, f"No leader is known: {ERROR_CLASS.sub('', seen.leaderless)}.")
+        yield Fault(
+            "no-leader", CRITICAL, seen.node, f"No leader is known: {ERROR_CLASS_PATTERN.sub('', seen.leaderless)}."
+        )
 
 
 def _check_other_leader(seen: Observations) -> Iterator[Fault]:

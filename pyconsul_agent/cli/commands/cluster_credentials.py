@@ -23,7 +23,7 @@ from pyconsul_agent.cli.http_api import APIError
 from pyconsul_agent.cli.tables import columnize
 from pyconsul_agent.env.pem import normalize_text
 from pyconsul_agent.structs.base import seconds
-from pyconsul_agent.structs.enrollment import AUDIENCE, CONSUL, CREDENTIALS_AUDIENCE, HTTPS
+from pyconsul_agent.structs.enrollment import AUDIENCE_URI_PREFIX, CONSUL, CREDENTIALS_AUDIENCE, HTTPS
 from pyconsul_agent.wire.go.gotypes import parse_duration
 
 AUTHORITY, CERTIFICATE, KEY = "ca.pem", "cert.pem", "key.pem"
@@ -98,7 +98,7 @@ def _certificate_request(context: Context, folder: Path) -> str:
             )
     if not own.exists():
         save_new(context, str(own), pem, 0o600)
-    return issuing.signing_request(key, AUDIENCE + CREDENTIALS_AUDIENCE)
+    return issuing.signing_request(key, AUDIENCE_URI_PREFIX + CREDENTIALS_AUDIENCE)
 
 
 def _client_agent_config(name: str, issued: Mapping[str, Any], place: Path) -> str:

@@ -35,7 +35,7 @@ from pyconsul_agent.error_codes import ErrorCode, has_code
 from pyconsul_agent.hostport import split
 from pyconsul_agent.record import Record, field, replace
 from pyconsul_agent.structs.base import seconds
-from pyconsul_agent.structs.diagnosis import CRITICAL, ERROR_CLASS, UNKNOWN, WARNING
+from pyconsul_agent.structs.diagnosis import CRITICAL, ERROR_CLASS_PATTERN, UNKNOWN, WARNING
 from pyconsul_agent.structs.member import MemberStatus
 from pyconsul_agent.wire.go.gotypes import parse_duration
 
@@ -121,7 +121,7 @@ def find_faults(seen: AgentObservations) -> list[str]:
         if not any(
             finding["Severity"] == CRITICAL and finding["Node"] in ("", seen.name) for finding in seen.findings or ()
         ):
-            faults.append(f"there is no leader: {ERROR_CLASS.sub('', seen.reason) or unknown}")
+            faults.append(f"there is no leader: {ERROR_CLASS_PATTERN.sub('', seen.reason) or unknown}")
         return faults
     if seen.catalog_error:
         return [*faults, f"the leader is {seen.leader}, but the catalog cannot be read: {seen.catalog_error}"]

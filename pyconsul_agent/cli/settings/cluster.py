@@ -15,13 +15,13 @@ from pyconsul_agent.cli.rights import check_permissions, may_read_all
 from pyconsul_agent.cli.settings.paths import name_problem
 from pyconsul_agent.cli.settings.scope import Scope
 from pyconsul_agent.error_codes import ErrorCode, has_code
-from pyconsul_agent.structs.acl_builtin import RESERVED_IDS
+from pyconsul_agent.structs.acl_builtin import RESERVED_ID_PREFIX
 from pyconsul_agent.structs.config_kinds import Rights, rights_for_kind
 from pyconsul_agent.wire import runtime_keys
 
 Document = dict[str, Any]
 
-BUILTIN_ID_PREFIXES = (RESERVED_IDS, "7079636f-6e73-456c-8000-")
+BUILTIN_ID_PREFIXES = (RESERVED_ID_PREFIX, "7079636f-6e73-456c-8000-")
 """The ID prefixes of the built-in policies, both Consul's and those created by enrollment."""
 SEPARATE_READS_MAX = 256
 """The maximum number of names in one directory to read separately. Above this, one read of the directory is faster."""

@@ -22,7 +22,7 @@ from pyconsul_agent.interfaces.dns.resolve import AnswerRecords, RecordContext
 from pyconsul_agent.record import replace, set_frozen_fields
 from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND, duration, seconds
 from pyconsul_agent.structs.catalog import Node
-from pyconsul_agent.structs.health import CheckServiceNode, of_peer
+from pyconsul_agent.structs.health import CheckServiceNode, rows_of_peer
 from pyconsul_agent.structs.methods import (
     CATALOG_LIST_DATACENTERS,
     CATALOG_LIST_NODES,
@@ -248,7 +248,7 @@ class Lookups:
         if by_distance := plan.place == plans.NEAREST:
             set_frozen_fields(request, source=QuerySource(datacenter=config.datacenter, node=config.node_name))
         reply = await self._call(HEALTH_SERVICE_NODES, request, may_cache=not by_distance)
-        found = of_peer(reply.nodes or (), peer_name)
+        found = rows_of_peer(reply.nodes or (), peer_name)
         rows = [row for row in found if row.node is not None and row.service is not None]
         if plan.place == plans.LOCAL:
             rows = [row for row in rows if self._is_on_this_node(row)]

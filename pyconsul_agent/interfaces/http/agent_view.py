@@ -19,7 +19,7 @@ from pyconsul_agent.structs.catalog import ConnectProxyConfig, NodeService, Upst
 from pyconsul_agent.structs.health import HealthCheck
 from pyconsul_agent.structs.member import Member
 from pyconsul_agent.structs.node_operations import NODE_MAINTENANCE, SERVICE_MAINTENANCE
-from pyconsul_agent.structs.proxy_rules import CONNECT_PROXY, GATEWAYS
+from pyconsul_agent.structs.proxy_rules import CONNECT_PROXY, GATEWAY_KINDS
 from pyconsul_agent.wire.go import gojson
 from pyconsul_agent.wire.go.gojson import Ordered
 from pyconsul_agent.wire.go.gotypes import format_duration
@@ -78,7 +78,7 @@ def service_json(service: NodeService, datacenter: str, *, with_hash: bool = Fal
     out["EnableTagOverride"] = service.enable_tag_override
     if with_hash:
         out["ContentHash"] = content_hash(service)
-    if service.kind == CONNECT_PROXY or service.kind in GATEWAYS:
+    if service.kind == CONNECT_PROXY or service.kind in GATEWAY_KINDS:
         out["Proxy"] = proxy_json(service.proxy)
     if service.connect.native or service.connect.sidecar_service is not None:
         out["Connect"] = service.connect

@@ -18,7 +18,7 @@ from pyconsul_agent.interfaces.http.server.message import JSON, HTTPError, Reque
 from pyconsul_agent.interfaces.http.server.routes import Route, checked_by_servers
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs.base import Duration
-from pyconsul_agent.structs.health import CheckServiceNode, of_peer
+from pyconsul_agent.structs.health import CheckServiceNode, rows_of_peer
 from pyconsul_agent.structs.methods import (
     HEALTH_CHECKS_IN_STATE,
     HEALTH_EXTERNAL_CHECKS,
@@ -127,7 +127,7 @@ class Health(CachingHandlers):
         if streamed and not self._cache.streams:
             reply = replace(reply, known_leader=False, last_contact=Duration(0), backend=STREAMING_BACKEND)
         headers = {**meta_headers(reply, asked), **more}
-        nodes = of_peer(reply.nodes or (), asked.peer_name)
+        nodes = rows_of_peer(reply.nodes or (), asked.peer_name)
         passing, pretty = _parse_passing(request, headers), self._defaults.pretty or "pretty" in request.query
         each = _newer_instance_json if self._defaults.presented.empty_peer_fields else _instance_json
         if len(nodes) > LARGE_ROW_COUNT or rendering is None:

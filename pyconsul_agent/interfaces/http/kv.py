@@ -30,8 +30,8 @@ from pyconsul_agent.structs.base import Duration, convert_struct
 from pyconsul_agent.structs.key_expiry import (
     EXPIRE_AFTER_MAX,
     EXPIRE_AFTER_MIN,
+    EXPIRY_UNSUPPORTED,
     OUT_OF_RANGE,
-    UNSUPPORTED,
     KeyExpiry,
     KeyExpiryRequest,
 )
@@ -59,7 +59,7 @@ Agents that would ignore `expire-after` do not have this route, so a key written
 permanent.
 """
 RAW_HEADERS = {"X-Content-Type-Options": "nosniff", "Content-Security-Policy": "sandbox"}
-OLD_LEADER_ERROR = f"{UNSUPPORTED}: the leader runs Consul or an older pyconsul"
+OLD_LEADER_ERROR = f"{EXPIRY_UNSUPPORTED}: the leader runs Consul or an older pyconsul"
 RowT = TypeVar("RowT")
 
 

@@ -20,7 +20,7 @@ from pyconsul_agent.structs.requests import (
     QueryOptions,
     QuerySource,
 )
-from pyconsul_agent.structs.versioned_fields import IGNORED, THRESHOLDS, unsupported_field_error
+from pyconsul_agent.structs.versioned_fields import IGNORED_CHECK_FIELDS, THRESHOLD_FIELDS, unsupported_field_error
 from pyconsul_agent.version import REFERENCE, Presented
 from pyconsul_agent.wire.expectations import catalog_expectation_problem, cost_problem
 from pyconsul_agent.wire.go.gotypes import parse_duration, parse_uint, quote
@@ -100,7 +100,9 @@ def request_peer(request: Request, defaults: Defaults) -> str:
 def reject_unsupported_fields(body: object, defaults: Defaults) -> None:
     """Raise HTTPError if a registration has a field that cannot be stored."""
     if problem := unsupported_field_error(
-        body, defaults.gate, THRESHOLDS if defaults.presented.is_default else THRESHOLDS + IGNORED
+        body,
+        defaults.gate,
+        THRESHOLD_FIELDS if defaults.presented.is_default else THRESHOLD_FIELDS + IGNORED_CHECK_FIELDS,
     ):
         raise HTTPError(400, f"Request decode failed: {problem}")
 

@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from pyconsul_agent.env import issuing
-from pyconsul_agent.structs.enrollment import AUDIENCE, Authority, Trust
+from pyconsul_agent.structs.enrollment import AUDIENCE_URI_PREFIX, Authority, Trust
 
 YEAR_S = 365 * 86400
 AUTHORITY_LIFE_S = 5 * YEAR_S
@@ -119,7 +119,7 @@ def audience(server: str, nonce: str) -> str:
 
 def create_signing_request(key: issuing.Key, server: str) -> str:
     """Return a signing request that proves possession of the key to this `audience` only."""
-    return issuing.signing_request(key, AUDIENCE + server)
+    return issuing.signing_request(key, AUDIENCE_URI_PREFIX + server)
 
 
 def verify_signing_request(request: str, server: str) -> PublicKey:
@@ -127,7 +127,7 @@ def verify_signing_request(request: str, server: str) -> PublicKey:
     try:
         found = x509.load_pem_x509_csr(issuing.pem_bytes(request))
         names = issuing.find_extension(found, x509.SubjectAlternativeName)
-        if not names or names.get_values_for_type(x509.UniformResourceIdentifier) != [AUDIENCE + server]:
+        if not names or names.get_values_for_type(x509.UniformResourceIdentifier) != [AUDIENCE_URI_PREFIX + server]:
             problem = "is for another server or connection"
         elif not found.is_signature_valid:
             problem = "is not signed by its key"

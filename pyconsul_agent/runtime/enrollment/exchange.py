@@ -16,7 +16,7 @@ from pyconsul_agent.env.tls_stream import upgrade_to_tls
 from pyconsul_agent.errors import ConsulError, DecodeError, NetError, UnknownMethod, received_error
 from pyconsul_agent.record import Record, replace
 from pyconsul_agent.runtime.enrollment import certificates
-from pyconsul_agent.structs.enrollment import FORMAT, GRANT, GREET, GrantReply, GrantRequest, Greeting, Trust
+from pyconsul_agent.structs.enrollment import FORMAT_VERSION, GRANT, GREET, GrantReply, GrantRequest, Greeting, Trust
 from pyconsul_agent.structs.methods import Empty, Method
 from pyconsul_agent.structs.recovery import RECOVER, RecoveryRequest, ServerReport
 from pyconsul_agent.wire import msgpack, netrpc
@@ -117,7 +117,7 @@ class EnrollmentClient:
             )
             async with timeout(ANSWER_TIMEOUT_S + request.wait_ms / 1000):
                 reply = await _call(*streams, GRANT, replace(request, csr=proof))
-        if reply.grant is not None and reply.grant.trust.format > FORMAT:
+        if reply.grant is not None and reply.grant.trust.format > FORMAT_VERSION:
             raise Unfit(NewerFormat("the server's trust record", reply.grant.trust.format).reason)
         return reply
 

@@ -16,7 +16,7 @@ from pyconsul_agent.server.acl.http_client import HTTPClient
 from pyconsul_agent.structs.acl import ACLAuthMethod
 from pyconsul_agent.structs.acl_logins import JWTConfig, KubernetesConfig, KubernetesFields
 from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND
-from pyconsul_agent.structs.unsupported import AUTH_METHODS, Unsupported
+from pyconsul_agent.structs.unsupported import SUPPORTED_AUTH_METHODS, Unsupported
 from pyconsul_agent.wire.go.gotypes import quote
 
 REFETCH_S = 5.0
@@ -234,5 +234,5 @@ class KubernetesValidator:
 
 def check_method_type(method: ACLAuthMethod) -> None:
     """Raise RPCError for an unknown auth method type."""
-    if method.type not in AUTH_METHODS:
+    if method.type not in SUPPORTED_AUTH_METHODS:
         raise RPCError(Unsupported.AUTH_METHOD.refusal())

@@ -15,7 +15,7 @@ from pyconsul_agent.record import replace
 from pyconsul_agent.server.ca.vault_login import auth_method, check_files
 from pyconsul_agent.structs.base import Duration, GoStruct, duration, wire
 from pyconsul_agent.structs.connect_ca import CAConfiguration
-from pyconsul_agent.structs.unsupported import CA_PROVIDERS, NOT_FOR_VAULT, Unsupported
+from pyconsul_agent.structs.unsupported import NOT_FOR_VAULT, SUPPORTED_CA_PROVIDERS, Unsupported
 from pyconsul_agent.wire.go import mapstructure
 from pyconsul_agent.wire.go.gotypes import format_duration, quote
 
@@ -177,7 +177,7 @@ def parse_settings(config: CAConfiguration) -> CASettings:
     """Decode and validate the settings. Raises RPCError for an unsupported provider or invalid values."""
     if config.provider == "aws-pca":
         raise RPCError(Unsupported.CA_PROVIDER.refusal(quote(config.provider)))
-    if config.provider not in CA_PROVIDERS:
+    if config.provider not in SUPPORTED_CA_PROVIDERS:
         raise RPCError(f"could not initialize provider: unknown CA provider {quote(config.provider)}")
     try:
         for key, value in (config.config or {}).items():

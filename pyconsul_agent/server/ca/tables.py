@@ -18,7 +18,7 @@ from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.connect_ca import (
-    SEALED_ID,
+    SEALED_CA_STATE_ID,
     CAConfiguration,
     CAConsulProviderState,
     CALeafRequest,
@@ -65,7 +65,7 @@ class CATables:
 
     def is_sealed(self) -> bool:
         """Return whether an archive was restored with its CA still encrypted."""
-        return any(row.id == SEALED_ID for row in self._store.tables.ca_provider.scan())
+        return any(row.id == SEALED_CA_STATE_ID for row in self._store.tables.ca_provider.scan())
 
     async def next_serial(self) -> int:
         """Allocate an unused certificate serial number."""

@@ -30,7 +30,7 @@ from pyconsul_agent.structs.catalog import Node, NodeService, NodeServiceList, N
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.health import HealthCheck
 from pyconsul_agent.structs.methods import Empty
-from pyconsul_agent.structs.proxy_rules import native_problem, service_problems
+from pyconsul_agent.structs.proxy_rules import connect_native_problem, service_problems
 from pyconsul_agent.structs.requests import (
     DatacentersRequest,
     DCSpecificRequest,
@@ -105,9 +105,9 @@ def check_native_port(store: Store, gate: VersionGate, node: str, service: NodeS
 
     Raises RPCError, unless the service is already stored without a port.
     """
-    if gate.presented.native_service_needs_port and (problem := native_problem(service)):
+    if gate.presented.native_service_needs_port and (problem := connect_native_problem(service)):
         stored = store.tables.services.get(service_key(node, service.id))
-        if stored is None or not native_problem(stored.service):
+        if stored is None or not connect_native_problem(stored.service):
             raise RPCError(problem)
 
 

@@ -14,8 +14,8 @@ from pyconsul_agent.state.keys import check_key
 from pyconsul_agent.state.registration import SERF_HEALTH
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.table import fold
-from pyconsul_agent.structs.health import EXTERNAL_CHECKS, EXTERNAL_NODE, EXTERNAL_PROBE, HealthCheck
-from pyconsul_agent.structs.versioned_fields import THRESHOLDS, unsupported_field_error
+from pyconsul_agent.structs.health import EXTERNAL_CHECKS_PREFIX, EXTERNAL_NODE, EXTERNAL_PROBE, HealthCheck
+from pyconsul_agent.structs.versioned_fields import THRESHOLD_FIELDS, unsupported_field_error
 
 Meta = Mapping[str, str] | None
 
@@ -46,14 +46,14 @@ def check_storable(store: Store, gate: VersionGate, node: str, meta: Meta, check
     if (meta or {}).get(EXTERNAL_NODE) != "true" or not _runs_checks(store):
         return
     for check in checks:
-        if any(getattr(check.definition, name) > 1 for name in THRESHOLDS):
+        if any(getattr(check.definition, name) > 1 for name in THRESHOLD_FIELDS):
             raise RPCError(
                 f'check "{check.check_id or check.name}": the catalog cannot store thresholds; '
                 "set success_before_passing and failures_before_critical in the agents' external_checks"
             )
-        if problem := unsupported_field_error(check, gate, ignored=THRESHOLDS):
+        if problem := unsupported_field_error(check, gate, ignored=THRESHOLD_FIELDS):
             raise RPCError(problem)
 
 
 def _runs_checks(store: Store) -> bool:
-    return store.tables.kvs.has_prefix(EXTERNAL_CHECKS)
+    return store.tables.kvs.has_prefix(EXTERNAL_CHECKS_PREFIX)

@@ -21,8 +21,8 @@ from pyconsul_agent.structs.base import duration, to_go_time
 from pyconsul_agent.structs.key_expiry import (
     EXPIRE_AFTER_MAX,
     EXPIRE_AFTER_MIN,
+    EXPIRY_UNSUPPORTED,
     OUT_OF_RANGE,
-    UNSUPPORTED,
     IndexedKeyExpiries,
     KeyExpiry,
     KeyExpiryRequest,
@@ -61,7 +61,7 @@ class ExpiringKeys(RPCService):
         """
         if not EXPIRE_AFTER_MIN <= request.expire_after <= EXPIRE_AFTER_MAX:
             raise RPCError(OUT_OF_RANGE)
-        require_on_all_servers(self._servers(), Capability.KEY_EXPIRY, UNSUPPORTED)
+        require_on_all_servers(self._servers(), Capability.KEY_EXPIRY, EXPIRY_UNSUPPORTED)
         return await self._write(request)
 
     @rpc_handler(KVS_EXPIRIES)

@@ -14,7 +14,7 @@ from pyconsul_agent.state.catalog import NODES, SERVICES
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.methods import OPERATOR_USAGE
-from pyconsul_agent.structs.proxy_rules import CONNECT_PROXY, GATEWAYS
+from pyconsul_agent.structs.proxy_rules import CONNECT_PROXY, GATEWAY_KINDS
 from pyconsul_agent.structs.usage import OperatorUsageRequest, ServiceUsage, Usage
 
 CONNECT_NATIVE = "connect-native"
@@ -60,7 +60,7 @@ class UsageOperator(StoreService):
         counted = ServiceUsage(
             services=len({service.service.lower() for service in services}),
             service_instances=len(services),
-            connect_service_instances={kind: kinds[kind] for kind in (CONNECT_NATIVE, CONNECT_PROXY, *GATEWAYS)},
+            connect_service_instances={kind: kinds[kind] for kind in (CONNECT_NATIVE, CONNECT_PROXY, *GATEWAY_KINDS)},
             billable_service_instances=sum(not service.kind and service.service != "consul" for service in services),
             nodes=len(self._store.tables.nodes),
         )

@@ -23,9 +23,9 @@ from pyconsul_agent.server.enrollment.rows import EnrollmentRows
 from pyconsul_agent.structs import enrollment
 from pyconsul_agent.structs.enrollment import (
     CLIENT,
-    NODE_NAME,
+    NODE_NAME_PATTERN,
     SERVER,
-    UNDECIDED,
+    UNDECIDED_ERROR,
     AdmitRequest,
     GrantReply,
     Machine,
@@ -99,7 +99,7 @@ class Admission(RPCService):
                     return decision
                 displaced = self._name_holder(request)
                 if displaced is not None and (displaced != departed or self._is_alive_in_gossip(displaced, request)):
-                    raise LivenessUnknown(f"{UNDECIDED}: {displaced.name} has just enrolled or returned")
+                    raise LivenessUnknown(f"{UNDECIDED_ERROR}: {displaced.name} has just enrolled or returned")
                 await self._write(trust, decision)
         return GrantReply()
 
@@ -126,7 +126,7 @@ class Admission(RPCService):
         # Two machines may start with the same name. The first has enrolled but not joined gossip yet, so it looks
         # absent when the second asks. Displacing it now would retire a machine that is running.
         if self._presence.may_be_arriving(holder):
-            raise LivenessUnknown(f"{UNDECIDED}: another {holder.name} is enrolled, and may be starting")
+            raise LivenessUnknown(f"{UNDECIDED_ERROR}: another {holder.name} is enrolled, and may be starting")
         return False
 
     async def _write(self, trust: Trust, machine: Machine) -> None:
@@ -151,7 +151,7 @@ class Admission(RPCService):
 
         The new record may replace that of an ephemeral machine that is gone.
         """
-        if not (NODE_NAME.fullmatch(request.name) and FINGERPRINT_PATTERN.fullmatch(request.fingerprint)):
+        if not (NODE_NAME_PATTERN.fullmatch(request.name) and FINGERPRINT_PATTERN.fullmatch(request.fingerprint)):
             return GrantReply(refusal="the node name or the key is not valid")
         trust = self._rows.trust()
         if request.fingerprint in trust.removed:

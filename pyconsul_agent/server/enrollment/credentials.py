@@ -21,7 +21,7 @@ from pyconsul_agent.structs.enrollment import (
     CONSUL,
     CREDENTIALS_AUDIENCE,
     HTTPS,
-    NODE_NAME,
+    NODE_NAME_PATTERN,
     Credentials,
     Machine,
     OperatorRequest,
@@ -44,7 +44,7 @@ class Issuer(RPCService):
     async def issue(self, request: OperatorRequest) -> Credentials:
         """Create or renew credentials. Renewals reuse the key, so that removing a name revokes all its certificates."""
         name, role = request.subject, request.role
-        if role not in (CONSUL, HTTPS) or not NODE_NAME.fullmatch(name) or request.ttl_s <= 0:
+        if role not in (CONSUL, HTTPS) or not NODE_NAME_PATTERN.fullmatch(name) or request.ttl_s <= 0:
             raise RPCError(
                 "credentials need a name of up to 128 letters, digits, dots, - and _, the role consul or https, "
                 "and a TTL of at least 1s"

@@ -32,7 +32,7 @@ from pyconsul_agent.structs.enrollment import (
     GENERATION_TAG,
     GRANT,
     GREET,
-    NODE_NAME,
+    NODE_NAME_PATTERN,
     SERVER,
     AdmitRequest,
     GrantReply,
@@ -185,7 +185,7 @@ class GrantService:
         if fingerprint in own.trust.removed:
             if request.objects and signs_nonce:
                 self._earlier_cluster().note_removed_rival(
-                    request.name if NODE_NAME.fullmatch(request.name) else "a server"
+                    request.name if NODE_NAME_PATTERN.fullmatch(request.name) else "a server"
                 )
             return REMOVED_REPLY
         if not signs_nonce and self._must_sign_nonce(request.name, fingerprint):

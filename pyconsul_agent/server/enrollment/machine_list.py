@@ -17,8 +17,8 @@ from pyconsul_agent.server.enrollment.stages import gossip_key_digest, secrets_d
 from pyconsul_agent.server.enrollment.tokens import EnrollmentTokens
 from pyconsul_agent.server.protocols import Proposer
 from pyconsul_agent.structs.enrollment import (
-    FORMAT,
-    NODE_NAME,
+    FORMAT_VERSION,
+    NODE_NAME_PATTERN,
     SERVER,
     SHUT,
     Departures,
@@ -122,7 +122,7 @@ class MachineList:
         terms = trust.takeover
         if not trust.restored:
             raise self.unknown_machine_error(name, "no machine of that name is enrolled")
-        if name.lower() not in terms.barred and NODE_NAME.fullmatch(name):
+        if name.lower() not in terms.barred and NODE_NAME_PATTERN.fullmatch(name):
             barred = (*terms.barred, name.lower())[-BARRED_NAMES_MAX:]
             await self.publish(replace(trust, takeover=replace(terms, barred=barred)))
         raise self.unknown_machine_error(
@@ -149,7 +149,7 @@ class MachineList:
         if self.is_complete:
             return
         rows, own = self._rows, self._identity_store
-        if rows.trust().format > FORMAT:
+        if rows.trust().format > FORMAT_VERSION:
             raise RPCError(NewerFormat("the cluster's trust record", rows.trust().format).reason)
         if not rows.trust().generation:  # any existing rows came from another cluster's snapshot
             await self._delete([*rows.machines(), *rows.join_tokens()])

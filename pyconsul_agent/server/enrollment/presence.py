@@ -16,7 +16,7 @@ from pyconsul_agent.runtime.enrollment.renewal import member_generation
 from pyconsul_agent.runtime.gossip.pool import GossipPool
 from pyconsul_agent.runtime.raft.driver import RaftNode
 from pyconsul_agent.server.enrollment.rows import EnrollmentRows
-from pyconsul_agent.structs.enrollment import GENERATION_TAG, SERVER, UNDECIDED, Machine
+from pyconsul_agent.structs.enrollment import GENERATION_TAG, SERVER, UNDECIDED_ERROR, Machine
 from pyconsul_agent.structs.member import Member, MemberStatus
 
 OBSERVATION_S = 1.0
@@ -109,7 +109,9 @@ class PresenceTracker:
             if await self._lan.reports.responds(member):
                 return True
         if self.is_alive(machine):
-            raise LivenessUnknown(f"{UNDECIDED}: {machine.name} is not responding, but gossip still reports it alive")
+            raise LivenessUnknown(
+                f"{UNDECIDED_ERROR}: {machine.name} is not responding, but gossip still reports it alive"
+            )
         return False
 
     def servers_lacking(self, capability: Capability) -> list[str]:

@@ -31,7 +31,7 @@ from pyconsul_agent.server.enrollment.tokens import EnrollmentTokens
 from pyconsul_agent.server.enrollment.trial import trial_endpoint
 from pyconsul_agent.server.protocols import Endpoint, RemoteCaller
 from pyconsul_agent.state.table import fold
-from pyconsul_agent.structs.enrollment import ADMIT, CLIENT, FORMAT, SERVER, AdmitRequest, Trust
+from pyconsul_agent.structs.enrollment import ADMIT, CLIENT, FORMAT_VERSION, SERVER, AdmitRequest, Trust
 from pyconsul_agent.structs.member import Member
 from pyconsul_agent.structs.observations import Lifetime
 from pyconsul_agent.structs.raft import LogState
@@ -252,7 +252,7 @@ class EnrollmentService:
                 own.set_identity(replace(own.identity, founding=False))
             if own.identity.is_recovering and stated.generation >= own.trust.generation:
                 own.set_identity(replace(own.identity, is_recovering=False))
-            if stated.format > FORMAT:
+            if stated.format > FORMAT_VERSION:
                 self._throttled_log.emit(
                     self._log.error, NewerFormat("the cluster's trust record", stated.format).reason
                 )

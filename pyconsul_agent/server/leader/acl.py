@@ -25,7 +25,7 @@ from pyconsul_agent.structs.acl_builtin import (
     MANAGEMENT_POLICY,
     NEWER_MANAGEMENT_POLICY,
     READ_ONLY_POLICY,
-    covers,
+    matches_builtin_rules,
 )
 from pyconsul_agent.structs.acl_commands import (
     ACLPolicyBatchSetRequest,
@@ -90,7 +90,7 @@ class ACLDuties:
 
     async def _establish_policy(self, builtin: ACLPolicy) -> None:
         known = acl_reads.policy(self._store, WatchSet(), builtin.id)[1]
-        if known is not None and covers(known.rules, builtin):
+        if known is not None and matches_builtin_rules(known.rules, builtin):
             return
         row = builtin if known is None else replace(known, rules=builtin.rules, datacenters=None)
         row = replace(row, hash=acl.policy_hash(row))

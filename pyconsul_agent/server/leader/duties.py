@@ -32,7 +32,7 @@ from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.config_kinds import API_GATEWAY, BOUND_API_GATEWAY, HTTP_ROUTE, TCP_ROUTE
-from pyconsul_agent.structs.health import EXTERNAL_CHECKS
+from pyconsul_agent.structs.health import EXTERNAL_CHECKS_PREFIX
 from pyconsul_agent.structs.requests import AutopilotSetConfigRequest
 from pyconsul_agent.wire import msgpack
 
@@ -160,7 +160,7 @@ async def _watch_external_checks(core: Core, gate: VersionGate) -> None:
     duty = None
     while True:
         await sleep(EXTERNAL_CHECKS_POLL_S)
-        if not (core.config.external_checks or core.store.tables.kvs.has_prefix(EXTERNAL_CHECKS)):
+        if not (core.config.external_checks or core.store.tables.kvs.has_prefix(EXTERNAL_CHECKS_PREFIX)):
             duty = None
             continue
         from pyconsul_agent.server.leader.external_checks import UnattendedChecks

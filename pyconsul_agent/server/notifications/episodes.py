@@ -12,7 +12,7 @@ from pyconsul_agent.backoff import backoff_s
 from pyconsul_agent.record import MutableRecord, field, replace
 from pyconsul_agent.server.notifications.problems import is_worse
 from pyconsul_agent.server.problems.catalog import Detection
-from pyconsul_agent.structs.notifications import Key, Problem
+from pyconsul_agent.structs.notifications import Problem, ProblemKey
 
 UNREPORTED_KEPT_S = 60.0
 """How long after an unreported outage ends a new leader will still report it."""
@@ -63,15 +63,19 @@ class Episodes:
 
     def __init__(self, after_s: float) -> None:
         self.after_s = after_s
-        self._episodes: dict[Key, Episode] = {}
+        self._episodes: dict[ProblemKey, Episode] = {}
         self._updated_at = 0.0
 
     def update(
-        self, detections: Iterable[Detection], reported: Iterable[Problem], now: float, unproven: Set[Key] = frozenset()
+        self,
+        detections: Iterable[Detection],
+        reported: Iterable[Problem],
+        now: float,
+        unproven: Set[ProblemKey] = frozenset(),
     ) -> None:
         """Update the timers. `reported` have an open incident, and `unproven` are not known to have recovered."""
         step_s, self._updated_at = min(now - self._updated_at, STEP_S_MAX), now
-        present: dict[Key, Detection] = {}
+        present: dict[ProblemKey, Detection] = {}
         for detection in detections:
             key = detection.problem.key
             if key not in present or is_worse(detection.problem.severity, present[key].problem.severity):
@@ -104,21 +108,21 @@ class Episodes:
         """Yield the problems that have lasted long enough to open an incident."""
         return (episode for episode in list(self._episodes.values()) if episode.is_due)
 
-    def current(self, key: Key) -> Problem | None:
+    def current(self, key: ProblemKey) -> Problem | None:
         """Return the problem if it is present now."""
         episode = self._episodes.get(key)
         is_present = episode is not None and any(timer.is_failing for timer in episode.instances.values())
         return episode.detection.problem if episode is not None and is_present else None
 
-    def lasting_outages(self, key: Key) -> set[str]:
+    def lasting_outages(self, key: ProblemKey) -> set[str]:
         """Return the services that a problem has left without a healthy instance for the `after` delay."""
         return {name for name, timer in self._episodes[key].outages.items() if timer.has_lasted(self.after_s)}
 
-    def recent_outages(self, key: Key) -> set[str]:
+    def recent_outages(self, key: ProblemKey) -> set[str]:
         """Return the services that a problem has left without a healthy instance, now or a short time ago."""
         return set(self._episodes[key].outages)
 
-    def is_resolved(self, key: Key, now: float) -> bool:
+    def is_resolved(self, key: ProblemKey, now: float) -> bool:
         """Return whether a problem has been gone long enough to be resolved.
 
         That time doubles with each of its recent incidents. So a check that keeps flapping soon stays in one incident.
@@ -150,7 +154,7 @@ class Episodes:
             timers.update({name: FailureTimer(now, now) for name in failing - timers.keys()})
             episode.is_due |= any(timer.has_lasted(self.after_s) for timer in timers.values())
 
-    def _age_episode(self, key: Key, episode: Episode, now: float) -> None:
+    def _age_episode(self, key: ProblemKey, episode: Episode, now: float) -> None:
         if episode.good_since is None:
             episode.good_since = now
         good_s = now - episode.good_since

@@ -20,8 +20,8 @@ from pyconsul_agent.structs.notifications import (
     NODE,
     SERVICE,
     SERVICES_LISTED_MAX,
-    Key,
     Problem,
+    ProblemKey,
     Receiver,
 )
 
@@ -42,7 +42,7 @@ def merge_findings(detections: Sequence[Detection], findings: Sequence[Finding],
         detection.problem.key: replace(detection, problem=describe_problem(detection.problem))
         for detection in detections
     }
-    groups: dict[Key, list[Finding]] = defaultdict(list)
+    groups: dict[ProblemKey, list[Finding]] = defaultdict(list)
     is_server_away = any(finding.kind in SERVER_FINDINGS and finding.node.lower() in excused for finding in findings)
     for finding in findings:
         is_excused = finding.kind in (*MACHINE_FINDINGS, *NETWORK_FINDINGS) and finding.node.lower() in excused
@@ -82,7 +82,7 @@ def unconfirmed_resolutions(
     detections: Sequence[Detection],
     findings: Sequence[Finding],
     store: Store,
-) -> set[Key]:
+) -> set[ProblemKey]:
     """Return the reported problems that may have disappeared only because their subject has."""
     if not reported:
         return set()

@@ -22,7 +22,7 @@ from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.connect_ca import IssuedCert
 from pyconsul_agent.structs.methods import Empty
 from pyconsul_agent.structs.peering import (
-    DISABLED,
+    PEERING_DISABLED,
     ExchangeOutcome,
     ExchangeRequest,
     IndexedExports,
@@ -75,7 +75,7 @@ class PeeringSwitch(RPCService):
 
     def _require_enabled(self) -> PeeringService:
         if not self._core.config.peering_enabled:
-            raise RPCError(DISABLED)
+            raise RPCError(PEERING_DISABLED)
         return self._service
 
     async def lead(self) -> None:

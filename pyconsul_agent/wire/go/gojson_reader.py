@@ -19,7 +19,7 @@ from pyconsul_agent import patterns
 from pyconsul_agent.record import fields, is_record
 from pyconsul_agent.structs.base import Duration, GoTime
 from pyconsul_agent.structs.catalog import ServiceConnect
-from pyconsul_agent.structs.checks import WITHOUT_MEANING, CheckType, Expectation
+from pyconsul_agent.structs.checks import IGNORED_CHECK_KEYS, CheckType, Expectation
 from pyconsul_agent.structs.health import HealthCheckDefinition
 from pyconsul_agent.wire.go.gotime import parse_time
 from pyconsul_agent.wire.go.gotypes import from_base64, parse_duration, quote
@@ -347,7 +347,7 @@ def _is_ignored_field(form: Any, name: str, rules: _DecodeRules) -> bool:
     """Return whether Consul ignores this unknown field. It decodes some structs separately and less strictly."""
     if rules.lenient or form is HealthCheckDefinition or (form is ServiceConnect and rules.snake):
         return True
-    return form is CheckType and name in WITHOUT_MEANING
+    return form is CheckType and name in IGNORED_CHECK_KEYS
 
 
 _GO_TYPES: dict[Any, str] = {str: "string", int: "int", bool: "bool", float: "float64", bytes: "string"}

@@ -13,7 +13,7 @@ from tests.support.acl_cluster import simulate
 
 def test_reworded_error_keeps_its_code_through_a_client_agent(monkeypatch):
     monkeypatch.setattr(tags, "ANNOUNCED", ())
-    monkeypatch.setattr(key_expiry, "UNSUPPORTED", "new wording")
+    monkeypatch.setattr(key_expiry, "EXPIRY_UNSUPPORTED", "new wording")
 
     async def scenario(site):
         client = await site.client(await site.server())

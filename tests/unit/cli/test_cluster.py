@@ -10,7 +10,7 @@ from pyconsul_agent.api.transport import Reply
 from pyconsul_agent.cli.commands import cluster, cluster_machines, cluster_takeover
 from pyconsul_agent.cli.http_api import API, APIError
 from pyconsul_agent.cli.main import main
-from pyconsul_agent.structs.enrollment import UNDECIDED
+from pyconsul_agent.structs.enrollment import UNDECIDED_ERROR
 from pyconsul_agent.wire.join_token import JoinToken, secret_digest
 
 TOKEN = JoinToken("client", "ab" * 32, bytes(24))
@@ -109,7 +109,7 @@ def test_machines_are_listed_as_a_table_and_as_json(run):
 
 def test_retire_waits_for_gossip_and_continues_after_a_refusal(run, monkeypatch):
     monkeypatch.setattr(cluster_machines, "RETRY_S", 0)
-    undecided, alive = Reply(500, 0, UNDECIDED.encode()), Reply(500, 0, b"b is alive")
+    undecided, alive = Reply(500, 0, UNDECIDED_ERROR.encode()), Reply(500, 0, b"b is alive")
     answers = undecided, {"Name": "a", "Role": "client"}, alive, {"Name": "c", "Role": ""}
     code, out, errors, _ = run("retire", ["a", "b", "c", "-token=mine"], *answers)
     assert (code, out) == (1, "Retired a\nc is already retired\n")

@@ -24,7 +24,7 @@ from pyconsul_agent.structs.config_jwt import JWTProviderConfigEntry
 from pyconsul_agent.structs.connect_ca import CAConfiguration
 from pyconsul_agent.structs.intention import Intention, ServiceIntentionsConfigEntry
 from pyconsul_agent.structs.prepared_query import PreparedQuery
-from pyconsul_agent.structs.unsupported import VAULT_LOGINS, Unsupported
+from pyconsul_agent.structs.unsupported import SUPPORTED_VAULT_LOGINS, Unsupported
 from pyconsul_agent.wire.go.gojson_reader import decode
 
 PACKAGE = Path(pyconsul_agent.__file__).parent
@@ -112,7 +112,7 @@ def test_supported_features_do_not_block():
     served = provider(), ca("vault", AuthMethod={"Type": "approle"}), sidecar(Upstreams=[{"Datacenter": "dc2"}])
     assert unsupported_features(state_with(TOKEN, *served)) == {}
     assert unsupported_features(state_with(EXAMPLES["ENVOY_JSON"])) == {}, "without ACLs no right is missing"
-    assert sorted(REQUIRED_PARAMS) == sorted(VAULT_LOGINS)
+    assert sorted(REQUIRED_PARAMS) == sorted(SUPPORTED_VAULT_LOGINS)
 
 
 @pytest.mark.parametrize(("accepted", "expected"), [("True", {REFUSED_ROUTES: ["http-route/r"]}), ("False", {})])

@@ -28,7 +28,7 @@ from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs import acl_methods as methods
 from pyconsul_agent.structs.acl import ACLToken, ACLTokenListStub, ACLTokenPolicyLink
-from pyconsul_agent.structs.acl_builtin import ANONYMOUS_ID, MANAGEMENT_POLICY, RESERVED_IDS
+from pyconsul_agent.structs.acl_builtin import ANONYMOUS_ID, MANAGEMENT_POLICY, RESERVED_ID_PREFIX
 from pyconsul_agent.structs.acl_commands import (
     ACLTokenBatchDeleteRequest,
     ACLTokenBatchSetRequest,
@@ -205,10 +205,10 @@ class Tokens(ACLService):
 
     def _check_id(self, what: str, text: str) -> None:
         reworded = self._place.presented.reworded_acl_errors
-        if text.startswith(RESERVED_IDS):
+        if text.startswith(RESERVED_ID_PREFIX):
             if reworded:
-                raise RPCError(f'Invalid Token: {what} - UUIDs with the prefix "{RESERVED_IDS}" are reserved')
-            raise RPCError(f"Invalid Token: UUIDs with the prefix {RESERVED_IDS!r} are reserved for {what}")
+                raise RPCError(f'Invalid Token: {what} - UUIDs with the prefix "{RESERVED_ID_PREFIX}" are reserved')
+            raise RPCError(f"Invalid Token: UUIDs with the prefix {RESERVED_ID_PREFIX!r} are reserved for {what}")
         if node_id_problem(text):
             raise RPCError(f"Invalid Token: {what} {'-' if reworded else 'is'} not a valid UUID")
         # Check both kinds of ID, including those of expired tokens. Accessors are public, so none may equal a secret.
