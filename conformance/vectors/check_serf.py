@@ -15,7 +15,7 @@ from pyconsul_agent.serf.coordinate import CoordinateClient, CoordinateError, di
 from pyconsul_agent.serf.core import Serf
 from pyconsul_agent.structs.coordinate import VivaldiCoordinate
 from pyconsul_agent.structs.member import MemberEvent, UserEvent
-from pyconsul_agent.swim.effects import Deliver, MergeRemoteState, Node, NotifyJoin, NotifyLeave
+from pyconsul_agent.swim.effects import DeliverUserMessage, MergeRemoteState, Node, NotifyJoin, NotifyLeave
 from pyconsul_agent.wire import serf
 from pyconsul_agent.wire.gossip import NodeState, PushPull, UserMessage, decode_message
 from pyconsul_agent.wire.gossip_packet import open_packet_body
@@ -204,7 +204,7 @@ def apply(core: Serf, step: Vector) -> None:
         case "memberlist_leave":
             core.handle(NotifyLeave(node(step["node"])), 0.0)
         case "msg":
-            core.handle(Deliver(bytes.fromhex(step["hex"]), ("10.0.0.9", 8301)), 0.0)
+            core.handle(DeliverUserMessage(bytes.fromhex(step["hex"]), ("10.0.0.9", 8301)), 0.0)
         case "pushpull_user_state":
             if step["join_ignores_old_events"]:
                 core.begin_join()

@@ -28,7 +28,7 @@ from pyconsul_agent.serf.table import MemberTable
 from pyconsul_agent.structs.coordinate import VivaldiCoordinate
 from pyconsul_agent.structs.member import Member, MemberEventKind, MemberStatus
 from pyconsul_agent.swim.effects import (
-    Deliver,
+    DeliverUserMessage,
     Effect,
     LogLevel,
     MergeRemoteState,
@@ -207,7 +207,7 @@ class Serf:
                 self._table.handle_update(node)
             case NotifyConflict(existing, other):
                 self._name_conflicts.on_conflict(existing, other, now)
-            case Deliver(data):
+            case DeliverUserMessage(data):
                 self.receive(data, now)
             case MergeRemoteState(data, join):
                 self._merge_remote_state(data, join, now)

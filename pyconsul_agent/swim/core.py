@@ -18,7 +18,7 @@ from pyconsul_agent.swim.config import META_BYTES_MAX, SwimConfig
 from pyconsul_agent.swim.delegate import Delegate
 from pyconsul_agent.swim.effects import (
     BroadcastFinished,
-    Deliver,
+    DeliverUserMessage,
     Effect,
     JoinFinished,
     LogLevel,
@@ -31,7 +31,7 @@ from pyconsul_agent.swim.inbox import Inbox
 from pyconsul_agent.swim.introduction import Introductions
 from pyconsul_agent.swim.members import Membership, alive_message
 from pyconsul_agent.swim.probe import Prober, ack_address
-from pyconsul_agent.swim.send import USER_TYPE, Sender
+from pyconsul_agent.swim.send import USER_MESSAGE_TYPE, Sender
 from pyconsul_agent.swim.streams import OpenedStream, Streams
 from pyconsul_agent.swim.timing import NANOSECONDS, push_pull_interval_ns
 from pyconsul_agent.wire.gossip import (
@@ -63,7 +63,7 @@ ASK_FOR_NEWS_INTERVAL_S = 5.0
 """The minimum interval between push/pulls triggered by pings from unknown nodes. Longer in large pools."""
 REMIND_INTERVAL_S = 0.05
 """The minimum interval between responses to outdated accusations, across all senders."""
-COMPLAINTS_MAX = 20
+BAD_INPUT_LOGS_PER_S = 20
 """The maximum number of log lines per second about bad input. Further ones are only counted."""
 
 
@@ -235,7 +235,7 @@ class Swim:
 
     def send_user(self, to: Address, data: bytes) -> None:
         """Send one upper-layer message to an address on a best-effort basis (serf's query responses and relays)."""
-        self._sender.send_bare(USER_TYPE + data, to)
+        self._sender.send_bare(USER_MESSAGE_TYPE + data, to)
 
     def note_refused(self, address: Address, now: float) -> None:
         """Record that the host at `address` reported a closed port (ICMP or TCP).
@@ -285,7 +285,7 @@ class Swim:
                 self._resend_refutation(message, source, now)
                 self._members.handle_dead(message, now)
             case UserMessage():
-                self._effects.append(Deliver(message.data, source))
+                self._effects.append(DeliverUserMessage(message.data, source))
 
     def _handle_ping(self, ping: Ping, source: Address, now: float) -> None:
         if ping.node and ping.node != self._members.name:
@@ -318,7 +318,7 @@ class Swim:
                     return None
                 return encode_stream(Ack(message.sequence_number))
             case UserMessage():
-                self._effects.append(Deliver(message.data, source))
+                self._effects.append(DeliverUserMessage(message.data, source))
             case _:
                 self._log_throttled(
                     now, "Received invalid stream message", source=source[0], type=type(message).__name__
@@ -521,7 +521,7 @@ class _LogThrottle:
         """Return the line to log, or None if it is suppressed."""
         if int(now) != self._current_second:
             self._current_second, self._logged_count = int(now), 0
-        if self._logged_count >= COMPLAINTS_MAX:
+        if self._logged_count >= BAD_INPUT_LOGS_PER_S:
             self._suppressed_count += 1
             return None
         self._logged_count += 1

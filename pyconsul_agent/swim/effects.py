@@ -105,7 +105,7 @@ class NotifyConflict(Record):
     other: Node
 
 
-class Deliver(Record):
+class DeliverUserMessage(Record):
     """A message for the layer above, without its type byte."""
 
     data: bytes
@@ -167,7 +167,7 @@ Effect = (
     | NotifyLeave
     | NotifyUpdate
     | NotifyConflict
-    | Deliver
+    | DeliverUserMessage
     | MergeRemoteState
     | PingComplete
     | JoinFinished

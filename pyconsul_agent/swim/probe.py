@@ -32,7 +32,7 @@ from pyconsul_agent.wire.gossip import (
 )
 from pyconsul_agent.wire.gossip_stream import encode_stream
 
-SEQUENCE_NUMBERS = 1 << 32
+SEQUENCE_MODULUS = 1 << 32
 PROTOCOL_TCP_PING, PROTOCOL_NACK = 3, 4
 FOLLOW_UPS_MAX = 32
 """The maximum number of concurrent follow-up probes. Further silent members are left to other nodes."""
@@ -375,7 +375,7 @@ class Prober:
         return encode_stream(self._ping_message(self._next_sequence_number() if number is None else number, node))
 
     def _next_sequence_number(self) -> int:
-        self._sequence_number = (self._sequence_number + 1) % SEQUENCE_NUMBERS
+        self._sequence_number = (self._sequence_number + 1) % SEQUENCE_MODULUS
         return self._sequence_number
 
 

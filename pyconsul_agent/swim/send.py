@@ -22,9 +22,9 @@ from pyconsul_agent.wire.gossip_packet import (
     pack_compounds,
 )
 
-USER_TYPE = b"\x08"
+USER_MESSAGE_TYPE = b"\x08"
 PROTOCOL_CRC = 5
-COMPRESS_FROM = 128
+COMPRESS_BYTES_MIN = 128
 """The minimum message size for compression. Shorter messages would not get any smaller."""
 
 
@@ -76,9 +76,9 @@ class Sender:
             return []
         chosen = self._queue.get(COMPOUND_PART_OVERHEAD, space, self._node_count())
         left = space - sum(map(len, chosen)) - COMPOUND_PART_OVERHEAD * len(chosen)
-        overhead = COMPOUND_PART_OVERHEAD + len(USER_TYPE)
+        overhead = COMPOUND_PART_OVERHEAD + len(USER_MESSAGE_TYPE)
         if left > overhead:
-            chosen += [USER_TYPE + message for message in self._delegate.get_broadcasts(overhead, left)]
+            chosen += [USER_MESSAGE_TYPE + message for message in self._delegate.get_broadcasts(overhead, left)]
         return chosen
 
     def _payload_bytes_max(self) -> int:
@@ -86,6 +86,6 @@ class Sender:
 
     def _wrap_and_emit(self, messages: Sequence[bytes], to: Address, *, crc: bool) -> None:
         for packet in messages if len(messages) == 1 else pack_compounds(messages):
-            if self._config.compression and self._config.compresses_packets and len(packet) >= COMPRESS_FROM:
+            if self._config.compression and self._config.compresses_packets and len(packet) >= COMPRESS_BYTES_MIN:
                 packet = min(packet, compress_message(packet), key=len)
             self._emit(SendPacket(to, add_crc(packet) if crc else packet))

@@ -9,7 +9,7 @@ from pyconsul_agent.swim.config import PUSH_PULL_SCALE_THRESHOLD
 
 NANOSECONDS = 1_000_000_000
 MILLISECOND = 1_000_000
-SIZES_MAX = 256
+CACHED_POOL_SIZES_MAX = 256
 """The number of pool sizes for which `extra_pings` is cached."""
 LOOKED_AT_INTERVALS, OVERLOOKED_CHANCE_MAX = 3, 1e-6
 """The detection target: a number of intervals, and the maximum probability that a dead member goes unpinged so long."""
@@ -54,7 +54,7 @@ def unprobed_probability(node_count: int, extra: int) -> float:
     return float((in_turn * by_chance) ** (others - 1))
 
 
-@lru_cache(maxsize=SIZES_MAX)
+@lru_cache(maxsize=CACHED_POOL_SIZES_MAX)
 def extra_pings(node_count: int, most: int) -> int:
     """Return the fewest extra pings per probe that make overlooking a dead member sufficiently unlikely.
 

@@ -39,7 +39,7 @@ from pyconsul_agent.structs.member import MemberEvent, MemberEventKind, UserEven
 from pyconsul_agent.swim.core import Swim
 from pyconsul_agent.swim.effects import (
     BroadcastFinished,
-    Deliver,
+    DeliverUserMessage,
     Effect,
     JoinFinished,
     LogLine,
@@ -282,12 +282,12 @@ class GossipDriver:
                 self._futures.complete_broadcast(ticket, timed_out)
             case LogLine():
                 self._write_log(effect)
-            case Deliver(data, _) if data.startswith(REPORT_TYPE):
+            case DeliverUserMessage(data, _) if data.startswith(REPORT_TYPE):
                 self._on_report(data)
             case _:
                 if isinstance(effect, PingComplete):
                     self._meter.record_probe(effect.rtt_s)
-                elif isinstance(effect, Deliver):
+                elif isinstance(effect, DeliverUserMessage):
                     self._meter.messages.add(len(effect.data))
                 self.serf.handle(effect, now)
                 for told in self.serf.take():

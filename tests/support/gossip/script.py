@@ -19,7 +19,7 @@ from pyconsul_agent.serf.effects import QueryReceived, Reconnect, SendUser, Serf
 from pyconsul_agent.structs.member import MemberEvent, UserEvent
 from pyconsul_agent.swim.config import LAN, SwimConfig
 from pyconsul_agent.swim.core import Swim
-from pyconsul_agent.swim.effects import Deliver, Effect, LogLine, OpenStream, PingComplete, SendPacket
+from pyconsul_agent.swim.effects import DeliverUserMessage, Effect, LogLine, OpenStream, PingComplete, SendPacket
 from pyconsul_agent.wire import serf as wire_serf
 from pyconsul_agent.wire.gossip import (
     Ack,
@@ -397,7 +397,7 @@ class GossipScript:
                 self._open(member, effect)
             case LogLine():
                 self._say(f"{member.name} # {effect.event or effect.message}{_pairs(effect.pairs)}")
-            case PingComplete() | Deliver():
+            case PingComplete() | DeliverUserMessage():
                 member.serf.handle(effect, self.now)
             case _:
                 self._say(f"{member.name} * {_short(effect)}")

@@ -18,7 +18,14 @@ from pyconsul_agent.serf.effects import (
 )
 from pyconsul_agent.serf.events import UserEventTooLong
 from pyconsul_agent.structs.member import MemberStatus, UserEvent
-from pyconsul_agent.swim.effects import Deliver, MergeRemoteState, NotifyConflict, NotifyJoin, NotifyLeave, NotifyUpdate
+from pyconsul_agent.swim.effects import (
+    DeliverUserMessage,
+    MergeRemoteState,
+    NotifyConflict,
+    NotifyJoin,
+    NotifyLeave,
+    NotifyUpdate,
+)
 from pyconsul_agent.swim.keyring import Keyring
 from pyconsul_agent.wire.serf import (
     JoinIntent,
@@ -49,7 +56,7 @@ def with_members(*names, **more):
 
 
 def tell(serf, message, now=0.0):
-    serf.handle(Deliver(encode(message), ("10.0.0.9", 8301)), now)
+    serf.handle(DeliverUserMessage(encode(message), ("10.0.0.9", 8301)), now)
     return serf.take()
 
 
@@ -467,7 +474,7 @@ def test_garbage_changes_nothing():
     serf = with_members("b")
     before = serf.stats()
     for data in (b"", b"\xff", b"\x00\xc1", b"\x09\x80", b"\x03\x81\xa5LTime\xff", bytes(20_000)):
-        serf.handle(Deliver(data, ASKER), 0.0)
+        serf.handle(DeliverUserMessage(data, ASKER), 0.0)
         serf.handle(MergeRemoteState(data, True), 0.0)
     assert serf.stats() == before
 

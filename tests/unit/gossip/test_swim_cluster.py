@@ -6,7 +6,7 @@ from pyconsul_agent.record import replace
 from pyconsul_agent.swim.config import LAN, WAN
 from pyconsul_agent.swim.effects import (
     BroadcastFinished,
-    Deliver,
+    DeliverUserMessage,
     JoinFinished,
     MergeRemoteState,
     NotifyConflict,
@@ -209,11 +209,11 @@ def test_delegate_messages_and_state_are_delivered():
     hosts = world.cluster(3)
     hosts[0].upper.messages = [b"\x03hello"]
     world.run(1)
-    assert sum(len(host.of(Deliver)) for host in hosts) == 1
+    assert sum(len(host.of(DeliverUserMessage)) for host in hosts) == 1
     hosts[1].swim.send_user(hosts[2].address, b"\x05answer")
     world.settle(hosts[1])
     world.run(0.1)
-    assert hosts[2].of(Deliver)[-1] == Deliver(b"\x05answer", hosts[1].address)
+    assert hosts[2].of(DeliverUserMessage)[-1] == DeliverUserMessage(b"\x05answer", hosts[1].address)
     hosts[0].upper.state = b"\x02state"
     late = world.add("late")
     world.join(late, hosts[0])
@@ -296,7 +296,7 @@ def test_packets_stay_within_their_budget(overhead):
     world.run(5)
     crc = 5  # memberlist does not count it either
     assert 1000 < max(world.sizes) <= LAN.packet_bytes_max - overhead + crc
-    assert max(len(host.of(Deliver)) for host in hosts)
+    assert max(len(host.of(DeliverUserMessage)) for host in hosts)
 
 
 def test_pool_works_with_wan_timing():

@@ -8,9 +8,9 @@ from pyconsul_agent.record import replace
 from pyconsul_agent.swim import streams
 from pyconsul_agent.swim.awareness import Awareness
 from pyconsul_agent.swim.config import HANDOFF_QUEUE_MAX, LAN, PENDING_ACKS_MAX
-from pyconsul_agent.swim.core import COMPLAINTS_MAX
+from pyconsul_agent.swim.core import BAD_INPUT_LOGS_PER_S
 from pyconsul_agent.swim.effects import (
-    Deliver,
+    DeliverUserMessage,
     JoinFinished,
     LogLine,
     MergeRemoteState,
@@ -206,7 +206,7 @@ def test_burst_is_handled_lifo_with_alive_first():
     rig = Rig()
     (packet,) = pack_compounds([b"\x08one", b"\x08two", encode_message(Alive(1, "n", bytes(4), 1, None, LAN.versions))])
     rig.swim.receive([(packet, STRANGER), (b"\x08three", STRANGER)], rig.now)
-    effects = [effect for effect in rig.swim.take() if isinstance(effect, (NotifyJoin, Deliver))]
+    effects = [effect for effect in rig.swim.take() if isinstance(effect, (NotifyJoin, DeliverUserMessage))]
     assert isinstance(effects[0], NotifyJoin)
     assert [effect.data for effect in effects[1:]] == [b"three", b"two", b"one"]
 
@@ -215,17 +215,17 @@ def test_queue_overflow_drops_with_warning():
     rig = Rig()
     rig.swim.receive([(b"\x08x", STRANGER)] * (HANDOFF_QUEUE_MAX + 5), rig.now)
     effects = rig.swim.take()
-    assert sum(isinstance(effect, Deliver) for effect in effects) == HANDOFF_QUEUE_MAX
+    assert sum(isinstance(effect, DeliverUserMessage) for effect in effects) == HANDOFF_QUEUE_MAX
     assert any(isinstance(e, LogLine) and "queue full" in e.message for e in effects)
 
 
 def test_garbage_logging_is_rate_limited():
     rig = Rig()
     rig.swim.receive([(b"\xff", STRANGER)] * 500, rig.now)
-    assert len(rig.lines()) == COMPLAINTS_MAX
+    assert len(rig.lines()) == BAD_INPUT_LOGS_PER_S
     rig.swim.receive([(b"\xff", STRANGER)], rig.now + 1)
     (line,) = rig.swim.take()
-    assert ("withheld_before", 500 - COMPLAINTS_MAX) in line.pairs
+    assert ("withheld_before", 500 - BAD_INPUT_LOGS_PER_S) in line.pairs
 
 
 numbers, names = st.integers(0, 2**32 - 1), st.sampled_from(["", "me", "n0", "n1", "new"])
@@ -347,7 +347,7 @@ def test_tcp_pings_are_answered_for_my_name_only_and_user_messages_delivered():
     assert rig.swim.stream_requested(Ping(5, "other"), STRANGER, rig.now) is None
     rig.swim.take()
     assert rig.swim.stream_requested(UserMessage(b"\x01m"), STRANGER, rig.now) is None
-    assert rig.swim.take() == [Deliver(b"\x01m", STRANGER)]
+    assert rig.swim.take() == [DeliverUserMessage(b"\x01m", STRANGER)]
 
 
 # --- members --------------------------------------------------------------------------------------------------
