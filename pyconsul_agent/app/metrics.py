@@ -17,7 +17,7 @@ from pyconsul_agent.telemetry.instruments import Instruments
 from pyconsul_agent.telemetry.meters import HTTPMeter, count_event
 from pyconsul_agent.telemetry.names import DECLARED
 from pyconsul_agent.telemetry.registry import INTERVAL_S, Interval, Key, Labels, Registry
-from pyconsul_agent.telemetry.statsd import Render, StatsdSink, dogstatsd_line, statsd_line
+from pyconsul_agent.telemetry.statsd import Render, StatsdSink, dogstatsd_renderer, statsd_line
 from pyconsul_agent.version import CONSUL_VERSION
 
 LAG_PROBE_S = 1.0
@@ -157,5 +157,5 @@ def create_sinks(options: TelemetryOptions, env: Env, log: Log) -> tuple[StatsdS
         add(options.statsite_address, statsd_line, stream=True)
     if options.dogstatsd_addr:
         hostname = "" if options.disable_hostname else env.hostname
-        add(options.dogstatsd_addr, dogstatsd_line(options.dogstatsd_tags, hostname))
+        add(options.dogstatsd_addr, dogstatsd_renderer(options.dogstatsd_tags, hostname))
     return tuple(made)

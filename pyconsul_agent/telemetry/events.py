@@ -26,7 +26,7 @@ class Line(Record):
     pairs: tuple[tuple[str, object], ...] = ()
 
 
-class Console(Record):
+class ConsoleLine(Record):
     """A console line in the classic format. If `held_only` is set, it is printed only during startup."""
 
     text: str
@@ -39,7 +39,7 @@ class EventTexts(Record):
 
     modern: tuple[Line, ...] = ()
     classic: tuple[Line, ...] = ()
-    console: tuple[Console, ...] = ()
+    console: tuple[ConsoleLine, ...] = ()
 
 
 Template = Callable[[Role, Fields], EventTexts]
@@ -69,7 +69,7 @@ def _simple_template(
     *,
     pairs: Mapping[str, str] | None = None,
     subsystem: str | None = None,
-    console: tuple[Console, ...] = (),
+    console: tuple[ConsoleLine, ...] = (),
 ) -> Template:
     """Return a template for an event with one line per format.
 
@@ -87,7 +87,7 @@ def _simple_template(
         name = module.format_map(values)
         lines = (Line(level, name, message.format_map(values), rendered),)
         old = () if classic is None else (Line(level, subsystem or subsystem_of(name), classic.format_map(values)),)
-        screen = tuple(Console(c.text.format_map(values), c.held_only, c.is_warning) for c in console)
+        screen = tuple(ConsoleLine(c.text.format_map(values), c.held_only, c.is_warning) for c in console)
         return EventTexts(lines, old, screen)
 
     return texts
@@ -124,7 +124,7 @@ def _join_start(role: Role, fields: Fields) -> EventTexts:
             Line(INFO, "agent", f"({pool.upper()}) joining", ((f"{pool}_addresses", addresses),)),
         ),
         classic=(Line(INFO, "agent", f"({pool.upper()}) joining: {addresses}"),),
-        console=(Console(f"==> Joining {'cluster' if pool == 'lan' else '-wan cluster'}...", held_only=True),),
+        console=(ConsoleLine(f"==> Joining {'cluster' if pool == 'lan' else '-wan cluster'}...", held_only=True),),
     )
 
 
@@ -136,7 +136,7 @@ def _join_done(role: Role, fields: Fields) -> EventTexts:
             Line(INFO, "agent", "Join completed. Initial agents synced with", (("agent_count", count),)),
         ),
         classic=(Line(INFO, "agent", f"({pool.upper()}) joined: {count} Err: <nil>"),),
-        console=(Console(f"    Join completed. Synced with {count} initial agents", held_only=True),),
+        console=(ConsoleLine(f"    Join completed. Synced with {count} initial agents", held_only=True),),
     )
 
 
@@ -145,7 +145,7 @@ def _join_failed(role: Role, fields: Fields) -> EventTexts:
     return EventTexts(
         modern=(Line(WARN, "agent", f"({pool}) couldn't join", (("number_of_nodes", 0), ("error", error))),),
         classic=(Line(INFO, "agent", f"({pool}) joined: 0 Err: {error}"),),
-        console=(Console(f"==> {error}", held_only=True),),
+        console=(ConsoleLine(f"==> {error}", held_only=True),),
     )
 
 
@@ -250,7 +250,7 @@ def _bootstrap_warning(role: Role, fields: Fields) -> EventTexts:
     return EventTexts(
         modern=(Line(WARN, "agent", "bootstrap = true: do not enable unless necessary"),),
         console=(
-            Console("==> WARNING: Bootstrap mode enabled! Do not enable unless necessary", True, is_warning=True),
+            ConsoleLine("==> WARNING: Bootstrap mode enabled! Do not enable unless necessary", True, is_warning=True),
         ),
     )
 
@@ -273,7 +273,7 @@ _EVENT_TEMPLATES: dict[str, Template] = {
         None,
         "agent",
         "bootstrap_expect > 0: expecting {count} servers",
-        console=(Console("==> WARNING: Expect Mode enabled, expecting {count} servers", True, is_warning=True),),
+        console=(ConsoleLine("==> WARNING: Expect Mode enabled, expecting {count} servers", True, is_warning=True),),
     ),
     "agent_running": _simple_template(INFO, None, "agent", "Consul agent running!"),
     "web_interface": _simple_template(INFO, "Web interface: {address}", "agent", "Web interface: {address}"),
@@ -451,14 +451,14 @@ _EVENT_TEMPLATES: dict[str, Template] = {
         INFO, "Deregistered check '{id}'", "agent", "Deregistered check", pairs={"check": "id"}
     ),
     "signal": _simple_template(
-        INFO, None, "agent", "Caught", pairs={"signal": "name"}, console=(Console("==> Caught signal: {name}"),)
+        INFO, None, "agent", "Caught", pairs={"signal": "name"}, console=(ConsoleLine("==> Caught signal: {name}"),)
     ),
     "graceful_shutdown": _simple_template(
         INFO,
         None,
         "agent",
         "Gracefully shutting down agent...",
-        console=(Console("==> Gracefully shutting down agent..."),),
+        console=(ConsoleLine("==> Gracefully shutting down agent..."),),
     ),
     "graceful_disabled": _simple_template(INFO, None, "agent", "Graceful shutdown disabled. Exiting"),
     "graceful_done": _simple_template(INFO, None, "agent", "Graceful exit completed"),

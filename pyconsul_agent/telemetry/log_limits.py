@@ -8,7 +8,7 @@ from collections.abc import Callable
 from pyconsul_agent.bounded import BoundedCache
 
 WINDOW_S = 60.0
-EACH_MAX = 10
+UNTHROTTLED_LINES_MAX = 10
 FORGET_S = 600.0
 SUBJECTS_MAX = 1024
 
@@ -29,7 +29,7 @@ class ThrottledLog:
         if self._now() - self._window_start >= WINDOW_S:
             self._window_start, self._count = self._now(), 0
         self._count += 1
-        if self._count <= EACH_MAX:
+        if self._count <= UNTHROTTLED_LINES_MAX:
             write(message, **pairs)
         elif str(self._count).rstrip("0") == "1":
             write(message, **pairs, count=self._count)

@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 
 from pyconsul_agent.telemetry.registry import Registry, Series
 
-METHODS = frozenset({"GET", "PUT", "POST", "DELETE", "HEAD", "OPTIONS"})
+HTTP_METHODS = frozenset({"GET", "PUT", "POST", "DELETE", "HEAD", "OPTIONS"})
 LOOKUPS_MAX = 512
 """The maximum number of lookup counters by service and tags."""
 DATACENTERS_MAX = 64
@@ -26,7 +26,7 @@ CATALOG_CALLS = {
     "/v1/catalog/node-services/": "catalog_node_service_list",
     "/v1/catalog/gateway-services/": "catalog_gateway_services",
 }
-EVENTS = {
+EVENT_COUNTERS = {
     "raft_candidate": "raft.state.candidate",
     "raft_follower": "raft.state.follower",
     "raft_leader": "raft.state.leader",
@@ -36,7 +36,7 @@ EVENTS = {
     "marked_failed": "memberlist.msg.dead",
 }
 """Maps log event names to the names of the counters that they increment."""
-MEMBER_KINDS = {
+MEMBER_EVENT_COUNTERS = {
     "join": "serf.member.join",
     "failed": "serf.member.failed",
     "leave": "serf.member.left",
@@ -44,7 +44,7 @@ MEMBER_KINDS = {
 }
 
 
-def path_parts(pattern: str) -> tuple[str, str]:
+def route_metric_names(pattern: str) -> tuple[str, str]:
     """Return a route's `api.http` label and its Consul 1.9 metric name, such as `v1_kv_` and `v1.kv._`."""
     parts = [part if part else "_" for part in pattern.split("/")[1:]]
     return pattern[1:].replace("/", "_"), ".".join(parts)
@@ -89,8 +89,8 @@ class HTTPMeter:
         self.cache_hits.clear()
 
     def _make_series(self, pattern: str, method: str) -> tuple[Series, ...]:
-        method = method if method in METHODS else "other"
-        label, name = path_parts(pattern)
+        method = method if method in HTTP_METHODS else "other"
+        label, name = route_metric_names(pattern)
         rows = [self._registry.samples("api.http", method=method, path=label)]
         if self._old_names:
             rows.append(self._registry.samples(f"http.{method}.{name}"))
@@ -207,10 +207,10 @@ class RPCMeter:
 
 def count_event(registry: Registry, name: str, fields: Mapping[str, object]) -> None:
     """Increment the counter for a log event, such as an election or a membership change."""
-    metric = EVENTS.get(name)
+    metric = EVENT_COUNTERS.get(name)
     if name == "member_event":
         kind = str(fields.get("kind", "")).lower().removeprefix("member-")
-        metric = MEMBER_KINDS.get(kind)
+        metric = MEMBER_EVENT_COUNTERS.get(kind)
         if kind == "join":
             registry.count("memberlist.msg.alive")
     if metric is not None:

@@ -186,7 +186,7 @@ SAMPLES = _declare_all(
     ("txn.apply", "time to handle the Txn.Apply RPC, in ms"),
     ("txn.read", "time to handle the Txn.Read RPC, in ms"),
 )
-VARYING = (
+VARIABLE_NAME_METRICS = (
     _declare_all(
         "summary",
         (

@@ -6,11 +6,15 @@ from collections.abc import Iterator, Mapping
 
 from pyconsul_agent.telemetry.registry import Registry, Series
 
-NAMES_MAX = 64
+EVENT_NAMES_MAX = 64
 """The maximum number of distinct user event and query names, which clients choose. Further ones count as `other`."""
 STALE_S = 5.0
 """The age of catalog data above which a DNS response is counted as stale."""
-QUEUES = {"event_queue": "serf.queue.Event", "intent_queue": "serf.queue.Intent", "query_queue": "serf.queue.Query"}
+QUEUE_METRICS = {
+    "event_queue": "serf.queue.Event",
+    "intent_queue": "serf.queue.Intent",
+    "query_queue": "serf.queue.Query",
+}
 
 
 class GossipMeter:
@@ -45,7 +49,7 @@ class GossipMeter:
         """Count a received serf event or query. `kind` is `events` or `queries`."""
         found = self._series_by_name.get((kind, name))
         if found is None:
-            known = len(self._series_by_name) < NAMES_MAX
+            known = len(self._series_by_name) < EVENT_NAMES_MAX
             shown = name if known else "other"
             found = self._registry.counter(f"serf.{kind}"), self._registry.counter(f"serf.{kind}.{shown}")
             if known:
@@ -59,7 +63,7 @@ class GossipMeter:
 
     def sample_stats(self, stats: Mapping[str, str]) -> Iterator[tuple[str, float, Mapping[str, str]]]:
         """Sample a pool's statistics (`consul info`) and yield the gauges among them. Called once per interval."""
-        for field, name in QUEUES.items():
+        for field, name in QUEUE_METRICS.items():
             self._registry.sample(name, float(stats[field]))
         yield "memberlist.health.score", float(stats["health_score"]), {}
 

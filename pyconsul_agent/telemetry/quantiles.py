@@ -12,12 +12,12 @@ from collections.abc import Sequence
 
 QUANTILES = (0.5, 0.9, 0.99)
 SLICE_S = 2
-SLICES = 5
+SLICE_COUNT = 5
 """The number of slices, which together cover the ten-second window of Consul's Prometheus sink."""
 SLICE_VALUES = 128
 
 
-class Ticks:
+class SliceClock:
     """The number of the current time slice, set by the registry."""
 
     __slots__ = ("now",)
@@ -42,9 +42,9 @@ class SampleWindow:
 
     __slots__ = ("_slices", "_ticks")
 
-    def __init__(self, ticks: Ticks) -> None:
+    def __init__(self, ticks: SliceClock) -> None:
         self._ticks = ticks
-        self._slices: deque[_TimeSlice] = deque(maxlen=SLICES)
+        self._slices: deque[_TimeSlice] = deque(maxlen=SLICE_COUNT)
 
     def add(self, value: float) -> None:
         """Add one sample."""
@@ -70,7 +70,7 @@ class SampleWindow:
 
     def quantiles(self, wanted: Sequence[float] = QUANTILES) -> list[float]:
         """Return the value at each quantile, or NaN if there are no recent samples."""
-        oldest = self._ticks.now - SLICES
+        oldest = self._ticks.now - SLICE_COUNT
         weighed: list[tuple[float, int]] = []
         for time_slice in self._slices:
             if time_slice.number > oldest:

@@ -7,7 +7,7 @@ from collections import deque
 from pyconsul_agent.structs.metrics_history import MetricsHistory, MetricsPoint
 from pyconsul_agent.telemetry.registry import INTERVAL_S, Aggregate, Interval, Key
 
-KEPT_S = 3600
+RETENTION_S = 3600
 
 
 class Recorder:
@@ -16,7 +16,7 @@ class Recorder:
     def __init__(self, node: str, commit_time: Key) -> None:
         self._node = node
         self._commit_time_key = commit_time
-        self._points: deque[MetricsPoint] = deque(maxlen=KEPT_S // INTERVAL_S)
+        self._points: deque[MetricsPoint] = deque(maxlen=RETENTION_S // INTERVAL_S)
         self._lag_ms = 0.0
 
     def note_lag(self, milliseconds: float) -> None:

@@ -19,7 +19,7 @@ from operator import mul
 from typing import Any, Protocol
 
 from pyconsul_agent.record import MutableRecord, Record, field
-from pyconsul_agent.telemetry.quantiles import QUANTILES, SLICE_S, SampleWindow, Ticks
+from pyconsul_agent.telemetry.quantiles import QUANTILES, SLICE_S, SampleWindow, SliceClock
 
 INTERVAL_S = 10
 INTERVALS_KEPT = 6
@@ -185,7 +185,7 @@ class Registry:
         self._intervals: deque[Interval] = deque(maxlen=INTERVALS_KEPT)
         self._series: dict[str, dict[Key, Series]] = {"c": {}, "ms": {}}
         self._gauges: dict[Key, tuple[float, int]] = {}
-        self._ticks = Ticks()
+        self._ticks = SliceClock()
         self._null_series = Series("c", ("", ()), None)
         """A series that discards the values of filtered or excess series."""
         self._filter_default = filter_default

@@ -10,7 +10,7 @@ from pyconsul_agent.telemetry.registry import Registry, Series
 
 PEERS_MAX = 64
 COMMANDS_MAX = 256
-COMMANDS: dict[int, str] = {
+COMMAND_NAMES: dict[int, str] = {
     CommandType.REGISTER: "register",
     CommandType.DEREGISTER: "deregister",
     CommandType.KVS: "kvs",
@@ -61,7 +61,7 @@ class FSMMeter:
         full = len(self._rows) >= COMMANDS_MAX
         if full:
             op, of = op and "other", of and "other"
-        name = ".".join(part for part in ("fsm", COMMANDS.get(kind, "other"), of) if part)
+        name = ".".join(part for part in ("fsm", COMMAND_NAMES.get(kind, "other"), of) if part)
         row = self._registry.samples(name, **({"op": op} if op else {}))
         if not full:
             self._rows[kind, op, of] = row

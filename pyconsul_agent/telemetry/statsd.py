@@ -34,7 +34,7 @@ def statsd_line(kind: str, key: Key, value: float) -> bytes:
     return f"{_sanitize_name(name)}:{value:f}|{kind}\n".encode("utf-8", "replace")
 
 
-def dogstatsd_line(tags: Sequence[str], hostname: str) -> Render:
+def dogstatsd_renderer(tags: Sequence[str], hostname: str) -> Render:
     """Return a renderer for `name:value|kind|#label:text,...` lines.
 
     The host becomes a tag instead of part of the name.

@@ -14,7 +14,7 @@ from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.methods import CATALOG_SERVICE_NODES, HEALTH_SERVICE_NODES
 from pyconsul_agent.structs.requests import ServiceSpecificRequest
 from pyconsul_agent.structs.system import TombstoneRequest
-from pyconsul_agent.telemetry.names import DECLARED, VARYING
+from pyconsul_agent.telemetry.names import DECLARED, VARIABLE_NAME_METRICS
 from pyconsul_agent.wire.msgpack import encode
 from tests.sim.acl_logins_support import binding, claims, jwt_method
 from tests.sim.cluster_support import Example
@@ -345,6 +345,6 @@ async def whole(world):
 def test_every_metric_is_updated_by_its_event():
     with World(7) as world:
         fed = world.run(whole(world))
-    listed = {row.name for row in (*DECLARED, *VARYING)}
+    listed = {row.name for row in (*DECLARED, *VARIABLE_NAME_METRICS)}
     fed |= simulate(access_control)
     assert listed - fed - EVERYWHERE - ELSEWHERE == set()

@@ -7,7 +7,7 @@ import statistics
 import pytest
 
 from pyconsul_agent.telemetry.prometheus import go_number
-from pyconsul_agent.telemetry.quantiles import SLICE_VALUES, SampleWindow, Ticks
+from pyconsul_agent.telemetry.quantiles import SLICE_VALUES, SampleWindow, SliceClock
 from pyconsul_agent.telemetry.registry import BUFFERED_MAX, SERIES_MAX, Registry
 from pyconsul_agent.telemetry.sinks import FileSink, StreamSink
 
@@ -111,7 +111,7 @@ def test_quantiles_cover_last_10s():
 
 
 def test_sample_storage_is_bounded_and_quantiles_accurate():
-    recent = SampleWindow(Ticks())
+    recent = SampleWindow(SliceClock())
     numbers = list(range(100_000))
     random.Random(4).shuffle(numbers)
     for number in numbers:

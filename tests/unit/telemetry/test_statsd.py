@@ -14,7 +14,7 @@ from pyconsul_agent.sim.world import World
 from pyconsul_agent.telemetry.meters import LOOKUPS_MAX, HTTPMeter, RPCMeter, count_event
 from pyconsul_agent.telemetry.names import DECLARED
 from pyconsul_agent.telemetry.registry import INTERVALS_KEPT, Registry
-from pyconsul_agent.telemetry.statsd import QUEUE_MAX, StatsdSink, dogstatsd_line, statsd_line
+from pyconsul_agent.telemetry.statsd import QUEUE_MAX, StatsdSink, dogstatsd_renderer, statsd_line
 from tests.support.raft_cluster import Recorder
 
 HERE, SINK = "10.0.0.1", "10.0.0.2"
@@ -157,9 +157,9 @@ def test_log_events_are_counted():
 def test_line_format_per_sink():
     key = ("consul.h1.api.http", (("path", "v1 kv"), ("evil", "a|b\nc,d")))
     assert statsd_line("ms", key, 1.5) == b"consul.h1.api.http.v1_kv.a_b_c,d:1.500000|ms\n"
-    line = dogstatsd_line(("env:a",), "h1")("c", key, 2)
+    line = dogstatsd_renderer(("env:a",), "h1")("c", key, 2)
     assert line == b"consul.api.http:2|c|#env:a,host:h1,path:v1 kv,evil:a_b_c_d\n"
-    assert dogstatsd_line((), "")("g", ("x", ()), 0.5) == b"x:0.5|g\n"
+    assert dogstatsd_renderer((), "")("g", ("x", ()), 0.5) == b"x:0.5|g\n"
 
 
 @pytest.mark.parametrize(
@@ -168,7 +168,7 @@ def test_line_format_per_sink():
      (1e-7, "0.0000001"), (-3.5, "-3.5")],
 )  # fmt: skip
 def test_dogstatsd_gets_all_digits(value, text):
-    assert dogstatsd_line((), "")("g", ("x", ()), value) == f"x:{text}|g\n".encode()
+    assert dogstatsd_renderer((), "")("g", ("x", ()), value) == f"x:{text}|g\n".encode()
 
 
 def test_sink_follows_dns_changes_and_keeps_last_address():
