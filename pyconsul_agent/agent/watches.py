@@ -64,7 +64,7 @@ class Definition(Record):
 
     def plan(self) -> Plan:
         """Return a new plan for this watch, in its initial state."""
-        return parse(self.block, exempt=handlers.KEYS)
+        return parse(self.block, exempt=handlers.HANDLER_KEYS)
 
 
 def parse_watches(
@@ -81,7 +81,7 @@ def parse_watches(
         try:
             if kind in MESH_TYPES:
                 raise BadWatch(f"Watch type {kind} is not allowed in agent config")
-            parse(block, exempt=handlers.KEYS)
+            parse(block, exempt=handlers.HANDLER_KEYS)
         except BadWatch as error:
             raise ConfigError(f"Failed to parse watch ({label}): {error}") from None
         try:

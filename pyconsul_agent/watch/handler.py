@@ -14,7 +14,7 @@ from pyconsul_agent.record import Record
 from pyconsul_agent.watch.plan import BadWatch, WatchUpdate
 from pyconsul_agent.wire.go.gotypes import parse_duration
 
-KEYS = ("handler", "args", "handler_type", "http_handler_config")
+HANDLER_KEYS = ("handler", "args", "handler_type", "http_handler_config")
 """The keys in a watch definition that configure its handler. They are passed to `plan.parse` as `exempt`."""
 INDEX_VARIABLE = "CONSUL_INDEX"
 INDEX_HEADER = "X-Consul-Index"

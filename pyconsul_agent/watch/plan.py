@@ -83,7 +83,7 @@ class Plan(MutableRecord):
             text = body.decode("utf-8", "replace")
             return self.handle_failure(f"Unexpected response code: {status} ({text.rstrip(chr(10)) or text})")
         try:
-            value = None if missing else shapes.SHAPES[self.kind](json.loads(body))
+            value = None if missing else shapes.RESHAPERS[self.kind](json.loads(body))
         except (ValueError, TypeError, KeyError, AttributeError, RecursionError) as error:
             return self.handle_failure(f"invalid response: {error}")
         return self._result_if_changed(index, value)

@@ -106,7 +106,7 @@ def reshape_service(source: Mapping[str, Any]) -> Object:
     return picked
 
 
-def check(source: Mapping[str, Any]) -> Object:
+def reshape_check(source: Mapping[str, Any]) -> Object:
     """Reshape a health check."""
     definition = source.get("Definition") or {}
     picked = _pick_fields(
@@ -145,7 +145,7 @@ def reshape_entry(source: Mapping[str, Any]) -> Object:
     return {
         "Node": reshape_node(source["Node"]),
         "Service": reshape_service(source["Service"]),
-        "Checks": [check(raw_check) for raw_check in source.get("Checks") or []],
+        "Checks": [reshape_check(raw_check) for raw_check in source.get("Checks") or []],
     }
 
 
@@ -171,12 +171,12 @@ def _for_each_item(shape: Callable[[Mapping[str, Any]], Object]) -> Callable[[An
     return shaped
 
 
-SHAPES: dict[str, Callable[[Any], Any]] = {
+RESHAPERS: dict[str, Callable[[Any], Any]] = {
     "key": lambda value: reshape_pair(value[0]) if value else None,
     "keyprefix": _for_each_item(reshape_pair),
     "services": lambda value: _sorted_map(value or {}),
     "nodes": _for_each_item(reshape_node),
     "service": _for_each_item(reshape_entry),
-    "checks": _for_each_item(check),
+    "checks": _for_each_item(reshape_check),
     "event": _for_each_item(reshape_event),
 }
