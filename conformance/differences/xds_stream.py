@@ -29,7 +29,7 @@ def decode(message: str, data: bytes) -> Json:
             document.setdefault(name, {})[entry[1].decode()] = _value(kind[1:], entry.get(2, b""))
         elif kind[0] == "?":
             document[name] = _value(kind[1:], _parts(raw).get(1, 0))
-        elif raw or xds.is_known(kind) or kind == "duration":  # a scalar's zero is the same as its absence
+        elif raw or xds.is_known_message(kind) or kind == "duration":  # a scalar's zero is the same as its absence
             document[name] = _value(kind, raw)
     return document
 
@@ -48,7 +48,7 @@ def _value(kind: str, raw: Any) -> Any:
     if kind == "any":
         parts = _parts(raw)
         return _value(parts.get(1, b"").decode().removeprefix(xds.TYPE_PREFIX), parts.get(2, b""))
-    return decode(kind, raw) if xds.is_known(kind) else raw.hex()
+    return decode(kind, raw) if xds.is_known_message(kind) else raw.hex()
 
 
 def _route_names(value: Any) -> set[str]:

@@ -70,7 +70,7 @@ def record_of(spec: Json) -> dns.Record:
         case "NS" | "CNAME" | "PTR":
             parts = (data,)
         case "TXT":
-            parts = (b"".join(dns.text_data(text)[0] for text in data),)
+            parts = (b"".join(dns.txt_rdata(text)[0] for text in data),)
         case "SRV":
             parts = (struct.pack("!3H", data["priority"], data["weight"], data["port"]), data["target"])
         case "MX":
@@ -116,8 +116,8 @@ def normalised(reply: bytes, spec: Json, id_: int = 7, *, ports: dict[int, str] 
     }
     if message.id != id_:
         out["id"] = "not the id of the query"
-    if bits & dns.OPCODE:
-        out["opcode"] = (bits & dns.OPCODE) >> 11
+    if bits & dns.OPCODE_MASK:
+        out["opcode"] = (bits & dns.OPCODE_MASK) >> 11
     asked = [{"name": spec.get("name"), "type": spec.get("type", "A"), "class": spec.get("class", "IN")}]
     question = []
     if message.question is not None:

@@ -18,11 +18,11 @@ from pyconsul_agent.wire.gossip_packet import (
     add_crc,
     compress_message,
     label_header,
-    open_crc,
     open_packet_body,
     pack_compounds,
     split_label,
     unpack_compound,
+    verify_and_strip_crc,
 )
 from pyconsul_agent.wire.gossip_stream import StreamReader, encode_stream, error_reply
 from pyconsul_agent.wire.lzw import compress, decompress
@@ -131,7 +131,7 @@ def checksum(vector: Vector) -> None:
         refused(lambda: open_packet_body(data))
         return
     inner = bytes.fromhex(vector["decoded"]["inner"])
-    same(open_crc(data), inner, "inside")
+    same(verify_and_strip_crc(data), inner, "inside")
     same(add_crc(inner), data, "with CRC")
 
 

@@ -32,7 +32,7 @@ from pyconsul_agent.errors import DecodeError, RPCError
 from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.structs.methods import Method
 from pyconsul_agent.wire import msgpack, netrpc
-from pyconsul_agent.wire.read_shortcuts import ReplyCallback, is_plain
+from pyconsul_agent.wire.read_shortcuts import ReplyCallback, is_plain_read
 
 RequestT = TypeVar("RequestT")
 ReplyT = TypeVar("ReplyT")
@@ -128,7 +128,7 @@ class PlainRead(Generic[ResultT]):
         self._start_handler = start
         work = start().__await__()
         call = next(work, None)
-        if not isinstance(call, _SuspendedCall) or not is_plain(call.method, call.request, datacenter):
+        if not isinstance(call, _SuspendedCall) or not is_plain_read(call.method, call.request, datacenter):
             work.close()
             raise NotPlain
         self._suspended_handler: Generator[Any, Any, ResultT] | None = work

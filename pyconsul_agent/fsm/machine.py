@@ -25,7 +25,7 @@ from pyconsul_agent.structs.commands import IGNORE_UNKNOWN, CommandType
 from pyconsul_agent.structs.raft import EntryType, LogEntry
 from pyconsul_agent.structs.requests import KVSRequest, TxnRequest
 from pyconsul_agent.wire.msgpack import decode, encode, pack, unpack
-from pyconsul_agent.wire.raft import NOTES_CACHED, ChunkInfo, decode_chunk_info, decode_note
+from pyconsul_agent.wire.raft import NOTES_CACHED, ChunkInfo, decode_chunk_info, decode_journal_note
 
 DIGEST_BYTES = 16
 _LOG_VERIFIER = (bytes([CommandType.LOG_VERIFIER]), bytes([CommandType.LOG_VERIFIER | IGNORE_UNKNOWN]))
@@ -41,7 +41,10 @@ class Observer(Recorder, Protocol):
     """An observer that is notified of applied entries and snapshots, in order to record the change journal."""
 
     def applying(self, entry: LogEntry, actor: str, forgets: bytes) -> None:
-        """Attribute the following commits to this entry. `actor` and `forgets` come from `wire.raft.encode_note`."""
+        """Attribute the following commits to this entry.
+
+        `actor` and `forgets` come from `wire.raft.encode_journal_note`.
+        """
 
     def snapshotting(self) -> None:
         """Called when a snapshot of the current state is about to be taken."""
@@ -55,7 +58,7 @@ def _discard_warning(message: str) -> None:
 def _read_extensions(data: bytes) -> tuple[ChunkInfo, str, bytes]:
     """Decode an entry's extensions into its chunk info, actor and `forgets`. Raises DecodeError."""
     info = decode_chunk_info(data)
-    return info, *decode_note(info.note)
+    return info, *decode_journal_note(info.note)
 
 
 class StateMachine:

@@ -75,7 +75,7 @@ class Archive:
                 else:
                     self.meta = reader.finish()
             except DecodeError:
-                raise DecodeError(backup.DAMAGED) from None
+                raise DecodeError(backup.DAMAGED_MESSAGE) from None
             yield from state
             state.clear()
 

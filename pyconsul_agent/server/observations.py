@@ -19,7 +19,7 @@ from pyconsul_agent.state.table import fold
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.observations import BrokenLink, EvaluatedServer, Lifetime, QuotaStatus, ServerObservations
 from pyconsul_agent.structs.slices import Steps
-from pyconsul_agent.wire.external_checks import NOT_RUN, PROBLEMS, is_external
+from pyconsul_agent.wire.external_checks import NOT_RUN_PREFIX, PROBLEM_MESSAGES, is_external
 
 CA_WARNED_S = 28 * 86_400.0
 CA_WARNED_SHARE = 0.25
@@ -168,6 +168,6 @@ def unattended_nodes(store: Store) -> Steps[dict[str, str]]:
         node, check = tables.nodes.get(fold(row.node)), tables.checks.get(check_key(row.node, row.check_id))
         if row.state != UNATTENDED or node is None or check is None or (has_esm and is_external(node)):
             continue
-        if not row.agent or row.reason in PROBLEMS.values() or check.output.startswith(NOT_RUN):
+        if not row.agent or row.reason in PROBLEM_MESSAGES.values() or check.output.startswith(NOT_RUN_PREFIX):
             found.setdefault(row.node, row.reason)
     return found

@@ -25,7 +25,13 @@ from pyconsul_agent.structs.base import duration
 from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.structs.methods import KVS_GET, Method
 from pyconsul_agent.structs.query_key import LIST_METHODS
-from pyconsul_agent.wire.read_shortcuts import NOT_BLOCKING, KeyReplies, ReplyCallback, is_plain, split_key_call
+from pyconsul_agent.wire.read_shortcuts import (
+    NON_BLOCKING_MARKER,
+    KeyReplyEncoder,
+    ReplyCallback,
+    is_plain_read,
+    split_key_call,
+)
 
 ReplyT = TypeVar("ReplyT")
 
@@ -65,7 +71,7 @@ class ServerReads:
         self._limiter = limiter
         self._tokens = tokens
         self._has_acls = core.config.acl is not None
-        self._key_replies = KeyReplies()
+        self._key_replies = KeyReplyEncoder()
         self._key_request_cache = BoundedCache[tuple[bytes, bytes], Any](CALLS_MAX)
         """Decoded `KVS.Get` requests, keyed by their bytes before and after the key."""
         self.decode = core.pool.decoder.decode
@@ -123,7 +129,7 @@ class ServerReads:
         """Serve or forward a call that came over the network. A `runtime.rpc.served_streams.FastPathHandler`."""
         outcome: bytes | RPCError | None = None
         request = None
-        if name in METHODS and len(body) <= CALL_BYTES_MAX and NOT_BLOCKING in body:
+        if name in METHODS and len(body) <= CALL_BYTES_MAX and NON_BLOCKING_MARKER in body:
             try:
                 if name != KVS_GET.name:
                     request = self._decode_read(name, body)
@@ -155,7 +161,7 @@ class ServerReads:
             request = decode_call(method, body)
         except (DecodeError, RPCError):
             return None
-        return request if is_plain(method, request, self.datacenter) else None
+        return request if is_plain_read(method, request, self.datacenter) else None
 
     def _decode_key_call(self, body: bytes) -> tuple[Any, bytes] | None:
         """Return a request with this call's options, and the call's key.

@@ -22,9 +22,9 @@ from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.subscribe import SubscribeRequest, Topic
 from pyconsul_agent.wire.grpc import GRPCError, Status, encode_message
 from pyconsul_agent.wire.subscribe import (
-    CLOSED,
     KEY_REQUIRED,
     REQUEST,
+    STATE_REPLACED_ERROR,
     encode_end_of_snapshot,
     encode_new_snapshot,
 )
@@ -80,7 +80,7 @@ class Subscriptions:
             with self._feeds.read(topic, request.key, rights, request.peer_name) as (feed, reader):
                 await self._stream_events(request, feed, reader, send)
         except (Interrupted, PermissionRevoked):
-            raise GRPCError(Status.ABORTED, CLOSED) from None
+            raise GRPCError(Status.ABORTED, STATE_REPLACED_ERROR) from None
         except TooManyFeeds as error:
             raise GRPCError(Status.RESOURCE_EXHAUSTED, str(error)) from None
 

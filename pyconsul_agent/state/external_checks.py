@@ -14,7 +14,7 @@ from pyconsul_agent.structs.catalog import Node
 from pyconsul_agent.structs.health import EXTERNAL_NODE, ExternalCheck, HealthCheck
 from pyconsul_agent.structs.slices import SLICE_ROWS, Steps
 from pyconsul_agent.wire import external_checks as external
-from pyconsul_agent.wire.external_checks import PREFIX, REPORTS, Report
+from pyconsul_agent.wire.external_checks import PREFIX, REPORTS_PREFIX, Report
 
 RUNNING, UNKNOWN, UNATTENDED = "running", "unknown", "unattended"
 NO_RUNNER_MESSAGE = "no agent with external_checks is running"
@@ -34,8 +34,8 @@ class Runners:
         for entry in store.tables.kvs.scan(PREFIX):
             if entry.session:
                 self._sessions[_name_from_key(entry.key, PREFIX)] = entry.session
-            elif entry.key.startswith(REPORTS):
-                self._reports[_name_from_key(entry.key, REPORTS)] = _decode_report(entry.value)
+            elif entry.key.startswith(REPORTS_PREFIX):
+                self._reports[_name_from_key(entry.key, REPORTS_PREFIX)] = _decode_report(entry.value)
         self.agents = tuple(self._sessions)
         """The agents that currently run external checks."""
         self.gone = tuple(agent for agent in self._reports if agent not in self._sessions)
@@ -43,10 +43,10 @@ class Runners:
 
     def with_runner(self, node: Node, check: HealthCheck) -> ExternalCheck:
         """Return the check together with the agent that runs it and the time of its last run."""
-        name = external.digest(check.node, check.check_id)
+        name = external.check_digest(check.node, check.check_id)
         runs = ((report.last_runs.get(name, 0), agent) for agent, report in self._reports.items() if report)
         last_s, last_agent = max(runs, default=(0, ""))
-        agent = external.owner(node.node, self.agents) if self.agents and external.is_external(node) else ""
+        agent = external.assigned_agent(node.node, self.agents) if self.agents and external.is_external(node) else ""
         state, reason = self._run_state(node, agent, name)
         return ExternalCheck(
             node=check.node,
@@ -71,7 +71,7 @@ class Runners:
         if report is None or report.session != self._sessions[agent]:
             return UNKNOWN, f"agent {agent} has not reported: it is still starting or runs an older release"
         if problem := report.problems.get(name):
-            return UNATTENDED, external.PROBLEMS.get(problem, f"agent {agent} cannot run the check")
+            return UNATTENDED, external.PROBLEM_MESSAGES.get(problem, f"agent {agent} cannot run the check")
         if name not in report.last_runs:
             return (
                 UNATTENDED,
@@ -113,5 +113,5 @@ def _runnable_checks(store: Store, node: Node) -> Iterator[HealthCheck]:
     if not external.is_external(node) and store.tables.checks.get(check_key(node.node, SERF_HEALTH)):
         return
     for check in store.tables.checks.scan(node_prefix(node.node)):
-        if external.needs_runner(check) or (check.check_id == external.NODE_CHECK and external.is_probed(node)):
+        if external.needs_runner(check) or (check.check_id == external.NODE_CHECK_ID and external.is_probed(node)):
             yield check

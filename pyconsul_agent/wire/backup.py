@@ -35,7 +35,7 @@ KEY_BYTES, KEY_ID_BYTES, NONCE_BYTES, TAG_BYTES, CHECKSUM_BYTES = 32, 8, 12, 16,
 WRAPPED_KEY_AT = len(FORMAT_2) + KEY_ID_BYTES
 HEADER_BYTES = {FORMAT_1: WRAPPED_KEY_AT + 16, FORMAT_2: WRAPPED_KEY_AT + 2 * KEY_BYTES + TAG_BYTES}
 BLOCK_BYTES = 64 * 1024
-DAMAGED = "the backup is truncated or damaged: copy it again, or use another backup"
+DAMAGED_MESSAGE = "the backup is truncated or damaged: copy it again, or use another backup"
 
 
 def encode_keys(keys: Iterable[bytes]) -> bytes:
@@ -108,7 +108,7 @@ def without_checksum(backup: Iterable[bytes]) -> Iterator[bytes]:
         checksum.update(content)
         yield content
     if rest != checksum.digest():
-        raise DecodeError(DAMAGED)
+        raise DecodeError(DAMAGED_MESSAGE)
 
 
 def _decrypt(backup: Iterable[bytes], file_key_of: Callable[[bytes], bytes]) -> Iterator[bytes]:
@@ -120,7 +120,7 @@ def _decrypt(backup: Iterable[bytes], file_key_of: Callable[[bytes], bytes]) -> 
     if first_line not in HEADER_BYTES:
         if first_line.startswith(MAGIC) and first_line[len(MAGIC) :].strip().isdigit() and first_line.endswith(b"\n"):
             raise DecodeError("the backup was saved by a later release of pyconsul: open it with that release")
-        raise DecodeError(DAMAGED)
+        raise DecodeError(DAMAGED_MESSAGE)
     pieces = itertools.chain([first_line], pieces)
     if first_line == FORMAT_2:
         pieces = without_checksum(pieces)
@@ -129,13 +129,13 @@ def _decrypt(backup: Iterable[bytes], file_key_of: Callable[[bytes], bytes]) -> 
         pieces, itertools.chain([header_bytes], itertools.repeat(NONCE_BYTES + BLOCK_BYTES + TAG_BYTES))
     )
     if len(header := next(blocks)) < header_bytes:
-        raise DecodeError(DAMAGED)
+        raise DecodeError(DAMAGED_MESSAGE)
     try:
         cipher = AESGCM(file_key_of(header))
         for number, block in enumerate(blocks):
             yield cipher.decrypt(block[:NONCE_BYTES], block[NONCE_BYTES:], header + number.to_bytes(8))
     except (InvalidTag, ValueError):
-        raise DecodeError(DAMAGED) from None
+        raise DecodeError(DAMAGED_MESSAGE) from None
 
 
 def _unwrap_file_key(header: bytes, keys: Sequence[bytes]) -> bytes:

@@ -20,14 +20,14 @@ NON_SECRET_KEYS = {
     "gce": ("project_name", "zone_pattern", "tag_value", "credentials_file", "endpoint"),
     "k8s": ("kubeconfig", "namespace", "label_selector", "field_selector", "host_network"),
 }
-SECRET = {
+SECRET_KEYS = {
     "aws": ("access_key_id", "secret_access_key", "session_token"),
     "azure": ("secret_access_key",),
     "gce": (),
     "k8s": (),
 }
 """The secret keys of each provider. `NON_SECRET_KEYS` lists the others."""
-EXEC = "exec="
+EXEC_PREFIX = "exec="
 """The prefix of a join address that contains a command line to run."""
 NOT_FOR_JOIN_EXEC = "join does not accept exec=: use it in retry_join instead"
 NOT_FOR_JOIN = "join does not accept provider=: cloud auto-join works only in retry_join"
@@ -44,7 +44,7 @@ def is_cloud(address: str) -> bool:
     Misspelled ones contain secrets too.
     """
     return (
-        address.startswith(EXEC)
+        address.startswith(EXEC_PREFIX)
         or "provider=" in address
         or ("=" in address and " " in address and "{{" not in address)
     )
@@ -52,7 +52,7 @@ def is_cloud(address: str) -> bool:
 
 def join_address_problem(address: str) -> str | None:
     """Return the reason why `join` rejects an address, or None for a plain address."""
-    if address.startswith(EXEC):
+    if address.startswith(EXEC_PREFIX):
         return NOT_FOR_JOIN_EXEC
     return NOT_FOR_JOIN if is_cloud(address) else None
 
@@ -72,11 +72,11 @@ def without_secrets(address: str) -> str:
     """
     if not is_cloud(address):
         return address
-    if address.startswith(EXEC):
-        program, *arguments = address.removeprefix(EXEC).split() or [""]
+    if address.startswith(EXEC_PREFIX):
+        program, *arguments = address.removeprefix(EXEC_PREFIX).split() or [""]
         if "=" in program:  # probably an environment variable assignment
-            return f"{EXEC}hidden"
-        return f"{EXEC}{program} hidden" if arguments else f"{EXEC}{program}"
+            return f"{EXEC_PREFIX}hidden"
+        return f"{EXEC_PREFIX}{program} hidden" if arguments else f"{EXEC_PREFIX}{program}"
     public = {"provider", *(key for keys in NON_SECRET_KEYS.values() for key in keys)}
     found, shown = tokenize(address), []
     if len(found) % 3 or set(found[1::3]) != {"="}:

@@ -173,7 +173,7 @@ def _decode_request(data: Any) -> ConfigEntryRequest:
     return replace(request, entry=entry)
 
 
-def open_request(data: Any) -> tuple[str, dict[bytes, Any]]:
+def unpack_request(data: Any) -> tuple[str, dict[bytes, Any]]:
     """Return the kind and the unpacked entry of a `ConfigEntryRequest`. Raises DecodeError."""
     values = _unpack_values(data)
     kind = build(str, _next_value(values))
@@ -232,7 +232,7 @@ def _decode_generic_entries(data: Any) -> IndexedGenericConfigEntries:
     return replace(reply, entries=tuple(entries) or None)
 
 
-FORMS: dict[str, tuple[Convert, Convert]] = {
+CUSTOM_CODECS: dict[str, tuple[Convert, Convert]] = {
     "BoundAPIGatewayConfigEntry": (_encode_bound_gateway, _decode_bound_gateway),
     "ProxyConfigEntry": _wrapped_codec(ProxyConfigEntry),
     "ServiceConfigRequest": (_plain_service_request, _decode_service_request),

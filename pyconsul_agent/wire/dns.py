@@ -25,7 +25,7 @@ IN = 1
 NOERROR, FORMERR, SERVFAIL, NXDOMAIN, NOTIMP, REFUSED = 0, 1, 2, 3, 4, 5
 
 QR, AA, TC, RD, RA, Z, AD, CD = 0x8000, 0x0400, 0x0200, 0x0100, 0x0080, 0x0040, 0x0020, 0x0010
-OPCODE = 0x7800
+OPCODE_MASK = 0x7800
 OPCODE_NOTIFY = 0x2000
 
 HEADER_BYTES = 12
@@ -156,9 +156,9 @@ def parse_query(data: bytes) -> Query | bytes | None:
     id_, flags, questions, answers, authority, additional = _HEADER.unpack_from(data)
     if flags & QR:
         return None
-    if flags & OPCODE not in (0, OPCODE_NOTIFY):
+    if flags & OPCODE_MASK not in (0, OPCODE_NOTIFY):
         return _rejection(data, id_, _rejection_flags(flags, NOTIMP))
-    formerr = _rejection_flags(flags & ~OPCODE, FORMERR)
+    formerr = _rejection_flags(flags & ~OPCODE_MASK, FORMERR)
     if questions != 1 or answers > 1 or authority > 1 or additional > 2:
         return _rejection(data, id_, formerr)
     if len(data) == HEADER_BYTES:
@@ -393,7 +393,7 @@ def opt_record(edns: Edns, *, scope: int = 0) -> Record:
     return Record(".", OPT, 0, (data,) if data else (), edns.udp_size)
 
 
-def text_data(text: str) -> tuple[bytes]:
+def txt_rdata(text: str) -> tuple[bytes]:
     """Encode text as the single character-string of a TXT record. Raises CannotPack above 255 octets."""
     raw = text.encode("utf-8", "surrogateescape")
     if len(raw) > STRING_BYTES_MAX:
@@ -450,7 +450,7 @@ def pack_reply(
     return bytes(out)
 
 
-def owned_record(type_: int, ttl: int, content: bytes, cls: int = IN) -> bytes:
+def pack_record_for_question(type_: int, ttl: int, content: bytes, cls: int = IN) -> bytes:
     """Encode a record whose owner is a pointer to the question's name."""
     return _QUESTION_POINTER + _RECORD_HEADER.pack(type_, cls, ttl & 0xFFFFFFFF, len(content)) + content
 

@@ -19,16 +19,16 @@ TCP_BYTES = 65_523
 TCP_BYTES_MAX = 65_535
 TCP_ANSWERS_MAX = 4096
 TCP_SRV_ANSWERS_MAX = 1024
-SEARCH_ABOVE = 100
+BISECT_ABOVE_BYTES = 100
 """The excess size in octets above which truncation uses binary search instead of dropping answers one by one."""
 
-CLOSE_ENOUGH = 10
+BISECT_TOLERANCE_BYTES = 10
 
-NAME_EXTRA = 2
+NAME_OVERHEAD = 2
 """The octets of a name in addition to its characters: the first length, and the terminator if there is no final dot."""
 
-QUESTION_EXTRA = NAME_EXTRA + 4
-RECORD_EXTRA = NAME_EXTRA + 10
+QUESTION_OVERHEAD = NAME_OVERHEAD + 4
+RECORD_OVERHEAD = NAME_OVERHEAD + 10
 
 
 class _Trimmer:
@@ -61,7 +61,7 @@ class _Trimmer:
             return
         while len(self.message.answers) > 1 and (yield from self.size()) > limit:
             self.message.authority = []
-            if (yield from self.size()) - aim > SEARCH_ABOVE:
+            if (yield from self.size()) - aim > BISECT_ABOVE_BYTES:
                 self.keep((yield from self._bisect_answers(aim)))
             else:
                 self.keep(self.message.answers[:-1])
@@ -83,7 +83,7 @@ class _Trimmer:
             size = yield from self.size()
             if size > aim:
                 high = middle
-            elif aim - size < CLOSE_ENOUGH:
+            elif aim - size < BISECT_TOLERANCE_BYTES:
                 return answers[:middle]
             else:
                 low = middle
@@ -131,12 +131,12 @@ def _certainly_fits(message: Message, limit: int) -> bool:
     """Return whether the message certainly fits, based on its uncompressed size. Most do, and packing is expensive."""
     size = HEADER_BYTES
     if message.question is not None:
-        size += len(message.question[0]) + QUESTION_EXTRA
+        size += len(message.question[0]) + QUESTION_OVERHEAD
     for section in (message.answers, message.authority, message.additional):
         for name, _, _, data, _ in section:
-            size += len(name) + RECORD_EXTRA
+            size += len(name) + RECORD_OVERHEAD
             for part in data:
-                size += len(part) + NAME_EXTRA
+                size += len(part) + NAME_OVERHEAD
                 if isinstance(part, str) and not part.isascii():
                     return False  # the encoded form has more octets than characters
             if size > limit:

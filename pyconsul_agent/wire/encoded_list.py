@@ -10,7 +10,7 @@ from pyconsul_agent.structs.health import CheckServiceNode
 from pyconsul_agent.structs.slices import HoldsRows, count_rows
 
 LIST_ROWS_MIN = 128
-RUN_ROWS = 32
+ROWS_PER_RUN = 32
 BATCH_BYTES = 128 * 1024
 
 Rows = tuple[Any, ...]
@@ -56,7 +56,7 @@ class EncodedList:
             run = self._known_run(rows, start)
             if run is None:
                 end, weight = start, 0
-                while end < len(rows) and weight < RUN_ROWS and self._known_run(rows, end) is None:
+                while end < len(rows) and weight < ROWS_PER_RUN and self._known_run(rows, end) is None:
                     weight += count_rows(rows[end : end + 1])
                     end += 1
                 run = rows[start:end], self._encode_rows(rows[start:end])

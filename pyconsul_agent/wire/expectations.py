@@ -15,9 +15,9 @@ from pyconsul_agent.wire.go.regexp import STEPS_PER_SEARCH, BadRegexp, Budget, c
 
 BODY_BYTES_MAX = 256 * 1024
 """The number of body bytes searched. A longer body is not parsed as JSON."""
-WIDTH_MAX = 256
+REGEX_WIDTH_MAX = 256
 """The maximum search steps per byte for `Expect.Body`."""
-STEPS_MAX = STEPS_PER_SEARCH + WIDTH_MAX * 3 * (BODY_BYTES_MAX + 1)
+REGEX_STEPS_MAX = STEPS_PER_SEARCH + REGEX_WIDTH_MAX * 3 * (BODY_BYTES_MAX + 1)
 """A step budget sufficient for any body, since each byte decodes to at most three UTF-8 bytes."""
 REDIRECTS = (301, 302, 303, 307, 308)
 STATUSES_MAX = 64
@@ -60,11 +60,11 @@ def cost_problem(expect: Expectation | None) -> str | None:
 
     An expectation stored by an earlier release still runs, because its service would otherwise have no check.
     """
-    if expect is None or not expect.body or (width := compile_regexp(expect.body).width) <= WIDTH_MAX:
+    if expect is None or not expect.body or (width := compile_regexp(expect.body).width) <= REGEX_WIDTH_MAX:
         return None
     return (
         f"Expect.Body: too costly for a body of {BODY_BYTES_MAX // 1024} KiB ({width} steps per byte, limit "
-        f"{WIDTH_MAX}); use * or + instead of long counted repeats"
+        f"{REGEX_WIDTH_MAX}); use * or + instead of long counted repeats"
     )
 
 
@@ -118,7 +118,7 @@ def body_failures(expect: Expectation, start: bytes, total: int, content_type: s
         size = f"the first {len(start)} of {total}" if is_cut else total
         try:
             regexp = compile_regexp(expect.body)
-            budget = Budget(STEPS_MAX) if regexp.width <= WIDTH_MAX else Budget()
+            budget = Budget(REGEX_STEPS_MAX) if regexp.width <= REGEX_WIDTH_MAX else Budget()
             # The appended character keeps `$` from matching where the body was truncated.
             if not regexp.matches(text + "\ufffd" if is_cut else text, budget):
                 failures.append(f"Expect.Body: wanted a match for {_to_json(expect.body)}, got none in {size} bytes")

@@ -18,17 +18,17 @@ from pyconsul_agent.structs.catalog import Node
 from pyconsul_agent.structs.health import EXTERNAL_CHECKS_PREFIX, EXTERNAL_NODE, EXTERNAL_PROBE, HealthCheck
 
 PREFIX = EXTERNAL_CHECKS_PREFIX
-REPORTS = PREFIX + b"reports/"
-NODE_CHECK = "externalNodeHealth"
+REPORTS_PREFIX = PREFIX + b"reports/"
+NODE_CHECK_ID = "externalNodeHealth"
 """The ID that consul-esm gives the check of a probed node."""
-NOT_RUN = "Not run: "
+NOT_RUN_PREFIX = "Not run: "
 """The output prefix of a check that is critical because it has no result."""
 DIGEST_BYTES = 9
 UNIX_S_MAX = 1 << 37
 
 REFUSED, HELD, NOT_RUNNABLE = "refused", "held", "kind"
 """The reasons why an agent produces no results for a check assigned to it."""
-PROBLEMS = {
+PROBLEM_MESSAGES = {
     REFUSED: "the servers refuse its results; the external_checks token needs write access to the node and service",
     HELD: "a Consul server in the cluster would drop a field of the check definition, such as Expect",
     NOT_RUNNABLE: "a node without an agent supports only HTTP, TCP, UDP, gRPC and H2PING checks",
@@ -36,14 +36,14 @@ PROBLEMS = {
 
 
 class Report(Record):
-    """An agent's report on its assigned checks, which are identified by `digest`."""
+    """An agent's report on its assigned checks, which are identified by `check_digest`."""
 
     session: str
     """The session with which the agent held its key when it wrote the report."""
     last_runs: Mapping[str, int]
     """The time at which each check last finished, in Unix seconds, or 0 if it has not run yet."""
     problems: Mapping[str, str]
-    """The problem of each affected check, as a key of `PROBLEMS`."""
+    """The problem of each affected check, as a key of `PROBLEM_MESSAGES`."""
     expecting: Sequence[str]
     """The `row_digest` of each check that has `Expect`. A Consul leader omits that field when it lists checks."""
 
@@ -54,7 +54,7 @@ def is_external(node: Node) -> bool:
 
 
 def is_probed(node: Node) -> bool:
-    """Return whether the node is external and requests `NODE_CHECK`."""
+    """Return whether the node is external and requests `NODE_CHECK_ID`."""
     return is_external(node) and (node.meta or {}).get(EXTERNAL_PROBE) == "true"
 
 
@@ -76,7 +76,7 @@ def needs_runner(check: HealthCheck) -> bool:
     )
 
 
-def owner(node: str, agents: Sequence[str]) -> str:
+def assigned_agent(node: str, agents: Sequence[str]) -> str:
     """Return the agent responsible for a node.
 
     With rendezvous hashing, adding or removing an agent moves no nodes between the other agents.
@@ -85,19 +85,19 @@ def owner(node: str, agents: Sequence[str]) -> str:
     return max(agents, key=lambda agent: hashlib.sha256(f"{agent}\0{name}".encode(errors="replace")).digest())
 
 
-def digest(node: str, check_id: str) -> str:
+def check_digest(node: str, check_id: str) -> str:
     """Return the identifier of a check in reports."""
     name = f"{node.lower()}\0{check_id}".encode(errors="replace")
     return base64.urlsafe_b64encode(hashlib.blake2s(name, digest_size=DIGEST_BYTES).digest()).decode()
 
 
 def row_digest(check: HealthCheck) -> str:
-    """Like `digest`, but the result changes when the check is deregistered and registered again."""
-    return digest(check.node, f"{check.check_id}\0{check.create_index}")
+    """Like `check_digest`, but the result changes when the check is deregistered and registered again."""
+    return check_digest(check.node, f"{check.check_id}\0{check.create_index}")
 
 
 def encode_report(report: Report) -> bytes:
-    """Encode a report as the value of an agent's key under `REPORTS`."""
+    """Encode a report as the value of an agent's key under `REPORTS_PREFIX`."""
     document = {
         "Session": report.session,
         "LastRuns": report.last_runs,

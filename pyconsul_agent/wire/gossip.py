@@ -35,7 +35,7 @@ MAP_KEYS_MAX = 64
 """The maximum size of a map. No memberlist map has more than eight keys, so larger ones are rejected."""
 
 
-ADDRESSES_REMEMBERED = 4096
+ADDRESS_CACHE_SIZE = 4096
 """The cache size for packed addresses. Every packet carries a few addresses, and they repeat."""
 UINT16_MAX, UINT32_MAX = (1 << 16) - 1, (1 << 32) - 1
 
@@ -172,7 +172,7 @@ StreamMessage = PushPull | Ping | Ack | UserMessage | ErrorReply
 
 M = TypeVar("M")
 
-TYPE_OF: dict[type[Any], MessageType] = {
+TYPE_BY_CLASS: dict[type[Any], MessageType] = {
     Ping: MessageType.PING,
     IndirectPing: MessageType.INDIRECT_PING,
     Ack: MessageType.ACK,
@@ -182,8 +182,8 @@ TYPE_OF: dict[type[Any], MessageType] = {
     Dead: MessageType.DEAD,
     ErrorReply: MessageType.ERROR,
 }
-FORM_OF: dict[int, type[Any]] = {int(number): form for form, number in TYPE_OF.items()}
-_TYPE_BYTE = {form: bytes((number,)) for form, number in TYPE_OF.items()}
+CLASS_BY_TYPE: dict[int, type[Any]] = {int(number): form for form, number in TYPE_BY_CLASS.items()}
+_TYPE_BYTE = {form: bytes((number,)) for form, number in TYPE_BY_CLASS.items()}
 
 
 def encode_message(message: PacketMessage) -> bytes:
@@ -201,7 +201,7 @@ def decode_message(data: bytes) -> PacketMessage:
     kind = data[0]
     if kind == MessageType.USER:
         return UserMessage(data[1:])
-    form = FORM_OF.get(kind)
+    form = CLASS_BY_TYPE.get(kind)
     if form is None:
         raise DecodeError(f"unknown message type {kind}")
     message: PacketMessage = convert_checked(form, unpack_first(data, 1))
@@ -292,7 +292,7 @@ def _integer_limits(form: Any) -> tuple[tuple[str, int], ...]:
 _pack = msgpack.Packer(use_bin_type=False, unicode_errors=TEXT_ERRORS).pack
 """A shared packer. This is safe because only the event loop's thread encodes gossip messages."""
 
-Get = Callable[[bytes], Any]
+FieldGetter = Callable[[bytes], Any]
 
 
 def _encode_accusation(message: Suspect | Dead) -> bytes:
@@ -362,8 +362,8 @@ _ENCODERS: dict[type[Any], Callable[[Any], bytes]] = {
 }
 
 
-def _accusation_decoder(form: type[Suspect | Dead]) -> Callable[[Get], Suspect | Dead | None]:
-    def quick(get: Get) -> Suspect | Dead | None:
+def _accusation_decoder(form: type[Suspect | Dead]) -> Callable[[FieldGetter], Suspect | Dead | None]:
+    def quick(get: FieldGetter) -> Suspect | Dead | None:
         incarnation, node, sender = get(b"Incarnation"), get(b"Node"), get(b"From")
         if type(incarnation) is int and 0 <= incarnation <= UINT32_MAX and type(node) is type(sender) is bytes:
             return form(incarnation, node.decode("utf-8", TEXT_ERRORS), sender.decode("utf-8", TEXT_ERRORS))
@@ -372,7 +372,7 @@ def _accusation_decoder(form: type[Suspect | Dead]) -> Callable[[Get], Suspect |
     return quick
 
 
-def _decode_alive(get: Get) -> Alive | None:
+def _decode_alive(get: FieldGetter) -> Alive | None:
     incarnation, node, address, port = get(b"Incarnation"), get(b"Node"), get(b"Addr"), get(b"Port")
     meta, versions = get(b"Meta"), get(b"Vsn")
     if (
@@ -386,7 +386,7 @@ def _decode_alive(get: Get) -> Alive | None:
     return None
 
 
-def _decode_state(get: Get) -> PushNodeState | None:
+def _decode_state(get: FieldGetter) -> PushNodeState | None:
     name, state = get(b"Name"), get(b"State")
     incarnation, address, port = get(b"Incarnation"), get(b"Addr"), get(b"Port")
     meta, versions = get(b"Meta"), get(b"Vsn")
@@ -401,14 +401,14 @@ def _decode_state(get: Get) -> PushNodeState | None:
     return None
 
 
-def _decode_ack(get: Get) -> Ack | None:
+def _decode_ack(get: FieldGetter) -> Ack | None:
     number, payload = get(b"SeqNo"), get(b"Payload")
     if type(number) is int and 0 <= number <= UINT32_MAX and (payload is None or type(payload) is bytes):
         return Ack(number, payload)
     return None
 
 
-def _decode_ping(get: Get) -> Ping | None:
+def _decode_ping(get: FieldGetter) -> Ping | None:
     number, node = get(b"SeqNo"), get(b"Node")
     address, port, source = get(b"SourceAddr"), get(b"SourcePort"), get(b"SourceNode")
     if (
@@ -421,7 +421,7 @@ def _decode_ping(get: Get) -> Ping | None:
     return None
 
 
-_DECODERS: dict[type[Any], Callable[[Get], Any]] = {
+_DECODERS: dict[type[Any], Callable[[FieldGetter], Any]] = {
     Suspect: _accusation_decoder(Suspect),
     Dead: _accusation_decoder(Dead),
     Alive: _decode_alive,
@@ -445,7 +445,7 @@ def address_text(raw: bytes) -> str:
     raise DecodeError(f"an IP address must be 4 or 16 bytes, not {len(raw)}")
 
 
-@lru_cache(maxsize=ADDRESSES_REMEMBERED)
+@lru_cache(maxsize=ADDRESS_CACHE_SIZE)
 def address_bytes(text: str) -> bytes:
     """Convert an address to 4 or 16 bytes. Raises ValueError if it is invalid."""
     return ipaddress.ip_address(text).packed

@@ -100,7 +100,7 @@ def split_label(data: bytes) -> tuple[bytes, bytes]:
     return data[2:end], data[end:]
 
 
-def open_crc(data: bytes) -> bytes:
+def verify_and_strip_crc(data: bytes) -> bytes:
     """Verify and strip the CRC, if there is one. Raises DecodeError on a mismatch."""
     if not data or data[0] != MessageType.HAS_CRC:
         return data
@@ -112,7 +112,7 @@ def open_crc(data: bytes) -> bytes:
     return rest
 
 
-def open_compressed(data: bytes, output_max: int) -> bytes:
+def decompress_message(data: bytes, output_max: int) -> bytes:
     """Decompress a compress message, given with its type byte. Raises DecodeError, including for empty output."""
     return decompress_buffer(unpack_first(data, 1), output_max)
 
@@ -153,7 +153,7 @@ def open_packet_body(data: bytes) -> PacketParts:
     An error in one part of a compound discards only that part.
     """
     parts = PacketParts()
-    _collect_messages(open_crc(data), parts, PACKET_OUTPUT_MAX, may_compress=True, may_compound=True)
+    _collect_messages(verify_and_strip_crc(data), parts, PACKET_OUTPUT_MAX, may_compress=True, may_compound=True)
     return parts
 
 
@@ -170,7 +170,7 @@ def _collect_messages(
     if kind == MessageType.COMPRESS:
         if not may_compress:
             raise DecodeError("compressed twice")
-        inner = open_compressed(data, output_left)
+        inner = decompress_message(data, output_left)
         return _collect_messages(inner, into, output_left - len(inner), may_compress=False, may_compound=may_compound)
     if kind == MessageType.COMPOUND:
         if not may_compound:

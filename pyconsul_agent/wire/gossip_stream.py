@@ -22,7 +22,7 @@ from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.record import Record
 from pyconsul_agent.structs.base import wire
 from pyconsul_agent.wire.gossip import (
-    FORM_OF,
+    CLASS_BY_TYPE,
     UNPACK_ERRORS,
     ErrorReply,
     MessageType,
@@ -210,7 +210,7 @@ class _BodyParser:
                 return self._parse_compressed()
             case kind if kind in _SINGLE_VALUE_TYPES:
                 value = self._next_value()
-                return None if value is None else convert_checked(FORM_OF[int(kind)], value.value)
+                return None if value is None else convert_checked(CLASS_BY_TYPE[int(kind)], value.value)
         raise DecodeError(f"invalid stream message type {self._message_type}")
 
     def _feed_unpacker(self, data: bytes) -> None:

@@ -16,7 +16,7 @@ ID_CHARACTERS = 12
 QUOTES = "\"'"
 """Quotes to strip from a token. Docker's --env-file, among others, keeps the quotes around a value."""
 TOKEN_PATTERN = patterns.pattern(r"(?s)PYC1-(server|client)-(.*)")
-BODY = patterns.pattern(r"[a-z2-7]*")
+BODY_PATTERN = patterns.pattern(r"[a-z2-7]*")
 
 
 class JoinToken(Record):
@@ -44,7 +44,7 @@ def parse_join_token(text: str) -> JoinToken:
     role, body = match.groups()
     if len(body) != BODY_CHARACTERS:
         raise DecodeError("the token is truncated" if len(body) < BODY_CHARACTERS else "the token is too long")
-    if BODY.fullmatch(body):
+    if BODY_PATTERN.fullmatch(body):
         content = base64.b32decode(body.upper())[:-CHECKSUM_BYTES]
         token = JoinToken(role, content[:FINGERPRINT_BYTES].hex(), content[FINGERPRINT_BYTES:])
         if token.text() == text:

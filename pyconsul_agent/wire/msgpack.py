@@ -33,7 +33,7 @@ from pyconsul_agent.structs.base import (
 )
 from pyconsul_agent.structs.slices import HoldsRows
 from pyconsul_agent.wire.field_shapes import keeping_unknown, struct_shape
-from pyconsul_agent.wire.go.compiled import ByType, compile_function, dict_lines, field_types
+from pyconsul_agent.wire.go.compiled import FunctionsByType, compile_function, dict_source_lines, field_types
 from pyconsul_agent.wire.go.gotime import decode_time, encode_time
 from pyconsul_agent.wire.typed_decoding import FALLBACK_ERRORS, typed_decoder
 from pyconsul_agent.wire.typed_encoding import TypedEncoder, has_template
@@ -182,7 +182,7 @@ def _shallow_converter(kind: type) -> Convert:
     raise TypeError(f"cannot be sent as msgpack: {kind.__name__}")
 
 
-_SHALLOW_CONVERTERS = ByType(_shallow_converter)
+_SHALLOW_CONVERTERS = FunctionsByType(_shallow_converter)
 
 
 @cache
@@ -199,7 +199,7 @@ def _fields_converter(kind: type) -> Callable[[Any], dict[str, Any]]:
     for field in sorted(fields(kind), key=lambda field: str(field.metadata["wire"])):
         item = f"Single(value.{field.name})" if hints[field.name] is Float32 else f"value.{field.name}"
         members.append((field.metadata["wire"], item, write_condition(field, hints[field.name], "omit_zero")))
-    lines = dict_lines(members)
+    lines = dict_source_lines(members)
     if issubclass(kind, Open):
         lines.append("if '' in result: result = dict(sorted((result.pop('') | result).items()))")
     return compile_function(f"{kind.__name__} to msgpack", [*lines, "return result"], {"Single": Single})

@@ -36,9 +36,9 @@ HEADER_BYTES_MAX = 256 * 1024
 EMPTY_BODY = b"\x80"
 """An empty map: the request of `Status.Ping`, the reply of methods without one, and the body of every error."""
 
-UNSIGNED = rb"[\x00-\x7f]|\xcc.|\xcd..|\xce.{4}|\xcf.{8}"
+UINT_PATTERN = rb"[\x00-\x7f]|\xcc.|\xcd..|\xce.{4}|\xcf.{8}"
 """A pattern for msgpack's unsigned integers."""
-_REQUEST_HEADER_PATTERN = patterns.pattern(rb"\x82\xa3Seq(?:%b)\xadServiceMethod[\xa0-\xbf]" % UNSIGNED, re.DOTALL)
+_REQUEST_HEADER_PATTERN = patterns.pattern(rb"\x82\xa3Seq(?:%b)\xadServiceMethod[\xa0-\xbf]" % UINT_PATTERN, re.DOTALL)
 SHORT_BYTES_MAX = 64 * 1024
 
 
@@ -250,7 +250,7 @@ class MessageReader(Generic[HeaderT]):
 
 # --- error texts ----------------------------------------------------------------------------------------------
 
-CALL_PREFIX = "rpc error making call: "
+CALL_ERROR_PREFIX = "rpc error making call: "
 EOF = "EOF"
 LEADER_NOT_TRACKED = "Raft leader not found in server lookup mapping"
 REMOTE_DATACENTER_UNREACHABLE = "Remote DC has no server currently reachable"
@@ -259,12 +259,12 @@ NOT_READY_FOR_CONSISTENT_READS = "Not ready to serve consistent reads"
 
 def call_failed(text: str) -> str:
     """Add the prefix that the connection pool puts on a remote error."""
-    return CALL_PREFIX + text
+    return CALL_ERROR_PREFIX + text
 
 
 def strip_error_prefixes(text: str) -> str:
     """Strip the prefixes added by `call_failed` and `dial_failed`."""
-    return text.replace(CALL_PREFIX, "").removeprefix(dial_failed(""))
+    return text.replace(CALL_ERROR_PREFIX, "").removeprefix(dial_failed(""))
 
 
 def dial_failed(text: str) -> str:

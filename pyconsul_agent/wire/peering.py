@@ -28,10 +28,10 @@ STREAM_PATH = "/hashicorp.consul.internal.peerstream.PeerStreamService/StreamRes
 EXCHANGE_PATH = "/hashicorp.consul.internal.peerstream.PeerStreamService/ExchangeSecret"
 
 _TYPE_URL_PREFIX = "type.googleapis.com/hashicorp.consul.internal."
-SERVICE = f"{_TYPE_URL_PREFIX}peerstream.ExportedService"
-SERVICE_LIST = f"{_TYPE_URL_PREFIX}peerstream.ExportedServiceList"
-BUNDLE = f"{_TYPE_URL_PREFIX}peering.PeeringTrustBundle"
-ADDRESSES = f"{_TYPE_URL_PREFIX}peering.PeeringServerAddresses"
+SERVICE_TYPE_URL = f"{_TYPE_URL_PREFIX}peerstream.ExportedService"
+SERVICE_LIST_TYPE_URL = f"{_TYPE_URL_PREFIX}peerstream.ExportedServiceList"
+BUNDLE_TYPE_URL = f"{_TYPE_URL_PREFIX}peering.PeeringTrustBundle"
+ADDRESSES_TYPE_URL = f"{_TYPE_URL_PREFIX}peering.PeeringServerAddresses"
 UPSERT = 1
 
 MESSAGE_BYTES_MAX = 8 * 1024 * 1024
@@ -126,7 +126,7 @@ class Request(Record, kw_only=True):
     error: Refusal | None = None
 
 
-class Packed(Record, kw_only=True):
+class ProtobufAny(Record, kw_only=True):
     """A `google.protobuf.Any`."""
 
     type_url: str = ""
@@ -139,11 +139,11 @@ class Response(Record, kw_only=True):
     nonce: str = ""
     type_url: str = ""
     resource_id: str = ""
-    resource: Packed | None = None
+    resource: ProtobufAny | None = None
     operation: int = 0
 
 
-class Signal(Record):
+class EmptyMessage(Record):
     """A message without fields."""
 
 
@@ -153,19 +153,19 @@ class StreamMessage(Record, kw_only=True):
     open: Open | None = None
     request: Request | None = None
     response: Response | None = None
-    terminated: Signal | None = None
-    heartbeat: Signal | None = None
+    terminated: EmptyMessage | None = None
+    heartbeat: EmptyMessage | None = None
 
 
-class Names(Record, kw_only=True):
+class NameList(Record, kw_only=True):
     """The list of exported services, or of the servers' addresses."""
 
     names: tuple[str, ...] | None = None
 
 
-NAMES = Message(Names, RepeatedText(1, "names"))
+NAME_LIST = Message(NameList, RepeatedText(1, "names"))
 _REFUSAL = Message(Refusal, Signed(1, "code"), Text(2, "message"))
-_PROTOBUF_ANY = Message(Packed, Text(1, "type_url"), Blob(2, "value"))
+_PROTOBUF_ANY = Message(ProtobufAny, Text(1, "type_url"), Blob(2, "value"))
 _RESPONSE = Message(
     Response,
     Text(1, "nonce"),
@@ -183,8 +183,8 @@ STREAM_MESSAGE = Message(
     Nested(1, "open", _OPEN),
     Nested(2, "request", _REQUEST),
     Nested(3, "response", _RESPONSE),
-    Nested(4, "terminated", Message(Signal)),
-    Nested(5, "heartbeat", Message(Signal)),
+    Nested(4, "terminated", Message(EmptyMessage)),
+    Nested(5, "heartbeat", Message(EmptyMessage)),
 )
 
 

@@ -52,7 +52,7 @@ def bytes_field(number: int, data: bytes) -> bytes:
     return varint(number << 3 | BYTES) + varint(len(data)) + data
 
 
-class Budget:
+class ElementBudget:
     """The number of elements that one `decode` call may still create."""
 
     __slots__ = ("elements",)
@@ -83,7 +83,7 @@ def _read_varint(data: bytes, at: int) -> tuple[int, int]:
     raise DecodeError("protobuf number is too long", offset=at)
 
 
-def _fields(data: bytes, budget: Budget, depth: int) -> Iterator[tuple[int, int, Any]]:
+def _fields(data: bytes, budget: ElementBudget, depth: int) -> Iterator[tuple[int, int, Any]]:
     """Yield (number, wire type, value) for each field.
 
     Values are bytes if length-delimited, or else 64-bit integers.
@@ -115,7 +115,7 @@ def _fields(data: bytes, budget: Budget, depth: int) -> Iterator[tuple[int, int,
 
 def parse_fields(data: bytes) -> list[tuple[int, int, Any]]:
     """Return (number, wire type, value) for each field of a message, without a schema. Raises DecodeError."""
-    return list(_fields(data, Budget(), 0))
+    return list(_fields(data, ElementBudget(), 0))
 
 
 # --- fields ---------------------------------------------------------------------------------------------------
@@ -141,7 +141,7 @@ class Field:
         """Encode this field's attribute of `source`."""
         return self.write(getattr(source, self.name))
 
-    def decode_into(self, into: dict[str, Any], value: Any, budget: Budget, depth: int) -> None:
+    def decode_into(self, into: dict[str, Any], value: Any, budget: ElementBudget, depth: int) -> None:
         """Decode one occurrence of the field and add it to `into`."""
         raise NotImplementedError
 
@@ -152,7 +152,7 @@ class Text(Field):
     def write(self, value: Any) -> bytes:
         return bytes_field(self.number, value.encode("utf-8", "surrogateescape")) if value else b""
 
-    def decode_into(self, into: dict[str, Any], value: Any, budget: Budget, depth: int) -> None:
+    def decode_into(self, into: dict[str, Any], value: Any, budget: ElementBudget, depth: int) -> None:
         into[self.name] = value.decode("utf-8", "surrogateescape")
 
 
@@ -162,7 +162,7 @@ class Blob(Field):
     def write(self, value: Any) -> bytes:
         return bytes_field(self.number, value) if value else b""
 
-    def decode_into(self, into: dict[str, Any], value: Any, budget: Budget, depth: int) -> None:
+    def decode_into(self, into: dict[str, Any], value: Any, budget: ElementBudget, depth: int) -> None:
         into[self.name] = value
 
 
@@ -172,7 +172,7 @@ class RepeatedText(Field):
     def write(self, value: Any) -> bytes:
         return b"".join(bytes_field(self.number, item.encode("utf-8", "surrogateescape")) for item in value or ())
 
-    def decode_into(self, into: dict[str, Any], value: Any, budget: Budget, depth: int) -> None:
+    def decode_into(self, into: dict[str, Any], value: Any, budget: ElementBudget, depth: int) -> None:
         into.setdefault(self.name, []).append(value.decode("utf-8", "surrogateescape"))
 
 
@@ -184,7 +184,7 @@ class Unsigned(Field):
     def write(self, value: Any) -> bytes:
         return number_field(self.number, value) if value else b""
 
-    def decode_into(self, into: dict[str, Any], value: Any, budget: Budget, depth: int) -> None:
+    def decode_into(self, into: dict[str, Any], value: Any, budget: ElementBudget, depth: int) -> None:
         into[self.name] = value
 
 
@@ -194,14 +194,14 @@ class RepeatedUnsigned(Unsigned):
     def write(self, value: Any) -> bytes:
         return b"".join(number_field(self.number, item) for item in value or ())
 
-    def decode_into(self, into: dict[str, Any], value: Any, budget: Budget, depth: int) -> None:
+    def decode_into(self, into: dict[str, Any], value: Any, budget: ElementBudget, depth: int) -> None:
         into.setdefault(self.name, []).append(value)
 
 
 class Signed(Unsigned):
     """An int32 field. As in all implementations, only the low 32 bits are used when decoding."""
 
-    def decode_into(self, into: dict[str, Any], value: Any, budget: Budget, depth: int) -> None:
+    def decode_into(self, into: dict[str, Any], value: Any, budget: ElementBudget, depth: int) -> None:
         value &= 0xFFFFFFFF
         into[self.name] = value - (1 << 32) if value >= 1 << 31 else value
 
@@ -209,7 +209,7 @@ class Signed(Unsigned):
 class Flag(Unsigned):
     """A bool field."""
 
-    def decode_into(self, into: dict[str, Any], value: Any, budget: Budget, depth: int) -> None:
+    def decode_into(self, into: dict[str, Any], value: Any, budget: ElementBudget, depth: int) -> None:
         into[self.name] = value != 0
 
 
@@ -223,7 +223,7 @@ class Nested(Field):
     def write(self, value: Any) -> bytes:
         return b"" if value is None else bytes_field(self.number, self._message.encode(value))
 
-    def decode_into(self, into: dict[str, Any], value: Any, budget: Budget, depth: int) -> None:
+    def decode_into(self, into: dict[str, Any], value: Any, budget: ElementBudget, depth: int) -> None:
         # compat: protobuf merges a message field that occurs twice. Consul never writes one twice, so the last one wins
         # here.
         into[self.name] = self._message.read(value, budget, depth + 1)
@@ -235,7 +235,7 @@ class RepeatedNested(Nested):
     def write(self, value: Any) -> bytes:
         return b"".join(bytes_field(self.number, self._message.encode(item)) for item in value or ())
 
-    def decode_into(self, into: dict[str, Any], value: Any, budget: Budget, depth: int) -> None:
+    def decode_into(self, into: dict[str, Any], value: Any, budget: ElementBudget, depth: int) -> None:
         into.setdefault(self.name, []).append(self._message.read(value, budget, depth + 1))
 
 
@@ -253,7 +253,7 @@ class Inline(Field):
     def write_of(self, source: Any) -> bytes:
         return bytes_field(self.number, b"".join(field.write_of(source) for field in self._inner))
 
-    def decode_into(self, into: dict[str, Any], value: Any, budget: Budget, depth: int) -> None:
+    def decode_into(self, into: dict[str, Any], value: Any, budget: ElementBudget, depth: int) -> None:
         for number, kind, inside in _fields(value, budget, depth + 1):
             field = self._fields_by_number.get(number)
             if field is not None and field.wire_type == kind:
@@ -280,7 +280,7 @@ class MapOf(Field):
             out.append(bytes_field(self.number, name + item))
         return b"".join(out)
 
-    def decode_into(self, into: dict[str, Any], value: Any, budget: Budget, depth: int) -> None:
+    def decode_into(self, into: dict[str, Any], value: Any, budget: ElementBudget, depth: int) -> None:
         entry: dict[str, Any] = {}
         for number, kind, inside in _fields(value, budget, depth + 1):
             if kind == BYTES and number == 1:
@@ -301,7 +301,7 @@ class DurationField(Field):
         parts = (number_field(1, sign * whole) if whole else b"") + (number_field(2, sign * rest) if rest else b"")
         return bytes_field(self.number, parts)
 
-    def decode_into(self, into: dict[str, Any], value: Any, budget: Budget, depth: int) -> None:
+    def decode_into(self, into: dict[str, Any], value: Any, budget: ElementBudget, depth: int) -> None:
         found = {1: 0, 2: 0}
         for number, kind, inside in _fields(value, budget, depth + 1):
             if kind == VARINT and number in found:
@@ -329,9 +329,9 @@ class Message(Generic[StructT]):
 
     def decode(self, data: bytes) -> StructT:
         """Decode a message. Raises DecodeError."""
-        return self.read(data, Budget(), 0)
+        return self.read(data, ElementBudget(), 0)
 
-    def read(self, data: bytes, budget: Budget, depth: int) -> StructT:
+    def read(self, data: bytes, budget: ElementBudget, depth: int) -> StructT:
         """Decode a nested message, sharing the budget of the enclosing one."""
         found: dict[str, Any] = {}
         for number, kind, value in _fields(data, budget, depth):
@@ -355,7 +355,7 @@ class FreeForm(Field):
     def write(self, value: Any) -> bytes:
         return b"" if value is None else bytes_field(self.number, _write_struct(value, 0))
 
-    def decode_into(self, into: dict[str, Any], value: Any, budget: Budget, depth: int) -> None:
+    def decode_into(self, into: dict[str, Any], value: Any, budget: ElementBudget, depth: int) -> None:
         into[self.name] = _read_struct(value, budget, depth + 1)
 
 
@@ -388,7 +388,7 @@ def _pack_double(value: float) -> bytes:
     return struct.pack("<d", value)
 
 
-def _read_struct(data: bytes, budget: Budget, depth: int) -> dict[str, Any]:
+def _read_struct(data: bytes, budget: ElementBudget, depth: int) -> dict[str, Any]:
     out: dict[str, Any] = {}
     for number, kind, entry in _fields(data, budget, depth):
         if (number, kind) != (1, BYTES):
@@ -403,7 +403,7 @@ def _read_struct(data: bytes, budget: Budget, depth: int) -> dict[str, Any]:
     return out
 
 
-def _read_value(data: bytes, budget: Budget, depth: int) -> Any:
+def _read_value(data: bytes, budget: ElementBudget, depth: int) -> Any:
     found: Any = None
     for number, kind, value in _fields(data, budget, depth):
         match number, kind:

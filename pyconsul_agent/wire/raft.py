@@ -308,7 +308,7 @@ class ChunkInfo(Record):
     | 2     | uint32 | chunk index, from 0                                 |
     | 3     | uint32 | number of chunks                                    |
     | 4     | bytes  | the command's extensions (read from the last chunk) |
-    | 1000  | bytes  | a pyconsul extension: see `encode_note`             |
+    | 1000  | bytes  | a pyconsul extension: see `encode_journal_note`             |
     """
 
     op_num: int
@@ -340,7 +340,7 @@ _NOTE_MAGIC = b"pyconsul-note-1"
 NOTES_CACHED = 1024
 
 
-def encode_note(actor: str, forgets: bytes = b"") -> bytes:
+def encode_journal_note(actor: str, forgets: bytes = b"") -> bytes:
     """Encode a command's note for the change journal: the actor, and a key whose old values must be erased.
 
     The note is stored in a `ChunkInfo` field that Consul and earlier pyconsul releases skip, so a single-entry command
@@ -350,7 +350,7 @@ def encode_note(actor: str, forgets: bytes = b"") -> bytes:
     return _NOTE_MAGIC + bytes_field(1, actor.encode("utf-8", "surrogateescape")) + bytes_field(2, forgets)
 
 
-def decode_note(data: bytes) -> tuple[str, bytes]:
+def decode_journal_note(data: bytes) -> tuple[str, bytes]:
     """Return the actor and key of a note. Both are empty if the note is foreign or malformed."""
     if not data.startswith(_NOTE_MAGIC):
         return "", b""
@@ -364,4 +364,4 @@ def decode_note(data: bytes) -> tuple[str, bytes]:
 @lru_cache(maxsize=NOTES_CACHED)
 def single_chunk_extensions(actor: str) -> bytes:
     """Return the extensions for an entry that holds a complete command by this actor."""
-    return encode_chunk_info(ChunkInfo(0, 0, 1, note=encode_note(actor)))
+    return encode_chunk_info(ChunkInfo(0, 0, 1, note=encode_journal_note(actor)))

@@ -16,21 +16,21 @@ from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.structs.methods import KVS_GET, Method
 from pyconsul_agent.structs.requests import QueryOptions
 from pyconsul_agent.wire.msgpack import TEXT_ERRORS, encode
-from pyconsul_agent.wire.netrpc import UNSIGNED
+from pyconsul_agent.wire.netrpc import UINT_PATTERN
 
 ReplyCallback = Callable[[bytes | RPCError | None], None]
 """A callback that receives the encoded reply, the final error, or None to retry on the general path."""
 
-NOT_BLOCKING = b"\xadMinQueryIndex\x00"
+NON_BLOCKING_MARKER = b"\xadMinQueryIndex\x00"
 """A byte sequence that appears in the encoded body of every non-blocking read."""
 
 _TOKEN_FIELD = b"\xa5Token"
 _KEY_FIELD = b"\xa3Key"
 _LAST_CONTACT_FIELD = b"\xabLastContact"
-_DURATION_PATTERN = re.compile(UNSIGNED + rb"|\xd1[\x00-\x7f].|\xd2[\x00-\x7f].{3}|\xd3[\x00-\x7f].{7}", re.DOTALL)
+_DURATION_PATTERN = re.compile(UINT_PATTERN + rb"|\xd1[\x00-\x7f].|\xd2[\x00-\x7f].{3}|\xd3[\x00-\x7f].{7}", re.DOTALL)
 
 
-def is_plain(method: Method[Any, Any], request: Any, datacenter: str) -> bool:
+def is_plain_read(method: Method[Any, Any], request: Any, datacenter: str) -> bool:
     """Return whether a call qualifies for the read fast path."""
     if not method.is_read or request.min_query_index or request.use_cache:
         return False
@@ -95,7 +95,7 @@ def split_key_call(body: bytes) -> tuple[bytes, bytes, bytes] | None:
     return (before, rest[begin:end], rest[end:]) if begin < end <= len(rest) else None
 
 
-def key_call(before: bytes, key: bytes, after: bytes) -> bytes:
+def encode_key_call(before: bytes, key: bytes, after: bytes) -> bytes:
     """Build a request for a key shorter than 64 KiB. This is the inverse of `split_key_call`."""
     size = len(key)
     if size < 32:
@@ -103,7 +103,7 @@ def key_call(before: bytes, key: bytes, after: bytes) -> bytes:
     return b"%b\xa3Key\xda%b%b%b" % (before, size.to_bytes(2, "big"), key, after)
 
 
-class KeyReplies:
+class KeyReplyEncoder:
     """Encodes `KVS.Get` replies with `KnownLeader` set. Not thread-safe."""
 
     def __init__(self) -> None:
@@ -137,7 +137,9 @@ class KeyReplies:
 
 
 def decode_key_reply(data: bytes) -> tuple[DirEntry | int, int] | None:
-    """Decode a `KVS.Get` reply into the arguments of `KeyReplies.encode`, or None if it is malformed or unusual."""
+    """Decode a `KVS.Get` reply into the arguments of `KeyReplyEncoder.encode`, or None if it is malformed or
+    unusual.
+    """
     try:
         reply = msgpack.unpackb(data, raw=True)
         index, last_contact, entries = reply[b"Index"], reply[b"LastContact"], reply[b"Entries"]

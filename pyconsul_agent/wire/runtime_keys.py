@@ -29,7 +29,7 @@ Lookup = Callable[[str], bytes | None]
 """Returns the value of a key, or None if there is no such key."""
 
 
-def runtime_use(key: str, flags: int, *, is_held: bool = False, expires: bool = False) -> str | None:
+def runtime_state_reason(key: str, flags: int, *, is_held: bool = False, expires: bool = False) -> str | None:
     """Return why a single key is runtime state, or None if nothing about the key itself says so."""
     if is_held or flags in LOCK_MARKS:
         return "the key is a lock"

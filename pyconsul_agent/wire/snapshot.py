@@ -39,7 +39,7 @@ STATE_BYTES_MAX = 16 * 1024**3
 Callers that know the free disk space pass a lower limit.
 """
 
-BLOCK = 512
+TAR_BLOCK_BYTES = 512
 TAR_SIZE_MAX = 8**11 - 1
 INFLATE_BYTES_MAX = 256 * 1024
 """The maximum bytes decompressed in one step, regardless of the input."""
@@ -218,13 +218,13 @@ def _tar_pieces(meta: SnapshotMeta, state: Iterable[bytes], modified_unix_s: int
         raise ValueError(f"state has {written} bytes, but the snapshot metadata declares {meta.size}")
     sums = f"{hashlib.sha256(meta_json).hexdigest()}  {META_NAME}\n{digest.hexdigest()}  {STATE_NAME}\n".encode()
     yield _padding(written) + _tar_header(SUMS_NAME, len(sums), modified_unix_s) + sums + _padding(len(sums))
-    yield bytes(2 * BLOCK)
+    yield bytes(2 * TAR_BLOCK_BYTES)
 
 
 def _tar_header(name: str, size: int, modified_unix_s: int) -> bytes:
     if size > TAR_SIZE_MAX:
         raise ValueError(f"{name} is too large for an archive: {size} bytes")
-    block = bytearray(BLOCK)
+    block = bytearray(TAR_BLOCK_BYTES)
     block[0 : len(name)] = name.encode()
     block[100:108] = b"0000600\x00"
     block[108:116] = b"0000000\x00"
@@ -241,7 +241,7 @@ def _tar_header(name: str, size: int, modified_unix_s: int) -> bytes:
 
 
 def _padding(size: int) -> bytes:
-    return bytes(-size % BLOCK)
+    return bytes(-size % TAR_BLOCK_BYTES)
 
 
 # --- reading an archive -----------------------------------------------------------------------------------------
@@ -360,10 +360,10 @@ class ArchiveReader:
             del buffer[:count]
             self._bytes_to_skip -= count
             return True
-        if len(buffer) < BLOCK:
+        if len(buffer) < TAR_BLOCK_BYTES:
             return False
-        block = bytes(memoryview(buffer)[:BLOCK])
-        del buffer[:BLOCK]
+        block = bytes(memoryview(buffer)[:TAR_BLOCK_BYTES])
+        del buffer[:TAR_BLOCK_BYTES]
         if not any(block):
             self._ended = True
         else:
@@ -383,7 +383,7 @@ class ArchiveReader:
         size = _parse_octal(block[124:136])
         if size > limits[name]:
             raise DecodeError(f'{READ_FAILED}file "{name}" in snapshot is larger than {limits[name]} bytes')
-        self._member, self._bytes_left, self._bytes_to_skip = name, size, -size % BLOCK
+        self._member, self._bytes_left, self._bytes_to_skip = name, size, -size % TAR_BLOCK_BYTES
         self._member_sizes[name] = size
 
     def _store_member_bytes(self, piece: bytes) -> None:

@@ -24,7 +24,7 @@ TIME_FIELDS = frozenset(
     {"CreateTime", "ExpirationTime", "CreatedAt", "UpdatedAt", "NotBefore", "NotAfter", "RotatedOutAt"}
 )
 TIME_VERSION = b"\x01"
-NAMES: dict[int, str] = {
+RECORD_TYPE_NAMES: dict[int, str] = {
     CommandType.REGISTER: "Register",
     CommandType.DEREGISTER: "Deregister",
     CommandType.KVS: "KVS",
@@ -67,7 +67,7 @@ NAMES: dict[int, str] = {
 }
 
 
-class Count(MutableRecord):
+class RecordCount(MutableRecord):
     """The number and total size of the records with a given name."""
 
     count: int = 0
@@ -82,8 +82,8 @@ class Count(MutableRecord):
 class RecordStats(MutableRecord):
     """Snapshot statistics by record type and, optionally, by key prefix."""
 
-    types: dict[str, Count] = field(default_factory=dict)
-    keys: dict[str, Count] = field(default_factory=dict)
+    types: dict[str, RecordCount] = field(default_factory=dict)
+    keys: dict[str, RecordCount] = field(default_factory=dict)
     size: int = 0
     keys_size: int = 0
 
@@ -97,24 +97,24 @@ def count_records(stream: Iterable[bytes], *, key_depth: int | None = None, key_
     for kind, value, end in iter_records(stream):
         size = end - found.size
         found.size = end
-        found.types.setdefault(NAMES.get(kind, f"Unknown({kind})"), Count()).add(size)
+        found.types.setdefault(RECORD_TYPE_NAMES.get(kind, f"Unknown({kind})"), RecordCount()).add(size)
         if kind == CommandType.KVS and key_depth is not None and isinstance(value, dict):
             key = value.get(b"Key", b"")
             text = key.decode("utf-8", "surrogateescape") if isinstance(key, bytes) else ""
             if text.startswith(key_prefix):
                 parts = text.split("/")
-                found.keys.setdefault("/".join(parts[: min(max(key_depth, 0), len(parts))]), Count()).add(size)
+                found.keys.setdefault("/".join(parts[: min(max(key_depth, 0), len(parts))]), RecordCount()).add(size)
                 found.keys_size += size
     return found
 
 
-def keys_in(stream: Iterable[bytes], prefix: bytes) -> list[DirEntry]:
+def kv_entries_in(stream: Iterable[bytes], prefix: bytes) -> list[DirEntry]:
     """Return the entries of the key/value store that have this prefix, in order. Raises DecodeError."""
     entries = (build(DirEntry, value) for kind, value, _ in iter_records(stream) if kind == CommandType.KVS)
     return sorted((entry for entry in entries if entry.key.startswith(prefix)), key=lambda entry: entry.key)
 
 
-def documents(stream: Iterable[bytes]) -> Iterator[tuple[str, Any]]:
+def records_as_json(stream: Iterable[bytes]) -> Iterator[tuple[str, Any]]:
     """Yield (type name, JSON value) for each record, including unknown types. Raises DecodeError."""
     for kind, value, _ in iter_records(stream):
         try:
@@ -126,7 +126,7 @@ def documents(stream: Iterable[bytes]) -> Iterator[tuple[str, Any]]:
                 )
         except RecursionError:
             raise DecodeError("malformed snapshot: a record is nested too deeply") from None
-        yield NAMES.get(kind, f"Unknown({kind})"), document
+        yield RECORD_TYPE_NAMES.get(kind, f"Unknown({kind})"), document
 
 
 def _to_json_value(value: Any, name: str, binary: frozenset[str]) -> Any:

@@ -51,7 +51,7 @@ def parse_identity(uri: str) -> Identity:
     raise ValueError(f"SPIFFE ID is not in the expected format: {uri}")
 
 
-def parse_requested(uri: str) -> Identity:
+def parse_csr_identity(uri: str) -> Identity:
     """Parse the SPIFFE ID in a CSR, which may also identify a Consul server or mesh gateway. Raises ValueError."""
     if match := re.fullmatch(f"spiffe://([^/]+)/({SERVER}|{MESH_GATEWAY})/dc/([A-Za-z0-9_-]+)", uri):
         return Identity(match[1].lower(), match[3], "", role=match[2])

@@ -33,8 +33,8 @@ from pyconsul_agent.structs.subscribe import (
     SubscribeRequest,
 )
 from pyconsul_agent.wire.protobuf import (
-    Budget,
     DurationField,
+    ElementBudget,
     Flag,
     FreeForm,
     Inline,
@@ -52,7 +52,7 @@ from pyconsul_agent.wire.protobuf import (
 )
 
 PATH = "/subscribe.StateChangeSubscription/Subscribe"
-CLOSED = "subscription closed by server, client must reset state and resubscribe"
+STATE_REPLACED_ERROR = "subscription closed by server, client must reset state and resubscribe"
 """The error message sent with status ABORTED when the server's state was replaced."""
 KEY_REQUIRED = "Key is required"
 
@@ -204,7 +204,7 @@ class _HeaderValues(RepeatedText):
     def write(self, value: Any) -> bytes:
         return bytes_field(2, super().write(value))
 
-    def decode_into(self, into: dict[str, Any], value: Any, budget: Budget, depth: int) -> None:
+    def decode_into(self, into: dict[str, Any], value: Any, budget: ElementBudget, depth: int) -> None:
         into[self.name] = _HEADER_VALUES.read(value, budget, depth + 1)
 
 

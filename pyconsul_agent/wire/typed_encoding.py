@@ -20,9 +20,9 @@ from msgspec import Raw
 from pyconsul_agent.record import fields, is_record
 from pyconsul_agent.structs.base import Float32, write_condition
 from pyconsul_agent.wire.field_shapes import is_plain_struct
-from pyconsul_agent.wire.go.compiled import ByType, compile_function, field_types
+from pyconsul_agent.wire.go.compiled import FunctionsByType, compile_function, field_types
 
-SHORT = 32
+SHORT_TEXT_BYTES = 32
 """Text of fewer bytes than this has the same encoding in both dialects."""
 
 _write = msgspec.msgpack.encode
@@ -33,7 +33,7 @@ class TypedEncoder:
 
     def __init__(self, general: Callable[[Any], bytes]) -> None:
         self._fallback_encode = general
-        self._preparers = ByType(self._preparer)
+        self._preparers = FunctionsByType(self._preparer)
 
     def encode(self, value: object) -> bytes:
         """Encode one message."""
@@ -57,16 +57,16 @@ class TypedEncoder:
 
     def _prepare_sequence(self, value: Sequence[Any]) -> Any:
         for item in value:
-            if not (type(item) is str and len(item) < SHORT and item.isascii()):
+            if not (type(item) is str and len(item) < SHORT_TEXT_BYTES and item.isascii()):
                 return [self._preparers[type(item)](item) for item in value]
         return value
 
     def _prepare_mapping(self, value: dict[Any, Any]) -> Any:
         result = {}
         for key, item in value.items():
-            if not (type(key) is str and len(key) < SHORT and key.isascii()):
+            if not (type(key) is str and len(key) < SHORT_TEXT_BYTES and key.isascii()):
                 return self._encoded_mapping(value)
-            is_short = type(item) is str and len(item) < SHORT and item.isascii()
+            is_short = type(item) is str and len(item) < SHORT_TEXT_BYTES and item.isascii()
             result[key] = item if is_short else self._preparers[type(item)](item)
         return result
 
@@ -86,7 +86,8 @@ class TypedEncoder:
             prepared = f"by_type[type({item})]({item})"
             if hint is str:
                 prepared = (
-                    f"{item} if type({item}) is str and len({item}) < {SHORT} and {item}.isascii() else {prepared}"
+                    f"{item} if type({item}) is str and len({item}) < {SHORT_TEXT_BYTES} and "
+                    f"{item}.isascii() else {prepared}"
                 )
             elif hint in (int, bool):
                 prepared = f"{item} if type({item}) is {hint.__name__} else {prepared}"
@@ -103,16 +104,20 @@ def has_template(kind: Any) -> bool:
     """Return whether `TypedEncoder` handles this struct itself."""
     if not is_plain_struct(kind) or Float32 in field_types(kind).values():
         return False
-    return all(len(field.metadata["wire"]) < SHORT for field in fields(kind))
+    return all(len(field.metadata["wire"]) < SHORT_TEXT_BYTES for field in fields(kind))
 
 
 def _prepare_text(value: str) -> str | Raw:
-    return value if len(value) < SHORT and value.isascii() else _prepare_raw(value.encode("utf-8", "surrogateescape"))
+    return (
+        value
+        if len(value) < SHORT_TEXT_BYTES and value.isascii()
+        else _prepare_raw(value.encode("utf-8", "surrogateescape"))
+    )
 
 
 def _prepare_raw(value: bytes) -> Raw:
     size = len(value)
-    if size < SHORT:
+    if size < SHORT_TEXT_BYTES:
         return Raw((0xA0 + size).to_bytes() + value)
     if size <= 0xFFFF:
         return Raw((0xDA_0000 + size).to_bytes(3) + value)

@@ -33,9 +33,9 @@ def build_noting_unknown(form: type[T], value: Any, *, lost_only: bool = False) 
 
 def _unknown_fields(form: Any, value: Any, lost_only: bool) -> list[str]:
     if form is ConfigEntryRequest:
-        from pyconsul_agent.wire.config_entry import open_request
+        from pyconsul_agent.wire.config_entry import unpack_request
 
-        kind, value = open_request(value)
+        kind, value = unpack_request(value)
         if (form := struct_for_kind(kind)) is None:  # an entry of an unknown kind is kept whole
             return []
     found: set[str] = set()

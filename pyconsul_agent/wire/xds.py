@@ -52,7 +52,7 @@ _MESSAGE_SCHEMAS = dict(line.partition(" ")[::2] for line in MESSAGES.splitlines
 _ENUM_SCHEMAS = dict(line.partition(" ")[::2] for line in ENUMS.splitlines())
 
 
-def is_known(message: str) -> bool:
+def is_known_message(message: str) -> bool:
     """Return whether the schema table contains this message."""
     return message in _MESSAGE_SCHEMAS
 

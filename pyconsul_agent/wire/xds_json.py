@@ -11,7 +11,7 @@ import re
 from decimal import Decimal
 from typing import Any
 
-from pyconsul_agent.wire.xds import TYPE_PREFIX, Document, enum_values, is_known, message_fields, typed_any
+from pyconsul_agent.wire.xds import TYPE_PREFIX, Document, enum_values, is_known_message, message_fields, typed_any
 
 TYPED_STRUCT = "xds.type.v3.TypedStruct"
 DEPTH_MAX = 48
@@ -62,7 +62,7 @@ def _parse_message(message: str, given: Document, path: str) -> Document:
 def _parse_value(kind: str, value: Any, path: str) -> Any:
     if kind[0] == "*":  # as Envoy does in its own files, one object counts as a list of one
         return [_parse_value(kind[1:], item, path) for item in (value if isinstance(value, list) else [value])]
-    if kind[0] != "%" and kind not in ("any", "struct") and not is_known(kind):
+    if kind[0] != "%" and kind not in ("any", "struct") and not is_known_message(kind):
         if (found := _parse_scalar(kind.removeprefix("?"), value)) is None:
             raise ValueError(f"invalid value for {path}")
         return found
@@ -80,7 +80,7 @@ def _parse_any(value: Document, path: str) -> Document:
     if not isinstance(url, str):
         raise ValueError(f"{path} needs @type")
     message = url.rpartition("/")[2]
-    if is_known(message):
+    if is_known_message(message):
         return typed_any(message, _parse_message(message, rest, f"{path}."))
     if message == "udpa.type.v1.TypedStruct":
         return typed_any(TYPED_STRUCT, _parse_message(TYPED_STRUCT, rest, f"{path}."))

@@ -170,13 +170,13 @@ class Stranger:
 
 
 def response(type_url, payload, name=""):
-    packed = wire.Packed(type_url=type_url, value=payload)
+    packed = wire.ProtobufAny(type_url=type_url, value=payload)
     sent = wire.Response(nonce="1", type_url=type_url, resource_id=name, resource=packed, operation=wire.UPSERT)
     return encode_message(wire.STREAM_MESSAGE.encode(wire.StreamMessage(response=sent)))
 
 
 def service_response(name, *instances):
-    return response(wire.SERVICE, b"".join(bytes_field(1, INSTANCE.encode(each)) for each in instances), name)
+    return response(wire.SERVICE_TYPE_URL, b"".join(bytes_field(1, INSTANCE.encode(each)) for each in instances), name)
 
 
 async def until(site, what, look, wanted, within_s=30):

@@ -33,7 +33,7 @@ from pyconsul_agent.structs.slices import SLICE_ROWS, Steps
 from pyconsul_agent.structs.txn import TxnOp
 from pyconsul_agent.structs.versioned_fields import unsupported_field_error
 from pyconsul_agent.wire import external_checks as external
-from pyconsul_agent.wire.external_checks import Report, needs_runner, owner, row_digest
+from pyconsul_agent.wire.external_checks import Report, assigned_agent, needs_runner, row_digest
 from pyconsul_agent.wire.msgpack import encode
 
 EXTERNAL_NODE_META = {EXTERNAL_NODE: "true"}
@@ -283,7 +283,9 @@ class ExternalChecks:
         for count, row in enumerate(rows, 1):
             if row.node not in is_own:
                 is_known = row.node in known
-                is_own[row.node] = known[row.node] if is_known else owner(row.node, agents) == self._settings.node
+                is_own[row.node] = (
+                    known[row.node] if is_known else assigned_agent(row.node, agents) == self._settings.node
+                )
             if is_own[row.node] and len(kept) >= CHECKS_MAX:
                 self._warn(
                     "Too many external checks for one agent; skipping those over the limit", limit=str(CHECKS_MAX)
@@ -347,7 +349,7 @@ class ExternalChecks:
         else:
             if needs_runner(row):
                 shared.problem = external.NOT_RUNNABLE
-                shared.result = Result(CRITICAL, external.NOT_RUN + external.PROBLEMS[shared.problem])
+                shared.result = Result(CRITICAL, external.NOT_RUN_PREFIX + external.PROBLEM_MESSAGES[shared.problem])
             self._note_change(key, shared)
             return
         thresholds = Thresholds(settings.success_before_passing, settings.failures_before_critical)
@@ -463,6 +465,6 @@ def _without_run_times(report: Report) -> Report:
 
 def _with_node_checks(rows: Sequence[HealthCheck], probed: Iterable[str]) -> list[HealthCheck]:
     """Return `rows`, plus a row without an index for each probed node whose node check has not been written yet."""
-    written = {row.node for row in rows if row.check_id == external.NODE_CHECK}
+    written = {row.node for row in rows if row.check_id == external.NODE_CHECK_ID}
     missing = (node for node in probed if node not in written)
-    return [*rows, *(HealthCheck(node=node, check_id=external.NODE_CHECK, name=NODE_CHECK_NAME) for node in missing)]
+    return [*rows, *(HealthCheck(node=node, check_id=external.NODE_CHECK_ID, name=NODE_CHECK_NAME) for node in missing)]

@@ -10,7 +10,7 @@ from pyconsul_agent.structs.catalog import NodeService
 from pyconsul_agent.structs.checks import CheckType
 from pyconsul_agent.structs.health import HealthCheck, HealthCheckDefinition
 from pyconsul_agent.structs.txn import TxnCheckOp, TxnOp, TxnServiceOp
-from pyconsul_agent.wire.external_checks import NODE_CHECK, NOT_RUN, digest, needs_runner
+from pyconsul_agent.wire.external_checks import NODE_CHECK_ID, NOT_RUN_PREFIX, check_digest, needs_runner
 
 DEFAULT_INTERVAL = duration(30.0)
 """The interval for check definitions that do not specify one."""
@@ -47,12 +47,12 @@ def runnable_check(definition: HealthCheckDefinition) -> CheckType | None:
 
 def is_node_check(row: HealthCheck) -> bool:
     """Return whether the row is the node check that `external-probe` requests."""
-    return row.check_id == NODE_CHECK and not row.service_id and not needs_runner(row)
+    return row.check_id == NODE_CHECK_ID and not row.service_id and not needs_runner(row)
 
 
 def has_result(row: HealthCheck) -> bool:
     """Return whether the row's output came from an actual run."""
-    return bool(row.output) and not row.output.startswith(NOT_RUN)
+    return bool(row.output) and not row.output.startswith(NOT_RUN_PREFIX)
 
 
 class SharedCheck:
@@ -79,7 +79,7 @@ class SharedCheck:
         self.address = address
         self.problem = problem
         """The reason why the check is not run, as a key of `PROBLEMS`."""
-        self.name = digest(row.node, row.check_id)
+        self.name = check_digest(row.node, row.check_id)
         self.ran_unix_s = 0
         self.result: Result | None = None
         self.is_refused = False

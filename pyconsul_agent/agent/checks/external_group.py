@@ -21,7 +21,7 @@ from pyconsul_agent.structs.requests import (
     SessionSpecificRequest,
 )
 from pyconsul_agent.structs.session import Session
-from pyconsul_agent.wire.external_checks import PREFIX, REPORTS, Report, decode_report, encode_report
+from pyconsul_agent.wire.external_checks import PREFIX, REPORTS_PREFIX, Report, decode_report, encode_report
 
 SESSION_NAME = "External checks"
 TTL_S_MIN = 10.0
@@ -48,7 +48,7 @@ class CheckRunnerGroup:
 
     async def publish(self, report: Report) -> None:
         """Replace this agent's report. Raises ConsulError."""
-        entry = DirEntry(key=REPORTS + self._node.encode(errors="surrogateescape"), value=encode_report(report))
+        entry = DirEntry(key=REPORTS_PREFIX + self._node.encode(errors="surrogateescape"), value=encode_report(report))
         request = KVSRequest(datacenter=self._datacenter, op="set", dir_ent=entry, token=self._token())
         await self._caller.call(methods.KVS_APPLY, request)
 
@@ -56,7 +56,7 @@ class CheckRunnerGroup:
         """Return the checks that any agent has reported as having `Expect`, as of the last renewal."""
         found: set[str] = set()
         for entry in self._entries:
-            if entry.key.startswith(REPORTS):
+            if entry.key.startswith(REPORTS_PREFIX):
                 try:
                     found.update(decode_report(entry.value or b"").expecting)
                 except DecodeError:

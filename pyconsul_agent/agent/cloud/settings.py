@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Mapping
 from importlib.util import find_spec
 
 from pyconsul_agent.query.bexpr.unquote import unquote
-from pyconsul_agent.wire.cloud_join import EXEC, NON_SECRET_KEYS, SECRET, tokenize
+from pyconsul_agent.wire.cloud_join import EXEC_PREFIX, NON_SECRET_KEYS, SECRET_KEYS, tokenize
 from pyconsul_agent.wire.go.gotypes import parse_bool
 from pyconsul_agent.wire.go.regexp import BadRegexp, compile_regexp
 
@@ -54,8 +54,8 @@ def _unquote_word(word: str) -> str:
 
 def parse_settings(text: str) -> Settings:
     """Parse an auto-join string and verify that it can be used on this host. Raises ValueError."""
-    if text.startswith(EXEC):
-        return _settings_of_command(text.removeprefix(EXEC))
+    if text.startswith(EXEC_PREFIX):
+        return _settings_of_command(text.removeprefix(EXEC_PREFIX))
     settings = parse(text)
     provider = settings.get("provider", "")
     if not provider:
@@ -135,7 +135,7 @@ def ignored_settings(settings: Settings) -> Iterator[str]:
         yield 'the single quotes in secret_access_key are part of its value: use double quotes, as in key="value"'
     if provider == "gce" and settings.get("zone_pattern", "").endswith("-*"):
         yield "zone_pattern is a regular expression: end it with -.* to match all zones of a region"
-    for key in sorted(settings.keys() - {"provider", *NON_SECRET_KEYS[provider], *SECRET[provider]}):
+    for key in sorted(settings.keys() - {"provider", *NON_SECRET_KEYS[provider], *SECRET_KEYS[provider]}):
         yield f"provider={provider} does not support the key {key}; ignoring it"
     for key in NON_SECRET_KEYS[provider]:
         if settings.get(key, "").startswith("'"):

@@ -280,10 +280,10 @@ def run_export(context: Context, arguments: Sequence[str]) -> int:
 def _keys_in_backup(context: Context, prefix: str) -> list[Pair]:
     """Read the keys with this prefix from the -backup file, in the HTTP API's format. Raises Failure."""
     from pyconsul_agent.cli.archives import open_state
-    from pyconsul_agent.wire.snapshot_records import keys_in
+    from pyconsul_agent.wire.snapshot_records import kv_entries_in
 
     with open_state(context, context.text("backup")) as (_, state):
-        entries = keys_in(state, prefix.encode("utf-8", "surrogateescape"))
+        entries = kv_entries_in(state, prefix.encode("utf-8", "surrogateescape"))
     return [
         {
             "Key": entry.key.decode("utf-8", "replace"),

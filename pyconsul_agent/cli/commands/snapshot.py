@@ -34,7 +34,7 @@ from pyconsul_agent.structs.raft import SnapshotMeta
 from pyconsul_agent.structs.snapshot import BACKUP_HEADER
 from pyconsul_agent.wire.go.gojson import Ordered, encode
 from pyconsul_agent.wire.snapshot import encode_meta
-from pyconsul_agent.wire.snapshot_records import Count, RecordStats, count_records, documents
+from pyconsul_agent.wire.snapshot_records import RecordCount, RecordStats, count_records, records_as_json
 
 FILENAME_PARTS = ("version", "dc", "node", "status")
 CA_KEY_FILE = Flag(
@@ -192,7 +192,7 @@ def _with_state(
 
 def _decode(context: Context, meta: SnapshotMeta, state: Iterator[bytes]) -> int:
     context.print_line(encode(Ordered(Data=Ordered(json.loads(encode_meta(meta))), Type="SnapshotHeader")).decode())
-    for name, document in documents(state):
+    for name, document in records_as_json(state):
         context.print_line(encode(Ordered(Data=document, Type=name)).decode())
     return 0
 
@@ -311,7 +311,7 @@ def _format_error(error: OSError) -> str:
 # --- output ----------------------------------------------------------------------------------------------------
 
 
-def _largest_first(counts: dict[str, Count]) -> list[tuple[str, Count]]:
+def _largest_first(counts: dict[str, RecordCount]) -> list[tuple[str, RecordCount]]:
     return sorted(counts.items(), key=lambda item: (-item[1].size, item[0]))
 
 
@@ -326,7 +326,7 @@ def _format_pretty(meta: SnapshotMeta, found: RecordStats) -> str:
     return "\n\n".join(parts)
 
 
-def _table(title: str, counts: dict[str, Count], total: int) -> str:
+def _table(title: str, counts: dict[str, RecordCount], total: int) -> str:
     rule = [" ----", "----", "----"]
     rows = [[f" {title}", "Count", "Size"], rule]
     rows += [[f" {name}", str(row.count), _format_bytes(row.size)] for name, row in _largest_first(counts)]
@@ -342,7 +342,7 @@ def _format_bytes(size: int) -> str:
 
 
 def _format_json(meta: SnapshotMeta, found: RecordStats) -> str:
-    def rows(counts: dict[str, Count]) -> list[Ordered] | None:
+    def rows(counts: dict[str, RecordCount]) -> list[Ordered] | None:
         made = [Ordered(Name=name, Sum=row.size, Count=row.count) for name, row in _largest_first(counts)]
         return made or None
 

@@ -67,7 +67,9 @@ def expiring_keys(api: API, prefixes: Sequence[str]) -> set[str]:
 def runtime_state_reason(pair: Document, expiring: set[str]) -> str | None:
     """Return why a stored key is runtime state, or None if it is a setting."""
     key = pair["Key"]
-    return runtime_keys.runtime_use(key, pair["Flags"], is_held=bool(pair.get("Session")), expires=key in expiring)
+    return runtime_keys.runtime_state_reason(
+        key, pair["Flags"], is_held=bool(pair.get("Session")), expires=key in expiring
+    )
 
 
 def read_entries(api: API) -> list[Document]:

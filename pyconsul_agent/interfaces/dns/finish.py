@@ -17,7 +17,7 @@ from pyconsul_agent.wire.dns import (
     NOERROR,
     NOTIMP,
     NXDOMAIN,
-    OPCODE,
+    OPCODE_MASK,
     QR,
     RA,
     RD,
@@ -160,7 +160,7 @@ def authoritative_flags(config: DNSConfig) -> int:
 
 def _copied_flags(query: Query) -> int:
     """Return the query flags that are copied into the reply."""
-    opcode = query.flags & OPCODE
+    opcode = query.flags & OPCODE_MASK
     return opcode if opcode else query.flags & COPIED_FLAGS
 
 

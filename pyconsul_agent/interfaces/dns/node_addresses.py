@@ -17,7 +17,7 @@ from pyconsul_agent.interfaces.dns.config import DNSConfig
 from pyconsul_agent.interfaces.dns.direct import node_suffixes
 from pyconsul_agent.interfaces.dns.finish import COPIED_FLAGS, authoritative_flags
 from pyconsul_agent.structs.catalog import Node
-from pyconsul_agent.wire.dns import TXT, USUAL_HEADER, CannotPack, owned_record, text_data
+from pyconsul_agent.wire.dns import TXT, USUAL_HEADER, CannotPack, pack_record_for_question, txt_rdata
 
 _QUERY_PATTERN = patterns.pattern(
     USUAL_HEADER
@@ -63,13 +63,15 @@ class NodeAddresses:
         if address is None:
             return None
         answers = type_ == resolve.TYPE_BY_SIZE[len(address)]
-        records = owned_record(type_, config.node_ttl_s, address) if answers else b""
+        records = pack_record_for_question(type_, config.node_ttl_s, address) if answers else b""
         additional = 0
         if config.node_meta_txt and node.meta:
             additional = len(node.meta)
             try:
                 for key, value in node.meta.items():
-                    records += owned_record(TXT, config.node_ttl_s, *text_data(resolve.meta_text(key, value)))
+                    records += pack_record_for_question(
+                        TXT, config.node_ttl_s, *txt_rdata(resolve.meta_text(key, value))
+                    )
             except CannotPack:
                 return None  # the general path omits such metadata
         if opt is not None:

@@ -32,7 +32,7 @@ from pyconsul_agent.wire.dns import (
     Message,
     Record,
     pack,
-    text_data,
+    txt_rdata,
 )
 from pyconsul_agent.wire.go.gotypes import parse_duration
 
@@ -162,7 +162,7 @@ def meta_records(node: Node, owner: str, ttl: int) -> list[Record]:
     records = []
     for key, value in (node.meta or {}).items():
         with suppress(CannotPack):
-            records.append(Record(owner, TXT, ttl, text_data(meta_text(key, value))))
+            records.append(Record(owner, TXT, ttl, txt_rdata(meta_text(key, value))))
     return records
 
 

@@ -12,7 +12,7 @@ from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import EnqueueTimeout
 from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND, GoTime
 from pyconsul_agent.structs.commands import CommandType
-from pyconsul_agent.wire.raft import ChunkInfo, encode_chunk_info, encode_note, single_chunk_extensions
+from pyconsul_agent.wire.raft import ChunkInfo, encode_chunk_info, encode_journal_note, single_chunk_extensions
 
 CHUNK_BYTES = 512 * 1024
 """A KVS command longer than this is split into chunks."""
@@ -30,7 +30,9 @@ _ATTRIBUTION: ContextVar[tuple[str, bytes]] = ContextVar("cause of proposals", d
 
 @contextmanager
 def acting_as(actor: str, *, forgets: bytes = b"") -> Iterator[None]:
-    """Attribute commands proposed in this block, or by tasks started in it, to `actor` (`wire.raft.encode_note`)."""
+    """Attribute commands proposed in this block, or by tasks started in it, to `actor`
+    (`wire.raft.encode_journal_note`).
+    """
     before = _ATTRIBUTION.set((actor, forgets))
     try:
         yield
@@ -97,7 +99,7 @@ def split_command(kind: int, data: bytes, op_num: int) -> list[tuple[bytes, byte
     if not forgets and not needs_chunking(kind, data):
         return [(data, single_chunk_extensions(actor) if actor else None)]
     count = -(-len(data) // CHUNK_BYTES)
-    notes = [b""] * (count - 1) + [encode_note(actor, forgets) if actor or forgets else b""]
+    notes = [b""] * (count - 1) + [encode_journal_note(actor, forgets) if actor or forgets else b""]
     return [
         (
             data[position * CHUNK_BYTES : (position + 1) * CHUNK_BYTES],

@@ -12,7 +12,7 @@ from pyconsul_agent.env.certificates import HOST_PATTERN
 from pyconsul_agent.record import Record
 from pyconsul_agent.server.ca.certificates import check_key_strength
 from pyconsul_agent.wire.go.gotypes import quote
-from pyconsul_agent.wire.spiffe import Identity, parse_requested
+from pyconsul_agent.wire.spiffe import Identity, parse_csr_identity
 
 CSR_BYTES_MAX = 64 * 1024
 
@@ -41,7 +41,7 @@ def parse_leaf_csr(text: str, server_name: Callable[[str], str]) -> SigningReque
         fits = first == "server" or (first == "*" and second != "ingress")
         if fits and f"server.{rest}" == server_name(second).lower():
             raise ValueError(f"CSR SAN contains a name that is reserved for servers: {host}")
-    return SigningRequest(parse_requested(uri), key, hosts, text)
+    return SigningRequest(parse_csr_identity(uri), key, hosts, text)
 
 
 def intermediate_csr_public_key(text: str, trust_domain: str) -> CertificatePublicKeyTypes:

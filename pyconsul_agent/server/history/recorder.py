@@ -31,7 +31,7 @@ from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND
 from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.structs.raft import EntryType, LogEntry
-from pyconsul_agent.wire.external_checks import REPORTS
+from pyconsul_agent.wire.external_checks import REPORTS_PREFIX
 
 COMMIT_VALUE_BYTES_MAX = 16 * MIB
 TIMESTAMP_MAX_S = 2**33
@@ -132,7 +132,7 @@ class JournalRecorder:
         """Record a commit that wrote a single key. This is the fast path."""
         if new.modify_index > self._journal.known:
             key = new.key
-            if old is not None and key.startswith(REPORTS):
+            if old is not None and key.startswith(REPORTS_PREFIX):
                 return
             kept = key.startswith(self._recorded_prefixes)
             row = key_set_row(self._entry_time_ns(), old, new, kept, self._actor)

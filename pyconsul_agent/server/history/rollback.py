@@ -11,8 +11,8 @@ from pyconsul_agent.state.table import Table
 from pyconsul_agent.structs.history import Change, RollbackReply, RollbackStep, RuntimeKeys
 from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.structs.txn import TxnKVOp, TxnOp
-from pyconsul_agent.wire.external_checks import REPORTS
-from pyconsul_agent.wire.runtime_keys import ProgramFinder, ProgramState, runtime_use
+from pyconsul_agent.wire.external_checks import REPORTS_PREFIX
+from pyconsul_agent.wire.runtime_keys import ProgramFinder, ProgramState, runtime_state_reason
 
 KEYS_MAX = 10_000
 BYTES_MAX = 4 * 1024 * 1024
@@ -41,7 +41,7 @@ class Plan:
         Reports on external checks are skipped, because their updates are not journaled.
         """
         for change in changes:
-            if change.key.startswith(REPORTS):
+            if change.key.startswith(REPORTS_PREFIX):
                 continue
             self._last_indexes[change.key] = change.index
             if change.key not in self._first_changes:
@@ -146,10 +146,10 @@ class Plan:
 def _runtime_state_reason(key: bytes, first: Change, now: DirEntry | None, *, expires: bool) -> str | None:
     """Return why the version that a rollback would delete or restore is runtime state, or None if it is a setting."""
     if first.is_new and now is not None:
-        return runtime_use(_decode_key(key), now.flags, expires=expires)
+        return runtime_state_reason(_decode_key(key), now.flags, expires=expires)
     if first.was_temporary or (first.previous_session and now is None):
         return WAS_TEMPORARY
-    return runtime_use(_decode_key(key), first.previous_flags)
+    return runtime_state_reason(_decode_key(key), first.previous_flags)
 
 
 def _to_runtime_keys(reasons: dict[str, str]) -> tuple[RuntimeKeys, ...]:

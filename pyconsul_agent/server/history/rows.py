@@ -45,7 +45,7 @@ from pyconsul_agent.state.recorder import ClearedRows, ReplacedRow
 from pyconsul_agent.state.schema import Tables
 from pyconsul_agent.state.table import Table, fold
 from pyconsul_agent.structs.kv import DirEntry
-from pyconsul_agent.wire.external_checks import REPORTS
+from pyconsul_agent.wire.external_checks import REPORTS_PREFIX
 
 KeepPredicate = Callable[[int, bytes], bool]
 """A predicate that takes a change's index and key, and returns whether to keep the change's values."""
@@ -126,7 +126,7 @@ class CommitRowBuilder:
         return self.rows
 
     def _add_key_set(self, old: DirEntry | None, new: DirEntry, expiring: Container[bytes]) -> None:
-        if old is not None and new.key.startswith(REPORTS):
+        if old is not None and new.key.startswith(REPORTS_PREFIX):
             return
         kept = self._value_bytes_left > 0 and new.key.startswith(self._kept_prefixes)
         row = key_set_row(self._time_ns, old, new, kept, self._actor)

@@ -26,7 +26,7 @@ from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.structs.requests import TxnRequest
 from pyconsul_agent.structs.txn import TxnCheckOp, TxnKVOp, TxnOp
 from pyconsul_agent.structs.versioned_fields import unsupported_field_error
-from pyconsul_agent.wire.external_checks import NOT_RUN, REPORTS, is_external
+from pyconsul_agent.wire.external_checks import NOT_RUN_PREFIX, REPORTS_PREFIX, is_external
 
 T = TypeVar("T")
 
@@ -68,7 +68,7 @@ class UnattendedChecks:
             for agent in [
                 agent for agent, since in self._runner_gone_since.items() if self._now() - since >= REPORT_KEPT_S
             ]:
-                report = DirEntry(key=REPORTS + agent.encode(errors="surrogateescape"))
+                report = DirEntry(key=REPORTS_PREFIX + agent.encode(errors="surrogateescape"))
                 await self._write((TxnOp(kv=TxnKVOp(verb="delete", dir_ent=report)),))
         except RPCError as error:
             self._log.error("failed to update external checks", error=str(error))
@@ -81,7 +81,7 @@ class UnattendedChecks:
         tables = self._store.tables
         for check in checks:
             node, row = tables.nodes.get(fold(check.node)), tables.checks.get(check_key(check.node, check.check_id))
-            output = NOT_RUN + check.reason
+            output = NOT_RUN_PREFIX + check.reason
             if node is None or row is None or not is_external(node) or (row.status, row.output) == (CRITICAL, output):
                 continue
             if not unsupported_field_error(

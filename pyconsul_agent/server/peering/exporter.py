@@ -19,14 +19,14 @@ from pyconsul_agent.structs.peering import SIDECAR_SUFFIX
 from pyconsul_agent.structs.slices import Steps
 from pyconsul_agent.wire.go.gotypes import quote
 from pyconsul_agent.wire.peering import (
-    ADDRESSES,
-    BUNDLE,
+    ADDRESSES_TYPE_URL,
+    BUNDLE_TYPE_URL,
     MESSAGE_BYTES_MAX,
-    NAMES,
-    SERVICE,
-    SERVICE_LIST,
+    NAME_LIST,
+    SERVICE_LIST_TYPE_URL,
+    SERVICE_TYPE_URL,
     TRUST_BUNDLE,
-    Names,
+    NameList,
 )
 from pyconsul_agent.wire.protobuf import bytes_field
 from pyconsul_agent.wire.spiffe import Identity
@@ -62,7 +62,7 @@ class Exporter:
         self._proxy_names: set[str] = set()
         """The names under which the exported services are offered to the peer's mesh."""
         self._has_gateways = False
-        for type_url in (BUNDLE, ADDRESSES, SERVICE_LIST):
+        for type_url in (BUNDLE_TYPE_URL, ADDRESSES_TYPE_URL, SERVICE_LIST_TYPE_URL):
             stream.mark((type_url, ""))
 
     def close(self) -> None:
@@ -74,19 +74,19 @@ class Exporter:
         """Read a changed resource, and publish it on the stream. Raises StreamError."""
         store, watch = self._store, WatchSet()
         type_url, name = key
-        if type_url == ADDRESSES:
+        if type_url == ADDRESSES_TYPE_URL:
             if addresses := self._own_addresses():  # if there are none, the peer keeps its current addresses
-                self._stream.publish(key, NAMES.encode(Names(names=addresses)))
-        elif type_url == BUNDLE:
+                self._stream.publish(key, NAME_LIST.encode(NameList(names=addresses)))
+        elif type_url == BUNDLE_TYPE_URL:
             watch.table(connect_ca.ROOTS_TABLE)
             self._watch(key, watch)
             if (bundle := own_trust_bundle(store)) is not None:
                 self._stream.publish(key, TRUST_BUNDLE.encode(bundle))
-        elif type_url == SERVICE_LIST:
+        elif type_url == SERVICE_LIST_TYPE_URL:
             self._set_exported_names(exports(store, watch, with_chains=True)[1].get(self._peer, set()))
             self._note_gateways(has_gateways=bool(mesh_gateways(store, watch)))
             self._watch(key, watch)
-            self._stream.publish(key, NAMES.encode(Names(names=self.names)))
+            self._stream.publish(key, NAME_LIST.encode(NameList(names=self.names)))
         else:
             rows = self._proxies_of(name) if name in self._proxy_names else self._instances_of(name)
             self._publish_instances(name, await run_paced(_encode_instances(rows)))
@@ -97,7 +97,7 @@ class Exporter:
         if len(payload) > MESSAGE_BYTES_MAX - ENVELOPE_BYTES:
             problem = f"the instances of {quote(name)} exceed {MESSAGE_BYTES_MAX >> 20} MiB"
         else:
-            self._stream.publish((SERVICE, name), payload)
+            self._stream.publish((SERVICE_TYPE_URL, name), payload)
         if problem is None:
             self._oversize_problems.pop(name, None)
         else:
@@ -114,7 +114,7 @@ class Exporter:
     def _instances_of(self, name: str) -> list[CheckServiceNode]:
         watch = WatchSet()
         _, rows = health.service_nodes(self._store, watch, name)
-        self._watch((SERVICE, name), watch)
+        self._watch((SERVICE_TYPE_URL, name), watch)
         return rows
 
     def _proxies_of(self, name: str) -> list[CheckServiceNode]:
@@ -125,29 +125,29 @@ class Exporter:
         """
         store, watch = self._store, WatchSet()
         if not self._has_gateways or (bundle := own_trust_bundle(store)) is None:
-            self._unwatch((SERVICE, name))
+            self._unwatch((SERVICE_TYPE_URL, name))
             return []
         own = Identity(bundle.trust_domain, self._datacenter, name.removesuffix(SIDECAR_SUFFIX))
         rows = exported_proxies(store, watch, self._peer, own)
-        self._watch((SERVICE, name), watch)
+        self._watch((SERVICE_TYPE_URL, name), watch)
         return rows
 
     def _note_gateways(self, *, has_gateways: bool) -> None:
         if has_gateways != self._has_gateways:
             self._has_gateways = has_gateways
             for name in sorted(self._proxy_names):
-                self._stream.mark((SERVICE, name))
+                self._stream.mark((SERVICE_TYPE_URL, name))
 
     def _set_exported_names(self, names: set[str]) -> None:
         proxies = {name + SIDECAR_SUFFIX for name in names}
         before, after = {*self.names, *self._proxy_names}, names | proxies
         for name in before - after:
-            self._unwatch((SERVICE, name))
-            self._stream.forget((SERVICE, name))
+            self._unwatch((SERVICE_TYPE_URL, name))
+            self._stream.forget((SERVICE_TYPE_URL, name))
             self._oversize_problems.pop(name, None)
         for name in (*sorted(names - before), *sorted(proxies ^ self._proxy_names)):
             if name in after:
-                self._stream.mark((SERVICE, name))
+                self._stream.mark((SERVICE_TYPE_URL, name))
         self.names, self._proxy_names = tuple(sorted(names)), proxies
 
     def _watch(self, key: ResourceKey, watch: WatchSet) -> None:

@@ -29,7 +29,13 @@ from pyconsul_agent.structs.peering import SIDECAR_SUFFIX, Peering
 from pyconsul_agent.structs.requests import DeregisterRequest, RegisterRequest
 from pyconsul_agent.structs.slices import Steps
 from pyconsul_agent.structs.versioned_fields import drop_unsupported_fields
-from pyconsul_agent.wire.peering import BUNDLE, NAMES, SERVICE, SERVICE_LIST, TRUST_BUNDLE
+from pyconsul_agent.wire.peering import (
+    BUNDLE_TYPE_URL,
+    NAME_LIST,
+    SERVICE_LIST_TYPE_URL,
+    SERVICE_TYPE_URL,
+    TRUST_BUNDLE,
+)
 from pyconsul_agent.wire.protobuf import BYTES, parse_fields
 from pyconsul_agent.wire.subscribe import INSTANCE
 
@@ -66,14 +72,14 @@ class Importer:
         """Apply a batch of resources from `PeerStream.take_resources`."""
         first = resources[0]
         try:
-            if first.type_url == SERVICE:
+            if first.type_url == SERVICE_TYPE_URL:
                 await self._import_services(resources)
-            elif first.type_url == SERVICE_LIST:
-                await self._list(NAMES.decode(first.payload).names or ())
-            elif first.type_url == BUNDLE:
+            elif first.type_url == SERVICE_LIST_TYPE_URL:
+                await self._list(NAME_LIST.decode(first.payload).names or ())
+            elif first.type_url == BUNDLE_TYPE_URL:
                 await self._import_bundle(first.payload)
             else:
-                await self._import_addresses(NAMES.decode(first.payload).names or ())
+                await self._import_addresses(NAME_LIST.decode(first.payload).names or ())
         except DecodeError as error:
             raise StreamError(f"the peer sent a malformed resource: {error}") from None
 

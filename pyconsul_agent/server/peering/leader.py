@@ -30,7 +30,7 @@ from pyconsul_agent.state.peer_catalog import has_imports
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.peering import Peering, PeeringState, PendingTermination
 from pyconsul_agent.wire.grpc import GRPCError, Status, encode_message
-from pyconsul_agent.wire.peering import STREAM_MESSAGE, Open, Signal, StreamMessage
+from pyconsul_agent.wire.peering import STREAM_MESSAGE, EmptyMessage, Open, StreamMessage
 
 RETRY_S, RETRY_S_MAX = 0.25, 4.0
 BACKOFF_RESET_S = 10.0
@@ -46,7 +46,7 @@ DUPLICATE_DIALER_ERROR = (
     "another cluster is connected with this peering's secret, so one of the two is a restored copy. "
     "To keep this one, establish the peering again with a new token"
 )
-TERMINATED_MESSAGE = encode_message(STREAM_MESSAGE.encode(StreamMessage(terminated=Signal())))
+TERMINATED_MESSAGE = encode_message(STREAM_MESSAGE.encode(StreamMessage(terminated=EmptyMessage())))
 
 
 class PeeringStreams:

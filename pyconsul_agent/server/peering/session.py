@@ -16,7 +16,7 @@ from pyconsul_agent.server.peering.status import LinkStatus
 from pyconsul_agent.server.peering.stream import PeerStream, StreamError
 from pyconsul_agent.structs.peering import Peering
 from pyconsul_agent.wire.grpc import encode_message
-from pyconsul_agent.wire.peering import ADDRESSES, SERVICE_LIST
+from pyconsul_agent.wire.peering import ADDRESSES_TYPE_URL, SERVICE_LIST_TYPE_URL
 
 Receive = Callable[[], Awaitable[bytes | None]]
 Send = Callable[[bytes], Awaitable[None]]
@@ -80,7 +80,7 @@ class Session:
         The protocol has no ping, so this resends the list of services, which every implementation acknowledges.
         """
         received = self._received_count
-        self._stream.resend((SERVICE_LIST, ""))
+        self._stream.resend((SERVICE_LIST_TYPE_URL, ""))
         self._has_work.set()
         deadline = asyncio.get_running_loop().time() + PROBE_TIMEOUT_S
         await self._inbox_changed.until(lambda: self._received_count > received or self.closed.is_set(), deadline)
@@ -165,6 +165,8 @@ class Session:
     async def _tick_loop(self) -> None:
         while True:
             if self._stream.tick(self._clock.monotonic()):
-                self._stream.mark((ADDRESSES, ""))  # addresses come from gossip, so the store cannot report changes
+                self._stream.mark(
+                    (ADDRESSES_TYPE_URL, "")
+                )  # addresses come from gossip, so the store cannot report changes
                 self._has_work.set()
             await sleep(max(self._stream.next_deadline() - self._clock.monotonic(), 0.001))

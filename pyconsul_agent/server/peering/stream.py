@@ -13,24 +13,24 @@ from pyconsul_agent.rate import TokenBucket
 from pyconsul_agent.record import Record
 from pyconsul_agent.wire.grpc import Status
 from pyconsul_agent.wire.peering import (
-    ADDRESSES,
-    BUNDLE,
-    SERVICE,
-    SERVICE_LIST,
+    ADDRESSES_TYPE_URL,
+    BUNDLE_TYPE_URL,
+    SERVICE_LIST_TYPE_URL,
+    SERVICE_TYPE_URL,
     STREAM_MESSAGE,
     UPSERT,
-    Packed,
+    EmptyMessage,
+    ProtobufAny,
     Refusal,
     Request,
     Response,
-    Signal,
     StreamMessage,
 )
 
 ResourceKey = tuple[str, str]
 """Identifies a resource by type URL and service name. Types other than services have a single, unnamed resource."""
 
-RESOURCE_TYPES = (BUNDLE, ADDRESSES, SERVICE_LIST, SERVICE)
+RESOURCE_TYPES = (BUNDLE_TYPE_URL, ADDRESSES_TYPE_URL, SERVICE_LIST_TYPE_URL, SERVICE_TYPE_URL)
 """The resource types, in the order in which they are sent.
 
 The peer deletes services that are missing from the service list, so the list is sent before the services that it adds.
@@ -71,7 +71,7 @@ class PeerStream:
         self.refused: dict[ResourceKey, str] = {}
         """The resources that the peer failed to apply, with its errors. They are resent with each heartbeat."""
         self._remote_id = remote_id
-        self._wanted_types = [type_url for type_url in RESOURCE_TYPES if remote_id or type_url != ADDRESSES]
+        self._wanted_types = [type_url for type_url in RESOURCE_TYPES if remote_id or type_url != ADDRESSES_TYPE_URL]
         self._subscribed_types: set[str] = set()
         self._changed_resources: dict[str, dict[str, None]] = {type_url: {} for type_url in RESOURCE_TYPES}
         self._last_sent: dict[ResourceKey, tuple[bytes, str]] = {}
@@ -117,7 +117,9 @@ class PeerStream:
         """Remove and return the oldest resources: several services, or one resource of another type."""
         taken: list[Resource] = []
         for resource in self._inbox.values():
-            if len(taken) == count_max or (taken and (taken[0].type_url, resource.type_url) != (SERVICE, SERVICE)):
+            if len(taken) == count_max or (
+                taken and (taken[0].type_url, resource.type_url) != (SERVICE_TYPE_URL, SERVICE_TYPE_URL)
+            ):
                 break
             taken.append(resource)
         for resource in taken:
@@ -149,7 +151,7 @@ class PeerStream:
             raise StreamError("the peer sent a response without its resource")
         if max(len(response.nonce), len(response.resource_id)) > TEXT_CHARACTERS_MAX:
             raise StreamError(f"the peer sent a name of more than {TEXT_CHARACTERS_MAX} characters")
-        name = response.resource_id if response.type_url == SERVICE else ""
+        name = response.resource_id if response.type_url == SERVICE_TYPE_URL else ""
         # The new value goes to the end. In the old one's place it would overtake what the peer sent in between.
         if (replaced := self._pop_from_inbox((response.type_url, name))) is not None:
             self.acknowledge(replaced)
@@ -200,13 +202,13 @@ class PeerStream:
         self._nonce_counter += 1
         type_url, nonce = key[0], f"{self._nonce_counter:08x}"
         self._last_sent[key], self._keys_by_nonce[nonce] = (digest, nonce), key
-        packed = Packed(type_url=type_url, value=payload)
+        packed = ProtobufAny(type_url=type_url, value=payload)
         response = Response(nonce=nonce, type_url=type_url, resource_id=key[1], resource=packed, operation=UPSERT)
         self._send(StreamMessage(response=response))
 
     def terminate(self) -> None:
         """Tell the peer that the peering was deleted here. Nothing is sent after that."""
-        self._send(StreamMessage(terminated=Signal()))
+        self._send(StreamMessage(terminated=EmptyMessage()))
         self._is_ending = True
 
     def take_outgoing(self) -> list[bytes]:
@@ -237,7 +239,7 @@ class PeerStream:
         if now < self._heartbeat_at:
             return False
         self._heartbeat_at = now + HEARTBEAT_S
-        self._send(StreamMessage(heartbeat=Signal()))
+        self._send(StreamMessage(heartbeat=EmptyMessage()))
         for key in self.refused:
             self.resend(key)
         return True

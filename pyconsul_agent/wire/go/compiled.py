@@ -9,7 +9,7 @@ from itertools import takewhile
 from typing import Any, get_type_hints
 
 
-class ByType(dict[type, Callable[[Any], Any]]):
+class FunctionsByType(dict[type, Callable[[Any], Any]]):
     """A codec's function for each type, which `choose` provides at first use. A lookup makes no Python call."""
 
     def __init__(self, choose: Callable[[Any], Callable[[Any], Any]]) -> None:
@@ -26,7 +26,7 @@ def field_types(form: Any) -> Mapping[str, Any]:
     return get_type_hints(form)
 
 
-def dict_lines(members: Sequence[tuple[str, str, str]]) -> list[str]:
+def dict_source_lines(members: Sequence[tuple[str, str, str]]) -> list[str]:
     """Return the statements that build the dict `result` from (key, expression, condition or ""), in that order."""
     leading = list(takewhile(lambda member: not member[2], members))  # a literal is faster than assignments
     lines = ["result = {" + ", ".join(f"{key!r}: {item}" for key, item, _ in leading) + "}"]

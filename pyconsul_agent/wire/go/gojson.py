@@ -25,7 +25,7 @@ from pyconsul_agent.record import fields, is_record, replace
 from pyconsul_agent.structs.base import Duration, Float32, GoTime, write_condition
 from pyconsul_agent.structs.health import HealthCheckDefinition
 from pyconsul_agent.structs.slices import LARGE_ROW_COUNT, SLICE_ROWS, HoldsRows, batches, count_rows
-from pyconsul_agent.wire.go.compiled import ByType, compile_function, dict_lines, field_types
+from pyconsul_agent.wire.go.compiled import FunctionsByType, compile_function, dict_source_lines, field_types
 from pyconsul_agent.wire.go.gotime import format_time
 from pyconsul_agent.wire.go.gotypes import format_duration
 
@@ -135,7 +135,7 @@ def _renderer(kind: Any) -> Render:
     raise TypeError(f"cannot be written as JSON: {kind.__name__}")
 
 
-_RENDERERS = ByType(_renderer)
+_RENDERERS = FunctionsByType(_renderer)
 
 
 def _render_bytes(value: bytes) -> str:
@@ -308,7 +308,7 @@ def _struct_renderer(kind: Any) -> Render:
             else:  # most blocks, such as `Proxy` and `Definition`, are empty
                 shown = f"{render(hint())!r} if {item} == empty_{field.name} else {shown}"
         members.append((field.metadata.get("json", field.metadata["wire"]), shown, condition))
-    return compile_function(f"{kind.__name__} to JSON", [*dict_lines(members), "return result"], names)
+    return compile_function(f"{kind.__name__} to JSON", [*dict_source_lines(members), "return result"], names)
 
 
 def _render_key(item: bytes) -> str:

@@ -19,7 +19,7 @@ _FNV_OFFSET = 0xCBF29CE484222325
 _FNV_PRIME = 0x100000001B3
 _UINT64_MASK = 0xFFFF_FFFF_FFFF_FFFF
 IGNORED_FIELDS = ("", "Hash", "CreateIndex", "ModifyIndex")
-TENANTED = frozenset(
+WITH_ENTERPRISE_META = frozenset(
     {"UpstreamConfig", "IngressService", "LinkedService", "SourceIntention"}
     | {"ResourceReference", "HTTPService", "TCPService"}
 )
@@ -81,7 +81,7 @@ def _hash_fields(value: Any) -> int:
         item = getattr(value, attribute)
         if item or (name, field) not in AFTER_1_16:  # other entries keep the hash that Consul 1.16 gives them
             found[field] = 0 if item is None and is_container else hash_value(item, bits)
-    if name in TENANTED or name.endswith("ConfigEntry"):
+    if name in WITH_ENTERPRISE_META or name.endswith("ConfigEntry"):
         found["EnterpriseMeta"] = hash_struct("EnterpriseMeta")
     if name == "ProxyConfigEntry":  # Consul fills this field in after it has hashed the entry
         found["Protocol"] = hash_value("")

@@ -179,7 +179,7 @@ class _Decoder:
             raise _Problems("exceeded max depth")
         scalar = self._rules.scalars.get(hint)
         if scalar is not None:
-            return ZEROS[hint] if value is None else scalar(value, path)
+            return ZERO_VALUES[hint] if value is None else scalar(value, path)
         origin, arguments = typing.get_origin(hint), typing.get_args(hint)
         if origin in (types.UnionType, typing.Union):
             inner = next(argument for argument in arguments if argument is not type(None))
@@ -326,7 +326,7 @@ def _decode_bytes(value: Any, path: str) -> bytes:
     return _decode_text(value, path).encode("utf-8", "surrogateescape")
 
 
-ZEROS: Mapping[Any, Any] = {
+ZERO_VALUES: Mapping[Any, Any] = {
     str: "",
     int: 0,
     float: 0.0,

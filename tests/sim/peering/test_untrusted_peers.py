@@ -32,13 +32,13 @@ def bad_messages():
     return {
         "malformed message": encode_message(b"\xff\xff"),
         "larger than max": b"\0" + (wire.MESSAGE_BYTES_MAX + 1).to_bytes(4),
-        "not requested": response(wire.ADDRESSES, b""),
-        "malformed resource": response(wire.SERVICE, b"\x0a\x7f", "db"),
+        "not requested": response(wire.ADDRESSES_TYPE_URL, b""),
+        "malformed resource": response(wire.SERVICE_TYPE_URL, b"\x0a\x7f", "db"),
         "service name is missing or invalid": service_response("web", DB),
         "the node name, service ID": service_response("db", replace(DB, node=Node(node="a\0b"))),
         "a gateway cannot be imported": service_response("db", with_service(kind="mesh-gateway")),
         "exports more than": service_response("db", *many),
-        "invalid trust bundle": response(wire.BUNDLE, wire.TRUST_BUNDLE.encode(TrustBundle(root_pems=("x",)))),
+        "invalid trust bundle": response(wire.BUNDLE_TYPE_URL, wire.TRUST_BUNDLE.encode(TrustBundle(root_pems=("x",)))),
     }
 
 

@@ -178,7 +178,11 @@ def compare_responses(seed, monkeypatch):
     if seed % 2:  # treat this small catalog like a large one
         for module in (sliced, decoded_replies):
             monkeypatch.setattr(module, "LARGE_BYTES", 4000)
-        for module, name in ((encoded_list, "LIST_ROWS_MIN"), (message, "LIST_ROWS_MIN"), (encoded_list, "RUN_ROWS")):
+        for module, name in (
+            (encoded_list, "LIST_ROWS_MIN"),
+            (message, "LIST_ROWS_MIN"),
+            (encoded_list, "ROWS_PER_RUN"),
+        ):
             monkeypatch.setattr(module, name, 2)
         monkeypatch.setattr(sliced, "RUN_BYTES", 1000)
         monkeypatch.setattr(forwarded, "REPLY_BYTES_MAX", 4000)

@@ -18,7 +18,7 @@ from pyconsul_agent.state import dropped_data
 from pyconsul_agent.state.config_entry import without_local_fields
 from pyconsul_agent.structs.methods import METHODS
 from pyconsul_agent.structs.raft import LogEntry
-from pyconsul_agent.wire.config_entry import open_request
+from pyconsul_agent.wire.config_entry import unpack_request
 from pyconsul_agent.wire.go.gojson import render
 from pyconsul_agent.wire.go.hashstructure import hash_value
 from pyconsul_agent.wire.msgpack import decode, pack, unpack
@@ -53,7 +53,7 @@ def without_zeros(value, *left_out):
 
 
 def entries_in(stream, *left_out):
-    rows = [open_request(value) for kind, value, _ in iter_records([stream]) if kind == 22]
+    rows = [unpack_request(value) for kind, value, _ in iter_records([stream]) if kind == 22]
     derived = (b"Protocol",)
     return [without_zeros(row, *left_out, *(derived if kind == "proxy-defaults" else ())) for kind, row in rows]
 

@@ -11,7 +11,12 @@ from pyconsul_agent.config.sources import parse_file
 from pyconsul_agent.errors import ConfigError
 from pyconsul_agent.sim.env import make_env
 from pyconsul_agent.structs.checks import CheckType, Expectation
-from pyconsul_agent.wire.expectations import BODY_BYTES_MAX, WIDTH_MAX, expectation_problem, new_expectation_problem
+from pyconsul_agent.wire.expectations import (
+    BODY_BYTES_MAX,
+    REGEX_WIDTH_MAX,
+    expectation_problem,
+    new_expectation_problem,
+)
 from pyconsul_agent.wire.go.gojson_reader import decode
 from tests.support.checks import WebServer, outcome
 from tests.support.docker_engine import container
@@ -61,7 +66,7 @@ def test_costliest_allowed_regex_passes_on_largest_body():
     def problem(count):
         return new_expectation_problem(CheckType(http=URL, expect=Expectation(body=f"<[^<]{{1,{count}}}")))
 
-    most = max(count for count in range(WIDTH_MAX - 8, WIDTH_MAX + 1) if not problem(count))
+    most = max(count for count in range(REGEX_WIDTH_MAX - 8, REGEX_WIDTH_MAX + 1) if not problem(count))
     assert "too costly" in problem(most + 1)
     assert judged({"Body": f"<[^<]{{1,{most}}}"}, b"<b" + b"\xff" * BODY_BYTES_MAX) == ("passing",)
 

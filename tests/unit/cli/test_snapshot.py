@@ -10,11 +10,11 @@ from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.structs.raft import Configuration, Server, SnapshotMeta
 from pyconsul_agent.wire.msgpack import pack
 from pyconsul_agent.wire.snapshot import write_archive
-from pyconsul_agent.wire.snapshot_records import NAMES, count_records
+from pyconsul_agent.wire.snapshot_records import RECORD_TYPE_NAMES, count_records
 from tests.unit.cli.golden_support import CLOSED, assert_same, case, replay, runs
 from tests.unit.cli.snapshot_support import SNAP_B, VECTORS, server
 
-KINDS = {name: kind for kind, name in NAMES.items()}
+KINDS = {name: kind for kind, name in RECORD_TYPE_NAMES.items()}
 
 
 @pytest.fixture

@@ -65,7 +65,7 @@ def test_backup_verify_accepts_only_restorable_archives(tmp_path):
     assert (code, "saved with another key" in output) == (1, True)
     path.write_bytes(archives[0][:-40])
     code, output = run(f"backup verify {path}")
-    assert (code, backup.DAMAGED in output) == (1, True)
+    assert (code, backup.DAMAGED_MESSAGE in output) == (1, True)
 
 
 def test_cluster_recover_without_a_data_directory_points_to_a_restore(tmp_path):

@@ -23,7 +23,7 @@ from pyconsul_agent.structs.health import HealthCheck
 from pyconsul_agent.structs.requests import DeregisterRequest, RegisterRequest, TxnRequest
 from pyconsul_agent.structs.txn import TxnOp, TxnServiceOp
 from pyconsul_agent.version import DEFAULT, PRESENTABLE_VERSIONS, REFERENCE
-from pyconsul_agent.wire.config_entry import open_request
+from pyconsul_agent.wire.config_entry import unpack_request
 from pyconsul_agent.wire.msgpack import pack, unpack
 from tests.unit.state.fsm_snapshot_support import written
 from tests.unit.state.versioned_support import FEATURES, Follower
@@ -65,8 +65,8 @@ def with_misspelled_check(state):
 async def test_proxy_defaults_are_logged_with_their_protocol_and_stored_without(sent):
     leader = Leader()
     await leader.write(replace(decode_entry(HTTP), logged_protocol=sent))
-    assert open_request(unpack(leader.log[0]))[1][b"Protocol"] == b"http"
-    assert b"Protocol" not in open_request(leader.records(CommandType.CONFIG_ENTRY)[0])[1]
+    assert unpack_request(unpack(leader.log[0]))[1][b"Protocol"] == b"http"
+    assert b"Protocol" not in unpack_request(leader.records(CommandType.CONFIG_ENTRY)[0])[1]
 
 
 async def test_proxy_defaults_of_the_configuration_are_logged_with_their_protocol():

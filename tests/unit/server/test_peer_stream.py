@@ -9,10 +9,17 @@ from pyconsul_agent.state import imports
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.catalog import Node, NodeService, Weights
 from pyconsul_agent.structs.requests import RegisterRequest
-from pyconsul_agent.wire.peering import ADDRESSES, SERVICE, SERVICE_LIST, STREAM_MESSAGE, Signal, StreamMessage
+from pyconsul_agent.wire.peering import (
+    ADDRESSES_TYPE_URL,
+    SERVICE_LIST_TYPE_URL,
+    SERVICE_TYPE_URL,
+    STREAM_MESSAGE,
+    EmptyMessage,
+    StreamMessage,
+)
 
-DB, WEB, LIST = (SERVICE, "db"), (SERVICE, "web"), (SERVICE_LIST, "")
-HEARTBEAT = STREAM_MESSAGE.encode(StreamMessage(heartbeat=Signal()))
+DB, WEB, LIST = (SERVICE_TYPE_URL, "db"), (SERVICE_TYPE_URL, "web"), (SERVICE_LIST_TYPE_URL, "")
+HEARTBEAT = STREAM_MESSAGE.encode(StreamMessage(heartbeat=EmptyMessage()))
 
 
 def deliver(sender, receiver, now=0.0):
@@ -30,9 +37,9 @@ def ends():
 
 def test_service_list_is_sent_first_and_addresses_only_to_dialer(ends):
     for end in ends:
-        for key in (DB, LIST, (ADDRESSES, ""), DB):
+        for key in (DB, LIST, (ADDRESSES_TYPE_URL, ""), DB):
             end.mark(key)
-    assert list(iter(ends[0].next_changed, None)) == [(ADDRESSES, ""), LIST, DB]
+    assert list(iter(ends[0].next_changed, None)) == [(ADDRESSES_TYPE_URL, ""), LIST, DB]
     assert list(iter(ends[1].next_changed, None)) == [LIST, DB]
 
 

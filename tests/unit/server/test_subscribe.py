@@ -25,7 +25,7 @@ from pyconsul_agent.structs.health import HealthCheck
 from pyconsul_agent.structs.requests import RegisterRequest
 from pyconsul_agent.structs.subscribe import SubscribeRequest
 from pyconsul_agent.wire.grpc import GRPCError, NotOffered, Status, encode_message
-from pyconsul_agent.wire.subscribe import CLOSED, PATH, REQUEST
+from pyconsul_agent.wire.subscribe import PATH, REQUEST, STATE_REPLACED_ERROR
 from tests.support.memory_net import Clock, MemoryNet, run
 from tests.unit.server.subscribe_support import (
     CONNECT,
@@ -173,7 +173,7 @@ async def test_restore_resets_subscriptions(world):
         for each in (stream, other):
             with pytest.raises(GRPCError) as end:
                 await anext(each)
-            assert (end.value.status, end.value.text) == (Status.ABORTED, CLOSED)
+            assert (end.value.status, end.value.text) == (Status.ABORTED, STATE_REPLACED_ERROR)
     async with world.subscribe() as stream:
         assert await snapshot(stream) == (["web1"], 11)
 

@@ -11,7 +11,7 @@ from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.intention import enforceable_intentions
 from pyconsul_agent.version import PRESENTABLE_VERSIONS
-from pyconsul_agent.wire.config_entry import open_request
+from pyconsul_agent.wire.config_entry import unpack_request
 from pyconsul_agent.wire.msgpack import pack, unpack
 from tests.unit.state.fsm_snapshot_support import SNAPSHOTS, stream_of, written
 from tests.unit.state.versioned_support import FEATURES, Follower, entry_request, stream
@@ -24,7 +24,7 @@ EXTENDED = {"Proxy": {"Upstreams": [{"DestinationPort": "admin"}]}}
 
 
 def entries(state):
-    return [open_request(value)[1] for value in state.records(22)]
+    return [unpack_request(value)[1] for value in state.records(22)]
 
 
 @pytest.mark.parametrize("name", SNAPSHOTS)

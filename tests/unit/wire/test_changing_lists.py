@@ -8,7 +8,7 @@ from pyconsul_agent.structs.health import HealthCheck
 from pyconsul_agent.structs.requests import IndexedHealthChecks
 from pyconsul_agent.structs.slices import run_steps
 from pyconsul_agent.wire import msgpack
-from pyconsul_agent.wire.encoded_list import RUN_ROWS, EncodedList
+from pyconsul_agent.wire.encoded_list import ROWS_PER_RUN, EncodedList
 from pyconsul_agent.wire.sliced import DecodedRuns, decode_in_steps
 
 ROWS = 700
@@ -38,7 +38,7 @@ def test_only_changed_runs_are_encoded(bytes_max):
         expected = encode(rows)
         encoded.clear()
         assert b"".join(run for batch in cache.batches(rows) for run in batch) == expected
-        assert (len(encoded) <= 2 * RUN_ROWS) == (number > 0 and bytes_max == UNLIMITED)
+        assert (len(encoded) <= 2 * ROWS_PER_RUN) == (number > 0 and bytes_max == UNLIMITED)
 
 
 @pytest.mark.parametrize("bytes_max", [UNLIMITED, 100_000])

@@ -152,9 +152,9 @@ def test_unencodable_names_are_rejected(name):
 
 
 def test_text_over_255_octets_cannot_be_packed():
-    assert len(dns.text_data("é" * 127)[0]) == 255
+    assert len(dns.txt_rdata("é" * 127)[0]) == 255
     with pytest.raises(dns.CannotPack):
-        dns.text_data("é" * 128)
+        dns.txt_rdata("é" * 128)
 
 
 def many(count, type_=dns.A):

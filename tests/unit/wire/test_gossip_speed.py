@@ -7,8 +7,8 @@ from hypothesis import strategies as st
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.wire.gossip import (
     _DECODERS,
-    FORM_OF,
-    TYPE_OF,
+    CLASS_BY_TYPE,
+    TYPE_BY_CLASS,
     Ack,
     Alive,
     Dead,
@@ -50,7 +50,7 @@ FIELDS = [b"From", b"Incarnation", b"Node", b"Addr", b"Port", b"Meta", b"Vsn", b
 @given(messages)
 def test_fast_message_encoding_matches_general_codec(message):
     data = encode_message(message)
-    assert data == bytes((TYPE_OF[type(message)],)) + encode(message)
+    assert data == bytes((TYPE_BY_CLASS[type(message)],)) + encode(message)
     assert decode_message(data) == message
 
 
@@ -66,7 +66,7 @@ def outcome(form, value):
         return error.reason
 
 
-@given(st.sampled_from([*FORM_OF.values(), PushNodeState]), st.dictionaries(st.sampled_from(FIELDS), odd))
+@given(st.sampled_from([*CLASS_BY_TYPE.values(), PushNodeState]), st.dictionaries(st.sampled_from(FIELDS), odd))
 def test_fast_and_general_decoders_agree(form, value):
     quick = _DECODERS.pop(form, None)
     try:

@@ -6,7 +6,13 @@ from pyconsul_agent.errors import RPCError
 from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.structs.requests import IndexedDirEntries, KeyRequest
 from pyconsul_agent.wire import msgpack, netrpc
-from pyconsul_agent.wire.read_shortcuts import CachedReply, KeyReplies, decode_key_reply, key_call, split_key_call
+from pyconsul_agent.wire.read_shortcuts import (
+    CachedReply,
+    KeyReplyEncoder,
+    decode_key_reply,
+    encode_key_call,
+    split_key_call,
+)
 
 NUMBERS = (0, 1, 10, 127, 128, 255, 256, 2**16 - 1, 2**16, 2**32 - 1, 2**32, 2**63 - 1)
 ROW = DirEntry(lock_index=1, key=b"\xff", flags=2**64 - 1, value=b"v" * 40, session="s", create_index=3, modify_index=9)
@@ -20,7 +26,7 @@ def reply(row=ROW, **fields):
 def test_request_template_accepts_any_key(size):
     before, _, after = split_key_call(msgpack.encode(KeyRequest(key=b"other", token="t")))
     body = msgpack.encode(KeyRequest(key=b"k" * size, token="t"))
-    assert key_call(before, b"k" * size, after) == body
+    assert encode_key_call(before, b"k" * size, after) == body
     assert split_key_call(body) == (before, b"k" * size, after)
 
 
@@ -34,7 +40,7 @@ def test_text_resembling_field_is_not_matched():
 def test_reply_template_accepts_any_last_contact(age):
     for row in (ROW, DirEntry(key=b"k", modify_index=9), DirEntry(value=b"", modify_index=9), None):
         data, kept = reply(row, last_contact=age), CachedReply(reply(row, last_contact=5), 5)
-        assert KeyReplies().encode(row or 9, age) == data
+        assert KeyReplyEncoder().encode(row or 9, age) == data
         assert decode_key_reply(data) == (row or 9, age)
         assert kept.last_contact_of(data) == age
         assert kept.last_contact_of(reply(row, last_contact=age, index=10)) is None

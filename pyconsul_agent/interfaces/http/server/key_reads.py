@@ -36,7 +36,7 @@ from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.structs.methods import KVS_GET
 from pyconsul_agent.structs.requests import IndexedDirEntries
 from pyconsul_agent.wire.go import gojson
-from pyconsul_agent.wire.read_shortcuts import decode_key_reply, key_call, split_key_call
+from pyconsul_agent.wire.read_shortcuts import decode_key_reply, encode_key_call, split_key_call
 
 ROUTE = "/v1/kv/"
 ENTRIES_MAX = 512
@@ -129,7 +129,7 @@ class KeyReads:
         if found is None:
             if not reads.forwards(form.stale):
                 return DECLINED
-            call = key_call(form.before_key, read.key, form.after_key)
+            call = encode_key_call(form.before_key, read.key, form.after_key)
             reads.forward(KVS_GET.name, call, form.stale, partial(self._on_rpc_reply, data, read, pipeline.now(), done))
             return PENDING
         answer = self._render_response(data, read, found, reads.last_contact() if form.stale else 0)
