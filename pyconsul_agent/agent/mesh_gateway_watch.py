@@ -25,7 +25,7 @@ from pyconsul_agent.structs.unsupported import WAN_FEDERATION_KEY, Unsupported
 from pyconsul_agent.wire.peering import server_name
 from pyconsul_agent.xds import peers
 from pyconsul_agent.xds.mesh_gateway import exported_chain
-from pyconsul_agent.xds.settings import HTTP
+from pyconsul_agent.xds.settings import HTTP_PROTOCOLS
 from pyconsul_agent.xds.snapshot import (
     ExportedService,
     Instances,
@@ -84,13 +84,13 @@ class MeshGatewayWatch:
         )
         exports = [] if known is None else self._exports(usable, refused)
         leaf = None
-        if needing_leaf := [export for export in exports if export.resolved.chain.protocol in HTTP]:
+        if needing_leaf := [export for export in exports if export.resolved.chain.protocol in HTTP_PROTOCOLS]:
             answer = self._leaf()
             leaf = None if answer.is_denied else answer.value
             names = ", ".join(export.resolved.chain.service_name for export in needing_leaf)
             if answer.is_denied:
                 self._report_problem(f'peers cannot call {names}: for HTTP, the gateway\'s token needs mesh = "write"')
-                exports = [export for export in exports if export.resolved.chain.protocol not in HTTP]
+                exports = [export for export in exports if export.resolved.chain.protocol not in HTTP_PROTOCOLS]
             elif leaf is None and not answer.is_pending:
                 # The exports stay, because a running Envoy still has the certificate from before the agent restarted.
                 self._report_problem(

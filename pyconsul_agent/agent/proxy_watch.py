@@ -37,7 +37,7 @@ from pyconsul_agent.structs.requests import (
 from pyconsul_agent.structs.unsupported import Unsupported
 from pyconsul_agent.xds import api_gateway, ingress
 from pyconsul_agent.xds.clusters import PREPARED_QUERY, is_ready
-from pyconsul_agent.xds.outbound import query_chain, upstream_id
+from pyconsul_agent.xds.outbound import prepared_query_chain, upstream_id
 from pyconsul_agent.xds.settings import Settings
 from pyconsul_agent.xds.snapshot import (
     Destination,
@@ -45,7 +45,7 @@ from pyconsul_agent.xds.snapshot import (
     Instances,
     ProxySnapshot,
     ResolvedUpstream,
-    Transparent,
+    TransparentTargets,
 )
 
 INTENTIONS = CacheType("intention-match", methods.INTENTION_MATCH)
@@ -157,7 +157,7 @@ class ProxyWatch:
             agent_address=self._sources.address,
         )
 
-    def _read_transparent_data(self, base: ProxySnapshot) -> Transparent:
+    def _read_transparent_data(self, base: ProxySnapshot) -> TransparentTargets:
         """Read a transparent proxy's data. Traffic may not leave the mesh until the mesh entry is known to allow it."""
         is_open = self._mesh_entry().value is not None and not base.mesh.transparent_proxy.mesh_destinations_only
         watch = TransparentWatch(self._reads, self._datacenter, self._token)
@@ -397,5 +397,5 @@ class ProxyWatch:
             reply.nodes or (), key=lambda row: (row.node and row.node.node, row.service and row.service.id)
         )
         return ResolvedUpstream(
-            upstream, query_chain(upstream, request.datacenter, trust_domain, found), {name: instances}
+            upstream, prepared_query_chain(upstream, request.datacenter, trust_domain, found), {name: instances}
         )

@@ -86,7 +86,9 @@ class RemoteClusterReads:
         return self._watch_query("peerings", methods.PEERING_STATES, DCSpecificRequest(token=self._token))
 
     def trusts(self, service: str = "") -> tuple[dict[str, PeerTrust], dict[str, str]] | None:
-        """Return the trust information (see `peers.trusts`) for the peers that may call a service, or for all peers."""
+        """Return the trust information (see `peers.peer_trusts`) for the peers that may call a service, or for all
+        peers.
+        """
         kind = "" if service else MESH_GATEWAY_KIND
         request = ServiceSpecificRequest(
             token=self._token, service_name=service or self._own_name, service_kind=kind, allow_stale=True
@@ -95,7 +97,7 @@ class RemoteClusterReads:
         if answer.is_pending:
             return None
         messages = answer.value.messages if answer.value and not answer.is_denied else ()
-        return peers.trusts(map(TRUST_BUNDLE.decode, messages or ()), self._own_domain)
+        return peers.peer_trusts(map(TRUST_BUNDLE.decode, messages or ()), self._own_domain)
 
     def _watch_query(self, what: str, method: Method[Any, ReplyT], asked: QueryOptions) -> LatestResult[ReplyT]:
         """Keep a result up to date with blocking queries.

@@ -15,7 +15,7 @@ from pyconsul_agent.structs.config_entry import ServiceConfigEntry
 from pyconsul_agent.structs.config_requests import ConfigEntryQuery
 from pyconsul_agent.structs.health import CheckServiceNode
 from pyconsul_agent.structs.requests import DCSpecificRequest, IndexedServiceList, ServiceSpecificRequest
-from pyconsul_agent.xds.snapshot import Egress, InferredUpstream, ResolvedUpstream, Transparent
+from pyconsul_agent.xds.snapshot import Egress, InferredUpstream, ResolvedUpstream, TransparentTargets
 
 ALLOWED_SERVICES = CacheType("intention-upstreams", methods.INTERNAL_INTENTION_UPSTREAMS)
 ALLOWED_DESTINATIONS = CacheType("intention-upstreams-destination", methods.INTERNAL_INTENTION_UPSTREAMS_DESTINATION)
@@ -38,7 +38,7 @@ class TransparentWatch:
         resolve: Callable[[Iterable[Upstream]], list[ResolvedUpstream]],
         *,
         passes_through: bool,
-    ) -> Transparent:
+    ) -> TransparentTargets:
         """Return the upstreams known so far. `resolve` looks up the chains and instances of upstreams."""
         own = proxy.destination_service_name
         allowed = self._allowed_services("upstreams", ALLOWED_SERVICES, own)
@@ -52,7 +52,7 @@ class TransparentWatch:
             for resolved in resolve(inferred_upstreams(proxy, [*local, *imported]))
         ]
         egresses = [self._egress(name) for name in self._allowed_services("destinations", ALLOWED_DESTINATIONS, own)]
-        return Transparent(
+        return TransparentTargets(
             upstreams, [egress for egress in egresses if egress is not None], passes_through, frozenset(allowed)
         )
 

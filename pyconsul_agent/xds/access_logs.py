@@ -12,7 +12,7 @@ SINKS = {
     "stderr": "envoy.extensions.access_loggers.stream.v3.StderrAccessLog",
     "file": "envoy.extensions.access_loggers.file.v3.FileAccessLog",
 }
-OPERATORS = (
+FORMAT_OPERATORS = (
     "start_time route_name protocol response_code response_flags response_code_details connection_termination_details "
     "bytes_received bytes_sent duration upstream_host upstream_cluster upstream_local_address downstream_local_address "
     "downstream_remote_address requested_server_name upstream_transport_failure_reason"
@@ -26,7 +26,7 @@ HEADERS = {
     "request_id": "X-REQUEST-ID",
 }
 DEFAULT_FORMAT = {
-    **{name: f"%{name.upper()}%" for name in OPERATORS.split()},
+    **{name: f"%{name.upper()}%" for name in FORMAT_OPERATORS.split()},
     **{name: f"%REQ({header})%" for name, header in HEADERS.items()},
     "upstream_service_time": "%RESP(X-ENVOY-UPSTREAM-SERVICE-TIME)%",
 }

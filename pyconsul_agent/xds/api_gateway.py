@@ -25,12 +25,12 @@ from pyconsul_agent.structs.config_effect import unserved_features
 from pyconsul_agent.structs.config_entry import GatewayTLSConfig, UpstreamLimits
 from pyconsul_agent.wire.xds import Document
 from pyconsul_agent.xds import api_routes, elements, listeners, outbound, tls
-from pyconsul_agent.xds.ingress import LIMITS
+from pyconsul_agent.xds.ingress import LIMIT_FIELDS
 from pyconsul_agent.xds.settings import Settings
 from pyconsul_agent.xds.snapshot import APIGateway, ProxySnapshot
 
 
-class Port(Record):
+class PortListeners(Record):
     """The listeners of a gateway that share a port, and therefore a protocol and a host name, with their routes."""
 
     number: int
@@ -48,7 +48,7 @@ class Port(Record):
         return self.protocol == "tcp" and len(self.routes) > 1
 
 
-def group_by_port(gateway: APIGateway) -> list[Port]:
+def group_by_port(gateway: APIGateway) -> list[PortListeners]:
     """Group the listeners by port. Routes come oldest first."""
     by_number: dict[int, list[APIGatewayListener]] = {}
     for listener in gateway.entry.listeners or ():
@@ -56,7 +56,7 @@ def group_by_port(gateway: APIGateway) -> list[Port]:
     ports = []
     for number, sharing in by_number.items():
         routes = {route.name: route for listener in sharing for route in gateway.routes[listener.name]}
-        ports.append(Port(number, sharing, sorted(routes.values(), key=lambda route: route.create_index)))
+        ports.append(PortListeners(number, sharing, sorted(routes.values(), key=lambda route: route.create_index)))
     return ports
 
 
@@ -76,7 +76,7 @@ def route_upstreams(gateway: APIGateway) -> list[Upstream]:
     upstreams = []
     for name, of_service in given.items():
         limits = {}
-        for key in LIMITS:
+        for key in LIMIT_FIELDS:
             values = [value for service in of_service if (value := getattr(service, key))]
             if value := min(values, default=getattr(gateway.entry.defaults, key, None)):
                 limits[key] = value
@@ -84,7 +84,7 @@ def route_upstreams(gateway: APIGateway) -> list[Upstream]:
     return upstreams
 
 
-def route_table(snapshot: ProxySnapshot, port: Port, report: Callable[[str], None]) -> Document:
+def route_table(snapshot: ProxySnapshot, port: PortListeners, report: Callable[[str], None]) -> Document:
     """Build the route table of an HTTP port.
 
     A port without routes gets an empty table. Its listener is removed, but open connections still use the table.
@@ -97,7 +97,9 @@ def route_table(snapshot: ProxySnapshot, port: Port, report: Callable[[str], Non
     return {"name": str(port.number), "virtual_hosts": hosts, "ignore_port_in_host_matching": ignores_port}
 
 
-def listeners_and_secrets(snapshot: ProxySnapshot, port: Port, review: int) -> tuple[list[Document], list[Document]]:
+def listeners_and_secrets(
+    snapshot: ProxySnapshot, port: PortListeners, review: int
+) -> tuple[list[Document], list[Document]]:
     """Build the port's listener on each address of the gateway, and its certificates. Raises ValueError."""
     if not port.routes:
         return [], []
@@ -117,7 +119,7 @@ def listeners_and_secrets(snapshot: ProxySnapshot, port: Port, review: int) -> t
     return [listeners.listener(snapshot.service, name, at, "OUTBOUND", chains) for at in places], secrets
 
 
-def _require_known_fields(snapshot: ProxySnapshot, port: Port) -> None:
+def _require_known_fields(snapshot: ProxySnapshot, port: PortListeners) -> None:
     """Raise ValueError for a field from a later Consul version.
 
     It may be a restriction, such as a listener's JWT policy.
@@ -130,7 +132,7 @@ def _require_known_fields(snapshot: ProxySnapshot, port: Port) -> None:
         raise ValueError(f"{unknown[0]} cannot be honored, so the port is closed")
 
 
-def _http_filter(snapshot: ProxySnapshot, port: Port) -> Document:
+def _http_filter(snapshot: ProxySnapshot, port: PortListeners) -> Document:
     sizes = [listener.max_request_headers_kb for listener in port.listeners if listener.max_request_headers_kb]
     if not all(0 < size <= HEADERS_KB_MAX for size in sizes):
         raise ValueError(f"MaxRequestHeadersKB must be between 1 and {HEADERS_KB_MAX}")
@@ -147,7 +149,7 @@ def _http_filter(snapshot: ProxySnapshot, port: Port) -> Document:
     return listeners.http_filter(snapshot.service, f"ingress_upstream_{port.number}", "http", config)
 
 
-def _tcp_filter(snapshot: ProxySnapshot, port: Port) -> tuple[str, Document | None]:
+def _tcp_filter(snapshot: ProxySnapshot, port: PortListeners) -> tuple[str, Document | None]:
     """Return the name of the listener and its filter, which is None while the service's chain is unknown."""
     if port.has_conflict:
         names = ", ".join(route.name for route in port.routes)
@@ -160,7 +162,7 @@ def _tcp_filter(snapshot: ProxySnapshot, port: Port) -> tuple[str, Document | No
     return "", None
 
 
-def _certificates(snapshot: ProxySnapshot, port: Port) -> list[Certificate] | None:
+def _certificates(snapshot: ProxySnapshot, port: PortListeners) -> list[Certificate] | None:
     """Return the port's certificates, or None while one is being looked up. The port never opens without them."""
     assert snapshot.api_gateway is not None
     known = snapshot.api_gateway.certificates
@@ -194,7 +196,7 @@ def _secret(certificate: Certificate, review: int) -> Document:
     return {"name": f"{certificate.KIND}/{certificate.name}", "tls_certificate": pair}
 
 
-def _transport_socket(snapshot: ProxySnapshot, port: Port, secrets: Sequence[Document]) -> Document | None:
+def _transport_socket(snapshot: ProxySnapshot, port: PortListeners, secrets: Sequence[Document]) -> Document | None:
     """Return the port's TLS socket. As in Consul, TLS settings without a certificate use the gateway's mesh leaf."""
     config, *others = (_tls_config(listener) for listener in port.listeners)
     if any(other_config != config for other_config in others):

@@ -34,7 +34,7 @@ WEIGHT_SUM = 10_000
 MILLION = 1_000_000
 
 Chains = Mapping[str, CompiledDiscoveryChain]
-Report = Callable[[str], None]
+ReportProblem = Callable[[str], None]
 
 
 class _Matcher(Record):
@@ -49,7 +49,7 @@ class _Matcher(Record):
 
 
 def virtual_hosts(
-    listener: APIGatewayListener, routes: Sequence[HTTPRouteConfigEntry], chains: Chains, report: Report
+    listener: APIGatewayListener, routes: Sequence[HTTPRouteConfigEntry], chains: Chains, report: ReportProblem
 ) -> list[Document]:
     """Build one virtual host for each host name. Of two matches with the same rank, the earlier one wins."""
     by_host: dict[str, list[_Matcher]] = {}
@@ -105,7 +105,7 @@ def rule_problems(rule: HTTPRouteRule, chains: Chains) -> list[str]:
     return list(dict.fromkeys(problems))
 
 
-def _routes_for_match(rule: HTTPRouteRule, match: HTTPMatch, chains: Chains, report: Report) -> list[Document]:
+def _routes_for_match(rule: HTTPRouteRule, match: HTTPMatch, chains: Chains, report: ReportProblem) -> list[Document]:
     """Build the routes for one match. Every request that matches is handled by them, even if only with a 503."""
     condition = _route_match(match)
     services = [service for service in rule.services or () if service.weight > 0] or rule.services or ()
@@ -130,7 +130,7 @@ def _routes_for_match(rule: HTTPRouteRule, match: HTTPMatch, chains: Chains, rep
 def _http_routes(chain: CompiledDiscoveryChain) -> list[Document]:
     if chain.protocol != HTTPRouteConfigEntry.PROTOCOL:
         raise ValueError(f"its protocol is {chain.protocol}, but the route needs {HTTPRouteConfigEntry.PROTOCOL}")
-    return outbound.route_rows(chain)
+    return outbound.chain_routes(chain)
 
 
 def _route_match(match: HTTPMatch) -> Document:

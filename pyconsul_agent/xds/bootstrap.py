@@ -15,16 +15,16 @@ from pyconsul_agent.xds.settings import Settings
 from pyconsul_agent.xds.stat_tags import name_tags
 
 AGENT, ADMIN, BACKEND = "local_agent", "self_admin", "prometheus_backend"
-SINKS = (
+STATS_SINKS = (
     ("envoy_statsd_url", "envoy.stat_sinks.statsd", "envoy.config.metrics.v3.StatsdSink"),
     ("envoy_dogstatsd_url", "envoy.stat_sinks.dog_statsd", "envoy.config.metrics.v3.DogStatsdSink"),
 )
 REGEX_SIZE_MAX = 1024 * 1024
 """The size limit of a compiled regular expression. Envoy's default of 100 is too small even for `[a-z]{1,64}`."""
-NO_LOG = "/dev/null"
+NULL_LOG_PATH = "/dev/null"
 
 
-class Bootstrap(Record, kw_only=True):
+class BootstrapInputs(Record, kw_only=True):
     """The inputs for Envoy's bootstrap configuration.
 
     `agent` and `admin` are addresses in Envoy's format, and `tls` is the common TLS context for connections to the
@@ -63,7 +63,7 @@ def parse_address(text: str) -> Document:
     return elements.address(host.strip("[]"), int(port))
 
 
-def build_bootstrap(given: Bootstrap, settings: Settings, environ: Mapping[str, str]) -> Document:
+def build_bootstrap(given: BootstrapInputs, settings: Settings, environ: Mapping[str, str]) -> Document:
     """Build the bootstrap document. `settings` is the proxy's `config`. Raises ValueError."""
     settings.refuse(BOOTSTRAP_TEMPLATE)
     clusters, listeners = _expose_admin_paths(given, settings)
@@ -86,7 +86,7 @@ def build_bootstrap(given: Bootstrap, settings: Settings, environ: Mapping[str, 
     }
     flush_ns = settings.duration_ns("envoy_stats_flush_interval")
     # Otherwise Envoy reports ready after 15 s, with no listener.
-    patient = {**elements.BY_ADS, "initial_fetch_timeout": "0s"}
+    patient = {**elements.ADS_SOURCE, "initial_fetch_timeout": "0s"}
     limits = {"name": "base", "static_layer": {"re2.max_program_size.error_level": REGEX_SIZE_MAX}}
     return _without_empty(
         admin=_without_empty(
@@ -117,7 +117,11 @@ def _without_empty(**fields: Any) -> Document:
 
 def _file_access_log(path: str) -> list[Document]:
     message = "envoy.extensions.access_loggers.file.v3.FileAccessLog"
-    return [] if path in ("", NO_LOG) else [elements.extension("envoy.access_loggers.file", message, {"path": path})]
+    return (
+        []
+        if path in ("", NULL_LOG_PATH)
+        else [elements.extension("envoy.access_loggers.file", message, {"path": path})]
+    )
 
 
 def _parse_json_objects(settings: Settings, key: str) -> list[Any]:
@@ -145,14 +149,14 @@ def _cluster(name: str, at: Document) -> Document:
     }
 
 
-def _agent_cluster(given: Bootstrap) -> Document:
+def _agent_cluster(given: BootstrapInputs) -> Document:
     cluster = {**_cluster(AGENT, given.agent), **elements.protocol_options("http2")}
     if given.tls is not None:
         cluster["transport_socket"] = elements.client_tls(given.tls)
     return cluster
 
 
-def _expose_admin_paths(given: Bootstrap, settings: Settings) -> tuple[list[Document], list[Document]]:
+def _expose_admin_paths(given: BootstrapInputs, settings: Settings) -> tuple[list[Document], list[Document]]:
     """Return the clusters and listeners that expose individual paths of the admin interface."""
     metrics = BACKEND if given.backend_port else ADMIN
     clusters, listeners = {}, []
@@ -186,7 +190,7 @@ def _expose_admin_paths(given: Bootstrap, settings: Settings) -> tuple[list[Docu
 
 
 def _stats_sinks(settings: Settings, environ: Mapping[str, str]) -> Iterator[Document]:
-    for key, name, message in SINKS:
+    for key, name, message in STATS_SINKS:
         if url := settings.text(key):
             url = environ.get(url[1:], url) if url[0] == "$" else url.replace("${HOST_IP}", environ.get("HOST_IP", ""))
             yield elements.extension(
@@ -194,7 +198,7 @@ def _stats_sinks(settings: Settings, environ: Mapping[str, str]) -> Iterator[Doc
             )
 
 
-def _fixed_tags(given: Bootstrap, settings: Settings) -> list[Document]:
+def _fixed_tags(given: BootstrapInputs, settings: Settings) -> list[Document]:
     tags = {
         "local_cluster": given.service,
         "consul.source.service": given.service,

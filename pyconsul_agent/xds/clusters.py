@@ -21,12 +21,12 @@ OVERPROVISIONING = 100_000
 """The overprovisioning factor in percent. With up to 1,000 instances, traffic fails over only when none is healthy."""
 NO_PANIC: Document = {"healthy_panic_threshold": {}}
 """Disables panic mode, in which Envoy also uses critical instances once they are the majority."""
-POLICIES = {"least_request": "LEAST_REQUEST", "ring_hash": "RING_HASH", "maglev": "MAGLEV", "random": "RANDOM"}
-NOBODY = "spiffe://nobody.invalid/"
+LB_POLICIES = {"least_request": "LEAST_REQUEST", "ring_hash": "RING_HASH", "maglev": "MAGLEV", "random": "RANDOM"}
+UNMATCHABLE_SPIFFE_ID = "spiffe://nobody.invalid/"
 
-Part = tuple[str, Document]
+TypedResource = tuple[str, Document]
 """The type of a resource, and the resource."""
-Report = Callable[[str], None]
+ReportProblem = Callable[[str], None]
 
 
 def cluster_name(chain: CompiledDiscoveryChain, node: DiscoveryGraphNode) -> str:
@@ -36,7 +36,7 @@ def cluster_name(chain: CompiledDiscoveryChain, node: DiscoveryGraphNode) -> str
     return f"{chain.customization_hash}~{name}" if chain.customization_hash else name
 
 
-def is_default(chain: CompiledDiscoveryChain) -> bool:
+def is_default_chain(chain: CompiledDiscoveryChain) -> bool:
     """Return True if no router, splitter or resolver has customized the chain."""
     resolver = (chain.nodes or {})[chain.start_node].resolver
     if resolver is None or not resolver.default:
@@ -78,10 +78,10 @@ def resolver_resources(
     snapshot: ProxySnapshot,
     resolved: ResolvedUpstream,
     node: DiscoveryGraphNode,
-    report: Report,
+    report: ReportProblem,
     *,
     has_tls: bool = True,
-) -> list[Part]:
+) -> list[TypedResource]:
     """Return the clusters and endpoints of a resolver. Omissions are passed to `report`. Raises ValueError.
 
     Failover normally uses priorities within one cluster. However, a cluster has only one server name and one set of
@@ -121,7 +121,7 @@ def resolver_resources(
     return parts
 
 
-def with_endpoints(cluster: Document, assignment: Document) -> list[Part]:
+def with_endpoints(cluster: Document, assignment: Document) -> list[TypedResource]:
     """Return a cluster and its endpoints. Envoy resolves host names only if they are inline in the cluster."""
     rows = (row for group in assignment["endpoints"] for row in group["lb_endpoints"])
     if all(elements.is_ip(row["endpoint"]["address"]["socket_address"]["address"]) for row in rows):
@@ -140,7 +140,7 @@ def _transport_socket(
     trust = resolved.trusts.get(first.peer.lower())
     meta = peers.imported_meta(resolved.instances.get(first.id, ()), trust)
     if meta is None or not meta.sni or not meta.spiffe_id:
-        return tls.outbound_socket(snapshot, [NOBODY], "")
+        return tls.outbound_socket(snapshot, [UNMATCHABLE_SPIFFE_ID], "")
     return tls.outbound_socket(snapshot, meta.spiffe_id, meta.sni[0], trust)
 
 
@@ -181,7 +181,7 @@ def _shared_cluster_fields(snapshot: ProxySnapshot, resolved: ResolvedUpstream, 
 
 def load_balancing_fields(balancer: LoadBalancer) -> Document:
     """Return the cluster fields that configure load balancing."""
-    found: Document = {"lb_policy": POLICIES.get(balancer.policy)}
+    found: Document = {"lb_policy": LB_POLICIES.get(balancer.policy)}
     if (ring := balancer.ring_hash_config) is not None:
         found["ring_hash_lb_config"] = {
             "minimum_ring_size": ring.minimum_ring_size or None,
@@ -213,7 +213,9 @@ def _is_any_healthy(rows: Iterable[Document]) -> bool:
     return any(row["health_status"] == "HEALTHY" for row in rows)
 
 
-def _target_endpoints(resolved: ResolvedUpstream, target: DiscoveryTarget, here: str, report: Report) -> list[Document]:
+def _target_endpoints(
+    resolved: ResolvedUpstream, target: DiscoveryTarget, here: str, report: ReportProblem
+) -> list[Document]:
     """Return the endpoints of a target. A gateway counts as healthy only while an instance behind it is healthy."""
     instances, via = resolved.instances.get(target.id, ()), gateway_datacenter(target, here)
     if target.peer and peers.imported_meta(instances, resolved.trusts.get(target.peer.lower())) is None:

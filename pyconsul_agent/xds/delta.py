@@ -26,7 +26,7 @@ from pyconsul_agent.wire.xds import (
 
 NAME_CHARACTERS_MAX = 1024 * 1024
 """The maximum combined length of the subscribed names of each resource type."""
-UNKNOWN = ""
+UNKNOWN_VERSION = ""
 """The placeholder version for a resource whose state in Envoy is unknown."""
 
 Resources = Mapping[str, Mapping[str, Resource]]
@@ -98,7 +98,7 @@ class Delta:
         if kind not in (CLUSTERS, ENDPOINTS, LISTENERS, FILTERS, ROUTES, SECRETS):
             return
         if kind not in self._subscriptions:
-            held = dict.fromkeys(request.initial_versions or (), UNKNOWN)
+            held = dict.fromkeys(request.initial_versions or (), UNKNOWN_VERSION)
             self._subscriptions[kind] = _Subscription(None if kind in (CLUSTERS, LISTENERS) else set(), held)
         subscription = self._subscriptions[kind]
         sent = subscription.unacknowledged
@@ -112,7 +112,7 @@ class Delta:
                     subscription.rules |= {name: resource.rules for name, resource in sent.resources.items()}
             else:
                 subscription.suspects |= sent.resources.keys()
-                subscription.versions |= dict.fromkeys(sent.resources, UNKNOWN)
+                subscription.versions |= dict.fromkeys(sent.resources, UNKNOWN_VERSION)
                 if len(sent.resources) == 1:
                     (only,) = sent.resources.values()
                     subscription.rejected.add(only.version)

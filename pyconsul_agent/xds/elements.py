@@ -11,19 +11,19 @@ from pyconsul_agent.structs.config_routing import ServiceRouteDestination, Servi
 from pyconsul_agent.structs.intention import IntentionHTTPHeaderPermission, IntentionHTTPPermission
 from pyconsul_agent.structs.unsupported import Unsupported
 from pyconsul_agent.wire.xds import Document, typed_any
-from pyconsul_agent.xds.settings import HTTP2, Settings
+from pyconsul_agent.xds.settings import HTTP2_PROTOCOLS, Settings
 
-BY_ADS: Document = {"ads": {}, "resource_api_version": "V3"}
+ADS_SOURCE: Document = {"ads": {}, "resource_api_version": "V3"}
 CONNECT_TIMEOUT_NS = 5_000_000_000
 PORT_MAX = 65535
-HTTP_PROXY = "envoy.extensions.filters.network.http_connection_manager.v3.HttpConnectionManager"
+HTTP_CONNECTION_MANAGER = "envoy.extensions.filters.network.http_connection_manager.v3.HttpConnectionManager"
 _PERCENT_PATTERN = patterns.pattern(r"%(?:%|[A-Z][A-Z0-9_]{2,}(?:\([^)]*\))?(?::\d+)?%)?")
 """Matches a `%` in a header value: doubled, starting a variable such as `%REQ(x-id):8%`, or on its own."""
 
 
 def ads_config_source(settings: Settings) -> Document:
     """Return the ADS config source for a proxy's endpoints and routes."""
-    return {**BY_ADS, "initial_fetch_timeout": settings.ms_as_ns("xds_fetch_timeout_ms")}
+    return {**ADS_SOURCE, "initial_fetch_timeout": settings.ms_as_ns("xds_fetch_timeout_ms")}
 
 
 def is_ip(host: str) -> bool:
@@ -49,7 +49,7 @@ def one_endpoint(cluster: str, at: Document) -> Document:
 
 def protocol_options(protocol: str) -> Document:
     """Return the cluster fields that enable HTTP/2, if the protocol requires it."""
-    if protocol not in HTTP2:
+    if protocol not in HTTP2_PROTOCOLS:
         return {}
     name = "envoy.extensions.upstreams.http.v3.HttpProtocolOptions"
     options = typed_any(name, {"explicit_http_config": {"http2_protocol_options": {}}})
@@ -142,7 +142,7 @@ def http_proxy(stat_prefix: str, more: Document, *filters: Document) -> Document
     router = extension("envoy.filters.http.router", "envoy.extensions.filters.http.router.v3.Router", {})
     return extension(
         "envoy.filters.network.http_connection_manager",
-        HTTP_PROXY,
+        HTTP_CONNECTION_MANAGER,
         # Propagate existing traces, but never start new ones.
         {"stat_prefix": stat_prefix, "http_filters": [*filters, router], "tracing": {"random_sampling": {}}, **more},
     )

@@ -12,14 +12,14 @@ from pyconsul_agent.structs.config_options import MeshHTTPConfig
 from pyconsul_agent.structs.proxy_rules import LOOPBACK
 from pyconsul_agent.wire.xds import CLUSTERS, LISTENERS, TYPE_PREFIX, Document, typed_any
 from pyconsul_agent.xds import elements, jwt, listeners, peer_rbac, rbac, tls
-from pyconsul_agent.xds.settings import HTTP, Settings
+from pyconsul_agent.xds.settings import HTTP_PROTOCOLS, Settings
 from pyconsul_agent.xds.snapshot import Destination, ProxySnapshot
 
 LOCAL_APP, PUBLIC = "local_app", "public_listener"
 PUBLIC_ROUTES = "inbound/public_listener"
 HTTP_RBAC, TCP_RBAC = "envoy.filters.http.rbac", "envoy.filters.network.rbac"
-INTENTION_FILTER_NAMES = (HTTP_RBAC, TCP_RBAC, jwt.FILTER)
-CLIENT_CERTIFICATE = {
+INTENTION_FILTER_NAMES = (HTTP_RBAC, TCP_RBAC, jwt.FILTER_NAME)
+FORWARD_CLIENT_CERT = {
     "forward_client_cert_details": "APPEND_FORWARD",
     "set_current_client_cert_details": dict.fromkeys(("subject", "cert", "chain", "dns", "uri"), True),
 }
@@ -30,14 +30,14 @@ def filter_chain(
 ) -> Document:
     """Build a filter chain that enforces mutual TLS, then intentions.
 
-    For HTTP, it denies every request unless `guarded_routes` overrides its rules.
+    For HTTP, it denies every request unless `routes_with_intentions` overrides its rules.
     """
     service = snapshot.service
-    if destination.protocol in HTTP:
+    if destination.protocol in HTTP_PROTOCOLS:
         config = {**listeners.routes_by_ads(service, routes), **normalization_fields(snapshot)}
         if destination.peers is not None or _forwards_client_cert(snapshot, destination):
-            config |= CLIENT_CERTIFICATE
-        tokens = jwt.discovered_filter(destination.name, elements.ads_config_source(Settings(service.proxy.config)))
+            config |= FORWARD_CLIENT_CERT
+        tokens = jwt.filter_reference(destination.name, elements.ads_config_source(Settings(service.proxy.config)))
         nobody = _http_rbac_filter(rbac.rules((), default_allow=False, is_http=True))
         filters = [listeners.http_filter(service, stat_prefix, destination.protocol, config, [tokens, nobody])]
     else:
@@ -66,7 +66,7 @@ def _forwards_client_cert(snapshot: ProxySnapshot, destination: Destination) -> 
     return destination.protocol != "grpc" and not (http and http.sanitize_x_forwarded_client_cert)
 
 
-def guarded_routes(snapshot: ProxySnapshot, destination: Destination, name: str, action: Document) -> Document:
+def routes_with_intentions(snapshot: ProxySnapshot, destination: Destination, name: str, action: Document) -> Document:
     """Build the single route of an HTTP `filter_chain`, which carries the intentions.
 
     compat: Consul puts them in the listener, where a change does not reach the connections that sidecars keep open.
@@ -75,7 +75,7 @@ def guarded_routes(snapshot: ProxySnapshot, destination: Destination, name: str,
     check = typed_any("envoy.extensions.filters.http.rbac.v3.RBACPerRoute", {"rbac": {"rules": rules}})
     route: Document = {"match": {"prefix": "/"}, "route": action, "typed_per_filter_config": {HTTP_RBAC: check}}
     if not _forwards_client_cert(snapshot, destination):  # the peer RBAC rules have already read the header
-        route["request_headers_to_remove"] = [peer_rbac.CLIENT_HEADER]
+        route["request_headers_to_remove"] = [peer_rbac.XFCC_HEADER]
     return elements.route_table(name, [route])
 
 
@@ -100,7 +100,9 @@ def intention_filters(listener: Document) -> list[Document]:
 
 def jwt_verifiers(destination: Destination) -> tuple[jwt.Verifiers, list[str]]:
     """Return the usable JWT providers of a destination's intentions, and the problems with them."""
-    return jwt.verifiers(destination.all_intentions, destination.jwt_providers, is_http=destination.protocol in HTTP)
+    return jwt.verifiers(
+        destination.all_intentions, destination.jwt_providers, is_http=destination.protocol in HTTP_PROTOCOLS
+    )
 
 
 def _jwt_filters(destination: Destination) -> list[Document]:
@@ -109,7 +111,7 @@ def _jwt_filters(destination: Destination) -> list[Document]:
     Such a listener has inline rules, so the filter and the rules are updated together.
     """
     verifiers, _ = jwt_verifiers(destination)
-    return [jwt.http_filter(jwt.FILTER, verifiers)] if verifiers else []
+    return [jwt.http_filter(jwt.FILTER_NAME, verifiers)] if verifiers else []
 
 
 def _rules(destination: Destination, *, is_http: bool) -> Document:
@@ -170,7 +172,10 @@ def _secure_chain(snapshot: ProxySnapshot, destination: Destination, chain: Docu
     chain["transport_socket"] = tls.inbound_socket(snapshot, destination)
     filters = chain.setdefault("filters", [])
     last = filters[-1].get("typed_config", {}) if filters else {}
-    if destination.protocol not in HTTP or last.get("@type") != TYPE_PREFIX + elements.HTTP_PROXY:
+    if (
+        destination.protocol not in HTTP_PROTOCOLS
+        or last.get("@type") != TYPE_PREFIX + elements.HTTP_CONNECTION_MANAGER
+    ):
         filters.insert(0, _tcp_rbac_filter(destination))
         return
     checks = [*_jwt_filters(destination), _http_rbac_filter(_rules(destination, is_http=True))]
@@ -179,7 +184,7 @@ def _secure_chain(snapshot: ProxySnapshot, destination: Destination, chain: Docu
         last["common_http_protocol_options"] = last.get("common_http_protocol_options", {}) | options
     last |= {**settings, "http_filters": [*checks, *last.get("http_filters", ())]}
     if destination.peers is not None:
-        last |= CLIENT_CERTIFICATE
+        last |= FORWARD_CLIENT_CERT
     for upgrade in last.get("upgrade_configs", ()):
         if upgrade.get("filters"):
             upgrade["filters"] = [*checks, *upgrade["filters"]]
@@ -193,7 +198,7 @@ def public_routes(snapshot: ProxySnapshot, destination: Destination, cluster: st
         "timeout": settings.ms_as_ns("local_request_timeout_ms"),
         "idle_timeout": settings.ms_as_ns("local_idle_timeout_ms"),
     }
-    return guarded_routes(snapshot, destination, PUBLIC_ROUTES, action)
+    return routes_with_intentions(snapshot, destination, PUBLIC_ROUTES, action)
 
 
 def exposed_path_resources(snapshot: ProxySnapshot, path: ExposePath) -> tuple[Document, Document]:

@@ -17,11 +17,11 @@ from pyconsul_agent.structs.config_kinds import WILDCARD
 from pyconsul_agent.structs.config_options import GatewayTLSSDSConfig
 from pyconsul_agent.wire.xds import Document
 from pyconsul_agent.xds import elements, listeners, outbound, tls
-from pyconsul_agent.xds.settings import HTTP
+from pyconsul_agent.xds.settings import HTTP_PROTOCOLS
 from pyconsul_agent.xds.snapshot import ProxySnapshot, ResolvedUpstream
 
 SDS_TIMEOUT_NS = 5_000_000_000
-LIMITS = ("max_connections", "max_pending_requests", "max_concurrent_requests")
+LIMIT_FIELDS = ("max_connections", "max_pending_requests", "max_concurrent_requests")
 PASSIVE_CHECK_FIELDS = (
     "interval",
     "max_failures",
@@ -39,7 +39,7 @@ def upstream_of(entry: IngressGatewayConfigEntry, link: GatewayService) -> Upstr
     sources = (entry.defaults or IngressServiceConfig(), service)
     checks = [source.passive_health_check for source in sources if source.passive_health_check]
     config: dict[str, Any] = {
-        "limits": {key: getattr(source, key) for source in sources for key in LIMITS if getattr(source, key)},
+        "limits": {key: getattr(source, key) for source in sources for key in LIMIT_FIELDS if getattr(source, key)},
         "passive_health_check": {
             key: getattr(check, key) for check in checks for key in PASSIVE_CHECK_FIELDS if getattr(check, key)
         },
@@ -70,7 +70,7 @@ def listener_and_routes(
     snapshot: ProxySnapshot, given: IngressListener, upstreams: Sequence[ResolvedUpstream]
 ) -> tuple[list[Document], list[Document]]:
     """Build one of the entry's listeners on each of the gateway's addresses, and its route tables."""
-    if given.protocol in HTTP:
+    if given.protocol in HTTP_PROTOCOLS:
         name, (chains, tables) = given.protocol, _http(snapshot, given, upstreams)
     else:
         name, tables = outbound.upstream_id(upstreams[0].upstream), []
@@ -96,7 +96,7 @@ def _http(
         host = {
             "name": name,
             "domains": domains[name],
-            "routes": outbound.route_rows(resolved.chain),
+            "routes": outbound.chain_routes(resolved.chain),
             **elements.header_changes(service),
         }
         if service.tls is None or service.tls.sds is None or not service.tls.sds.cert_resource:

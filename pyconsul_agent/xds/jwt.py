@@ -26,8 +26,8 @@ from pyconsul_agent.structs.unsupported import JWKS_DISCOVERY_TYPES, Unsupported
 from pyconsul_agent.wire.xds import TYPE_PREFIX, Document, typed_any
 from pyconsul_agent.xds import elements
 
-FILTER = "envoy.filters.http.jwt_authn"
-MESSAGE = "envoy.extensions.filters.http.jwt_authn.v3.JwtAuthentication"
+FILTER_NAME = "envoy.filters.http.jwt_authn"
+FILTER_CONFIG_TYPE = "envoy.extensions.filters.http.jwt_authn.v3.JwtAuthentication"
 FETCH_TIMEOUT_NS = 5_000_000_000
 """The default for `RequestTimeoutMs`. Requests wait for a fetch, so there must be a limit."""
 RETRY_INTERVAL_NS = 1_000_000_000
@@ -73,12 +73,12 @@ def resource_name(service: str) -> str:
     return f"jwt_authn/{service}"
 
 
-def discovered_filter(service: str, source: Document) -> Document:
+def filter_reference(service: str, source: Document) -> Document:
     """Return the listener's reference to the JWT filter resource. It must precede the RBAC filter."""
     discovery = {
         "config_source": source,
-        "default_config": typed_any(MESSAGE, {}),
-        "type_urls": [TYPE_PREFIX + MESSAGE],
+        "default_config": typed_any(FILTER_CONFIG_TYPE, {}),
+        "type_urls": [TYPE_PREFIX + FILTER_CONFIG_TYPE],
     }
     return {"name": resource_name(service), "config_discovery": discovery}
 
@@ -86,7 +86,7 @@ def discovered_filter(service: str, source: Document) -> Document:
 def http_filter(name: str, usable: Verifiers) -> Document:
     """Return the filter with its configuration, for a listener or as a resource. Without providers it does nothing."""
     if not usable:
-        return elements.extension(name, MESSAGE, {})
+        return elements.extension(name, FILTER_CONFIG_TYPE, {})
     attempts = [
         {"requires_any": {"requirements": [{"provider_name": provider}, {"allow_missing_or_failed": {}}]}}
         for provider in usable
@@ -96,7 +96,7 @@ def http_filter(name: str, usable: Verifiers) -> Document:
         "providers": {provider: verifier.config for provider, verifier in usable.items()},
         "rules": [{"match": {"prefix": "/"}, "requires": requires}],
     }
-    return elements.extension(name, MESSAGE, config)
+    return elements.extension(name, FILTER_CONFIG_TYPE, config)
 
 
 # --- RBAC -----------------------------------------------------------------------------------------------------
@@ -145,7 +145,7 @@ def _token_matcher(provider: IntentionJWTProvider, usable: Verifiers, *, in_list
 
 def _claim_matcher(provider: str, path: Sequence[str], value: Document) -> Document:
     keys = [{"key": key} for key in (_payload_key(provider), *path)]
-    return {"metadata": {"filter": FILTER, "path": keys, "value": value}}
+    return {"metadata": {"filter": FILTER_NAME, "path": keys, "value": value}}
 
 
 def _payload_key(provider: str) -> str:

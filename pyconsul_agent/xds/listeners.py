@@ -10,10 +10,10 @@ from collections.abc import Sequence
 from pyconsul_agent.structs.catalog import NodeService
 from pyconsul_agent.wire.xds import Document
 from pyconsul_agent.xds import access_logs, elements
-from pyconsul_agent.xds.settings import HTTP2, Settings
+from pyconsul_agent.xds.settings import HTTP2_PROTOCOLS, Settings
 
 ANY_ADDRESS = "0.0.0.0"  # noqa: S104
-TRACING = "envoy.extensions.filters.network.http_connection_manager.v3.HttpConnectionManager.Tracing"
+TRACING_TYPE = "envoy.extensions.filters.network.http_connection_manager.v3.HttpConnectionManager.Tracing"
 TLS_INSPECTOR = elements.extension(
     "envoy.filters.listener.tls_inspector", "envoy.extensions.filters.listener.tls_inspector.v3.TlsInspector", {}
 )
@@ -62,11 +62,11 @@ def http_filter(
     """Build the network filter that forwards HTTP requests. `more` must include its routes."""
     config = {
         "upgrade_configs": [{"upgrade_type": "websocket"}],
-        "http2_protocol_options": {} if protocol in HTTP2 else None,
+        "http2_protocol_options": {} if protocol in HTTP2_PROTOCOLS else None,
         "access_log": access_logs.traffic_logs(service.proxy.access_logs),
         **more,
     }
-    if (tracing := Settings(service.proxy.config).message("envoy_listener_tracing_json", TRACING)) is not None:
+    if (tracing := Settings(service.proxy.config).message("envoy_listener_tracing_json", TRACING_TYPE)) is not None:
         config["tracing"] = tracing
     return elements.http_proxy(stat_prefix, config, *(GRPC_FILTERS if protocol == "grpc" else ()), *filters)
 

@@ -15,15 +15,15 @@ from pyconsul_agent.structs.discovery_chain import CompiledDiscoveryChain
 from pyconsul_agent.wire.peering import exported_server_name
 from pyconsul_agent.wire.xds import CLUSTERS, ROUTES, Document
 from pyconsul_agent.xds import clusters, elements, listeners, outbound, stat_names, terminating, tls
-from pyconsul_agent.xds.clusters import Part
-from pyconsul_agent.xds.settings import HTTP, Settings
+from pyconsul_agent.xds.clusters import TypedResource
+from pyconsul_agent.xds.settings import HTTP_PROTOCOLS, Settings
 from pyconsul_agent.xds.snapshot import ExportedService, ProxySnapshot
 
 EXPORTED_PREFIX = "exported~"
 BY_SERVER_NAME = elements.extension(
     "envoy.filters.network.sni_cluster", "envoy.extensions.filters.network.sni_cluster.v3.SniCluster", {}
 )
-CALLER_ONLY = {
+REPLACE_CLIENT_CERT_HEADER = {
     "forward_client_cert_details": "SANITIZE_SET",
     "set_current_client_cert_details": dict.fromkeys(("subject", "cert", "chain", "uri"), True),
 }
@@ -82,7 +82,7 @@ class MeshGateway:
         self._passthroughs: dict[str, _Passthrough] = {}
         """The server names whose connections are passed through. Their chains differ between listeners."""
 
-    def parts(self) -> Iterator[Part]:
+    def parts(self) -> Iterator[TypedResource]:
         """Yield the clusters and endpoints to which connections are passed through."""
         yield from self._local_services()
         for datacenter, gateways in self._routes.datacenters.items():
@@ -112,7 +112,7 @@ class MeshGateway:
                 kind, suffix = "mesh_gateway_remote_peering_servers", ""
             self._passthroughs[name] = _Passthrough(name, f"{kind}.{name}", kind, suffix)
 
-    def _local_services(self) -> Iterator[Part]:
+    def _local_services(self) -> Iterator[TypedResource]:
         suffix = f"{self._snapshot.datacenter}.internal.{self._snapshot.roots.trust_domain}".lower()
         self._passthroughs[f"*.{suffix}"] = _Passthrough(None, "mesh_gateway_local", "mesh_gateway_local")
         for service in self._routes.services:
@@ -127,7 +127,9 @@ class MeshGateway:
                 more |= clusters.load_balancing_fields(_tcp_policy(resolver.load_balancer))
                 yield from self._cluster(name, list(rows), is_remote=False, more=more)
 
-    def _cluster(self, name: str, rows: list[Document], *, is_remote: bool, more: Document | None = None) -> list[Part]:
+    def _cluster(
+        self, name: str, rows: list[Document], *, is_remote: bool, more: Document | None = None
+    ) -> list[TypedResource]:
         cluster = {
             "name": name,
             "connect_timeout": self._settings.ms_as_ns("connect_timeout_ms") or elements.CONNECT_TIMEOUT_NS,
@@ -150,10 +152,10 @@ class MeshGateway:
         proxy = listeners.tcp_filter(self._snapshot.service, stat_prefix, forward.cluster or server_name)
         return {"filters": [proxy] if forward.cluster else [BY_SERVER_NAME, proxy]}
 
-    def export(self, exported: ExportedService) -> list[Part]:
+    def export(self, exported: ExportedService) -> list[TypedResource]:
         """Return the clusters, endpoints and routes of an exported service, and open it to its peers."""
         snapshot, chain = self._snapshot, exported.resolved.chain
-        is_http, parts = chain.protocol in HTTP, []
+        is_http, parts = chain.protocol in HTTP_PROTOCOLS, []
         for node in (chain.nodes or {}).values():
             if node.resolver is not None:
                 parts += clusters.resolver_resources(
@@ -164,7 +166,7 @@ class MeshGateway:
         )
         if is_http:
             parts.append((ROUTES, outbound.routes(Upstream(destination_name=chain.service_name), chain)))
-            config = {**listeners.routes_by_ads(snapshot.service, parts[-1][1]["name"]), **CALLER_ONLY}
+            config = {**listeners.routes_by_ads(snapshot.service, parts[-1][1]["name"]), **REPLACE_CLIENT_CERT_HEADER}
             forward = listeners.http_filter(snapshot.service, stat_prefix, chain.protocol, config)
             # These clusters present the gateway's certificate, so no client may reach one by requesting its name.
             self._exported_chains |= {document["name"].lower(): {} for kind, document in parts if kind == CLUSTERS}
@@ -173,7 +175,7 @@ class MeshGateway:
             forward = listeners.tcp_filter(snapshot.service, stat_prefix, cluster)
         for peer, trust in exported.peers.items():
             name = exported_server_name(chain.service_name, peer, snapshot.roots.trust_domain).lower()
-            socket = tls.from_peer(snapshot, trust, chain.protocol) if is_http else None
+            socket = tls.peer_inbound_socket(snapshot, trust, chain.protocol) if is_http else None
             self._exported_chains[name] = {"filters": [forward], "transport_socket": socket}
         return parts
 

@@ -28,7 +28,7 @@ from pyconsul_agent.wire.xds import Document
 from pyconsul_agent.xds import elements, listeners, stat_names
 from pyconsul_agent.xds.clusters import PREPARED_QUERY, cluster_name
 from pyconsul_agent.xds.invalid_rules import route_problem
-from pyconsul_agent.xds.settings import HTTP, Settings
+from pyconsul_agent.xds.settings import HTTP_PROTOCOLS, Settings
 from pyconsul_agent.xds.snapshot import ProxySnapshot
 
 
@@ -40,7 +40,7 @@ def upstream_id(upstream: Upstream) -> str:
     return kind + upstream.destination_name + (f"?dc={upstream.datacenter}" if upstream.datacenter else "")
 
 
-def query_chain(
+def prepared_query_chain(
     upstream: Upstream, datacenter: str, trust_domain: str, found: DiscoveryTarget
 ) -> CompiledDiscoveryChain:
     """Convert a prepared query to a discovery chain whose only target is the service `found`. Raises ValueError."""
@@ -76,7 +76,7 @@ def listener(snapshot: ProxySnapshot, upstream: Upstream, chain: CompiledDiscove
 
 def network_filter(snapshot: ProxySnapshot, upstream: Upstream, chain: CompiledDiscoveryChain) -> Document:
     """Return the filter that forwards an application's connections or requests to an upstream. Raises ValueError."""
-    if chain.protocol not in HTTP:
+    if chain.protocol not in HTTP_PROTOCOLS:
         return tcp_filter(snapshot, upstream, chain)
     source = listeners.routes_by_ads(snapshot.service, upstream_id(upstream))
     return listeners.http_filter(
@@ -95,10 +95,10 @@ def tcp_filter(snapshot: ProxySnapshot, upstream: Upstream, chain: CompiledDisco
 
 def routes(upstream: Upstream, chain: CompiledDiscoveryChain) -> Document:
     """Build the route table of an HTTP upstream."""
-    return elements.route_table(upstream_id(upstream), route_rows(chain))
+    return elements.route_table(upstream_id(upstream), chain_routes(chain))
 
 
-def route_rows(chain: CompiledDiscoveryChain) -> list[Document]:
+def chain_routes(chain: CompiledDiscoveryChain) -> list[Document]:
     """Return a chain's routes, for use in a virtual host."""
     nodes, rows = chain.nodes or {}, []
     for route in nodes[chain.start_node].routes or (DiscoveryRoute(next_node=chain.start_node),):

@@ -20,11 +20,11 @@ from pyconsul_agent.wire.xds import Document
 from pyconsul_agent.xds import jwt, rbac
 from pyconsul_agent.xds.snapshot import Destination, PeerCallers, PeerTrust
 
-CLIENT_HEADER = "x-forwarded-client-cert"
+XFCC_HEADER = "x-forwarded-client-cert"
 _URI_PATTERN = r"[ -+\--:<-~]*"
 _OTHER_FIELDS = r"[ -.0-~]*"
 _XFCC_ENTRY = f"By={_URI_PATTERN};{_OTHER_FIELDS};URI={_URI_PATTERN}"
-TWO_ENTRIES = f"{_XFCC_ENTRY},{_XFCC_ENTRY}(?:;{_OTHER_FIELDS})?"
+XFCC_TWO_ENTRIES = f"{_XFCC_ENTRY},{_XFCC_ENTRY}(?:;{_OTHER_FIELDS})?"
 """Matches a header where only the two `By` and two `URI` values contain a slash, and none has a comma or semicolon.
 
 A caller can choose the subject and the alternative names of its certificate. In a header of this form, it cannot have
@@ -86,7 +86,7 @@ def _gateway_conditions(origin: PeerTrust, callers: PeerCallers) -> list[Documen
     return [
         _match_principal("exact", callers.gateway),
         {"not_id": IS_SERVICE},  # a service may have asked for the gateway's URI as a DNS name
-        _match_header({"safe_regex": {"regex": TWO_ENTRIES}}),
+        _match_header({"safe_regex": {"regex": XFCC_TWO_ENTRIES}}),
         _match_header({"contains": f";URI={origin.service_prefix}"}),
     ]
 
@@ -101,4 +101,4 @@ def _match_principal(how: str, text: str) -> Document:
 
 
 def _match_header(matcher: Document) -> Document:
-    return {"header": {"name": CLIENT_HEADER, "string_match": matcher}}
+    return {"header": {"name": XFCC_HEADER, "string_match": matcher}}

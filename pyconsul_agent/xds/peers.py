@@ -25,7 +25,7 @@ NO_BUNDLE = (
 )
 
 
-def trusts(bundles: Iterable[TrustBundle], own_domain: str) -> tuple[dict[str, PeerTrust], dict[str, str]]:
+def peer_trusts(bundles: Iterable[TrustBundle], own_domain: str) -> tuple[dict[str, PeerTrust], dict[str, str]]:
     """Return the trust domain and roots of each usable peer, and the reason why each other peer is not trusted.
 
     Each peer declares its own trust domain, and federated datacenters share a domain and its roots. If several peers

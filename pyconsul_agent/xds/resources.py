@@ -39,8 +39,8 @@ from pyconsul_agent.xds import (
     tls,
     transparent,
 )
-from pyconsul_agent.xds.settings import HTTP, Settings
-from pyconsul_agent.xds.snapshot import Destination, MeshRoutes, ProxySnapshot, ResolvedUpstream, Transparent
+from pyconsul_agent.xds.settings import HTTP_PROTOCOLS, Settings
+from pyconsul_agent.xds.snapshot import Destination, MeshRoutes, ProxySnapshot, ResolvedUpstream, TransparentTargets
 
 
 class ProxyResources:
@@ -99,7 +99,7 @@ class ProxyResources:
         with self._collect_problems("public listener"):
             local = inbound.local_cluster(proxy)
             self._add(CLUSTERS, local)
-            if destination.protocol in HTTP:
+            if destination.protocol in HTTP_PROTOCOLS:
                 self._add_with_fallback(
                     ROUTES, partial(inbound.public_routes, snapshot, cluster=local["name"]), destination
                 )
@@ -128,7 +128,7 @@ class ProxyResources:
             permissive = transparent.with_plain_chain(self._snapshot.service, strict, cluster)
             self._add(LISTENERS, permissive, self.resources[LISTENERS][strict["name"]].fallback)
 
-    def _add_transparent(self, found: Transparent) -> None:
+    def _add_transparent(self, found: TransparentTargets) -> None:
         snapshot, forwarded = self._snapshot, []
         for inferred in found.upstreams:
             with self._collect_problems(f"upstream {outbound.upstream_id(inferred.resolved.upstream)}"):
@@ -153,7 +153,7 @@ class ProxyResources:
         upstream, settings = resolved.upstream, Settings(resolved.upstream.config)
         cluster = settings.resource("envoy_cluster_json", CLUSTERS)
         listener = settings.resource("envoy_listener_json", LISTENERS)
-        if (cluster or listener) and not clusters.is_default(resolved.chain):
+        if (cluster or listener) and not clusters.is_default_chain(resolved.chain):
             text = (
                 "envoy_cluster_json and envoy_listener_json are ignored "
                 "because the service has a router, splitter or resolver"
@@ -165,7 +165,7 @@ class ProxyResources:
         if listener is None and not upstream.centrally_configured:
             listener = outbound.listener(self._snapshot, upstream, resolved.chain)
         self._add_clusters(resolved, cluster)
-        if resolved.chain.protocol in HTTP:
+        if resolved.chain.protocol in HTTP_PROTOCOLS:
             self._add(ROUTES, outbound.routes(upstream, resolved.chain))
         if listener is None:
             return outbound.network_filter(self._snapshot, upstream, resolved.chain)
@@ -227,7 +227,7 @@ class ProxyResources:
                 self.absent.add(resolved.upstream.destination_name)
         for port in api_gateway.group_by_port(snapshot.api_gateway):
             with self._collect_problems(f"listener on port {port.number}"):
-                if port.protocol in HTTP:
+                if port.protocol in HTTP_PROTOCOLS:
                     self._add(ROUTES, api_gateway.route_table(snapshot, port, self.problems.append))
                 opened, secrets = api_gateway.listeners_and_secrets(snapshot, port, self._file_reload_count)
                 for secret in secrets:
@@ -256,7 +256,7 @@ class ProxyResources:
         self._add(CLUSTERS, cluster)
         if endpoints is not None:
             self._add(ENDPOINTS, endpoints)
-        if destination.protocol in HTTP:
+        if destination.protocol in HTTP_PROTOCOLS:
             self._add_with_fallback(ROUTES, partial(terminating.routes, self._snapshot, way=way), destination)
 
     def _add_with_fallback(self, kind: str, build: Callable[[Destination], Document], destination: Destination) -> None:
@@ -287,7 +287,7 @@ def _deny_all(destination: Destination) -> Destination:
 
 def _build_resource(kind: str, document: Document, fallback: Resource | None = None) -> Resource:
     body = encode_any(kind, document)
-    guards = inbound.intention_filters(document) + transparent.plain_chains(document) if kind == LISTENERS else []
+    guards = inbound.intention_filters(document) + transparent.plaintext_chains(document) if kind == LISTENERS else []
     rules = hashlib.sha256(repr(guards).encode()).hexdigest() if guards else ""
     reads_files = kind == SECRETS and "filename" in document.get("tls_certificate", {}).get("certificate_chain", {})
     return Resource(hashlib.sha256(body).hexdigest(), body, fallback, rules, is_sent_alone=reads_files)

@@ -10,8 +10,8 @@ from pyconsul_agent.wire.go.gotypes import parse_duration
 from pyconsul_agent.wire.xds import Document
 from pyconsul_agent.wire.xds_json import parse
 
-HTTP2 = ("http2", "grpc")
-HTTP = ("http", *HTTP2)
+HTTP2_PROTOCOLS = ("http2", "grpc")
+HTTP_PROTOCOLS = ("http", *HTTP2_PROTOCOLS)
 NUMBER_MAX = 2**32 - 1
 
 

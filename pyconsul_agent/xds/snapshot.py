@@ -94,7 +94,7 @@ class Egress(Record):
     gateways: Sequence[CheckServiceNode]
 
 
-class Transparent(Record):
+class TransparentTargets(Record):
     """The upstreams and destinations of a transparent sidecar.
 
     With `passes_through`, other connections are forwarded to their original address.
@@ -183,7 +183,7 @@ class ProxySnapshot(Record, kw_only=True):
     leaf: IssuedCert | None = field(default=None, repr=False)
     destinations: Sequence[Destination] = ()
     upstreams: Sequence[ResolvedUpstream] = ()
-    transparent: Transparent | None = None
+    transparent: TransparentTargets | None = None
     ingress: IngressGatewayConfigEntry | None = None
     mesh_routes: MeshRoutes | None = None
     api_gateway: APIGateway | None = None

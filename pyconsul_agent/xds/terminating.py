@@ -69,7 +69,7 @@ def routes(snapshot: ProxySnapshot, destination: Destination, way: GatewayTarget
         "timeout": resolver.request_timeout or None,
         "hash_policy": outbound.hash_policies(resolver.load_balancer),
     }
-    return inbound.guarded_routes(snapshot, destination, name, action)
+    return inbound.routes_with_intentions(snapshot, destination, name, action)
 
 
 def cluster_and_endpoints(

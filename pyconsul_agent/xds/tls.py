@@ -18,7 +18,7 @@ from pyconsul_agent.structs.config_options import CIPHER_SUITES, MeshDirectional
 from pyconsul_agent.structs.connect_ca import IssuedCert
 from pyconsul_agent.wire.xds import Document
 from pyconsul_agent.xds import elements
-from pyconsul_agent.xds.settings import HTTP, HTTP2, Settings
+from pyconsul_agent.xds.settings import HTTP2_PROTOCOLS, HTTP_PROTOCOLS, Settings
 from pyconsul_agent.xds.snapshot import Destination, PeerTrust, ProxySnapshot
 
 VERSIONS = ("TLS_AUTO", "TLSv1_0", "TLSv1_1", "TLSv1_2", "TLSv1_3")
@@ -43,7 +43,7 @@ def parameters(*configs: MeshDirectionalTLSConfig | GatewayTLSConfig | None) -> 
 
 def application_protocols(protocol: str) -> list[str]:
     """Return the ALPN protocols that a listener offers."""
-    return ["h2", "http/1.1"] if protocol in HTTP2 else ["http/1.1"] if protocol in HTTP else []
+    return ["h2", "http/1.1"] if protocol in HTTP2_PROTOCOLS else ["http/1.1"] if protocol in HTTP_PROTOCOLS else []
 
 
 def secrets(snapshot: ProxySnapshot) -> Iterator[Document]:
@@ -80,14 +80,14 @@ def inbound_socket(snapshot: ProxySnapshot, destination: Destination) -> Documen
     services = [{"prefix": own.service_prefix}]
     if callers is None:
         validation = _validation_context(snapshot, OWN_ROOTS, services)
-    elif destination.protocol in HTTP:
+    elif destination.protocol in HTTP_PROTOCOLS:
         validation = _validation_context(snapshot, OWN_ROOTS, [*services, {"exact": callers.gateway}])
     else:
         validation = _by_trust_domain(snapshot, [own, *callers.trusts])
     return _server_socket(snapshot, _leaf_secret_name(destination), validation, destination.protocol)
 
 
-def from_peer(snapshot: ProxySnapshot, trust: PeerTrust, protocol: str) -> Document:
+def peer_inbound_socket(snapshot: ProxySnapshot, trust: PeerTrust, protocol: str) -> Document:
     """Return the transport socket with which a mesh gateway admits the services of one peer."""
     return _server_socket(snapshot, OWN_LEAF, _by_trust_domain(snapshot, [trust]), protocol)
 

@@ -19,11 +19,11 @@ from pyconsul_agent.structs.virtual_ip import VIRTUAL_TAG
 from pyconsul_agent.wire.spiffe import Identity
 from pyconsul_agent.wire.xds import CLUSTERS, ENDPOINTS, ROUTES, Document
 from pyconsul_agent.xds import egress, elements, listeners, outbound, stat_names, tls
-from pyconsul_agent.xds.settings import HTTP, Settings
+from pyconsul_agent.xds.settings import HTTP_PROTOCOLS, Settings
 from pyconsul_agent.xds.snapshot import Egress, InferredUpstream, ProxySnapshot
 
 OUTBOUND, PASS_THROUGH = "outbound_listener", "original-destination"
-PERMISSIVE = "permissive_public_listener"
+PERMISSIVE_LISTENER_NAME = "permissive_public_listener"
 PLATFORM_TAG = "virtual"
 """The tagged address in which a platform such as Kubernetes registers its own IP for a service."""
 HELLO_TIMEOUT_NS = 2_000_000_000
@@ -104,7 +104,7 @@ class OutboundListener:
                 continue
             self._add(CLUSTERS, egress.cluster(self._snapshot, given, name))
             self._add(ENDPOINTS, egress.endpoints(given, name, self._report_problem))
-            if given.protocol in HTTP:
+            if given.protocol in HTTP_PROTOCOLS:
                 self._http_hosts.setdefault(port, []).append((address, name))
                 self._http_protocols.setdefault(port, given.protocol)
                 continue
@@ -291,7 +291,7 @@ def with_plain_chain(service: NodeService, listener: Document, cluster: str) -> 
         raise ValueError("permissive mode does not apply to envoy_public_listener_json, so only mutual TLS is accepted")
     if port == listener["address"]["socket_address"]["port_value"]:
         raise ValueError(f"the service and its proxy both have port {port}, so only mutual TLS is accepted")
-    forward = listeners.tcp_filter(service, PERMISSIVE, cluster)
+    forward = listeners.tcp_filter(service, PERMISSIVE_LISTENER_NAME, cluster)
     plain = {"filter_chain_match": {"destination_port": port}, "filters": [forward]}
     return {
         **listener,
@@ -300,13 +300,13 @@ def with_plain_chain(service: NodeService, listener: Document, cluster: str) -> 
     }
 
 
-def plain_chains(listener: Document) -> list[Document]:
+def plaintext_chains(listener: Document) -> list[Document]:
     """Return the chains that `with_plain_chain` has added. Like intentions, they decide who may connect."""
     return [
         chain
         for chain in listener.get("filter_chains", ())
         if any(
-            envoy_filter.get("typed_config", {}).get("stat_prefix") == PERMISSIVE
+            envoy_filter.get("typed_config", {}).get("stat_prefix") == PERMISSIVE_LISTENER_NAME
             for envoy_filter in chain.get("filters", ())
         )
     ]

@@ -389,7 +389,7 @@ MUTANTS = (
     Mutant("intention_admits_another_peer", "xds/peer_rbac.py", " if intention.source_peer.lower() in trust.peers]", "]", "gateways"),
     Mutant("second_name_of_a_certificate_counts", "xds/peer_rbac.py", ', {"not_id": {"or_ids": {"ids": others}}}]', "]", "gateways"),
     Mutant("header_counts_from_any_gateway", "xds/peer_rbac.py", '        _match_principal("exact", callers.gateway),\n', "", "gateways"),
-    Mutant("header_of_any_form_counts", "xds/peer_rbac.py", '        _match_header({"safe_regex": {"regex": TWO_ENTRIES}}),\n', "", "gateways"),
+    Mutant("header_of_any_form_counts", "xds/peer_rbac.py", '        _match_header({"safe_regex": {"regex": XFCC_TWO_ENTRIES}}),\n', "", "gateways"),
     Mutant("gateway_keeps_the_callers_header", "xds/mesh_gateway.py", '"SANITIZE_SET"', '"APPEND_FORWARD"', "gateways"),
     Mutant("peer_adds_a_root_to_another_domain", "xds/peers.py", "set.intersection(", "set.union(", "gateways"),
     Mutant("every_peer_may_call_every_service", "server/endpoints/peering.py", " if row.text(NAME).lower() in peers]", "]", "gateways"),

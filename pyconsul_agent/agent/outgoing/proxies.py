@@ -1,8 +1,8 @@
 """Chooses the HTTP proxy for an outgoing request from the environment, as Go programs do. Performs no I/O.
 
-The variables are `HTTP_PROXY`, `HTTPS_PROXY` and `NO_PROXY`, or their lowercase forms. Requests to the local host never
-use a proxy. `NO_PROXY` lists addresses, networks (`10.0.0.0/8`), domains including their subdomains, and domains with a
-leading dot for subdomains only. An entry may be limited to one port. `*` matches everything.
+The variables are `HTTP_CONNECTION_MANAGER`, `HTTPS_PROXY` and `NO_PROXY`, or their lowercase forms. Requests to the
+local host never use a proxy. `NO_PROXY` lists addresses, networks (`10.0.0.0/8`), domains including their subdomains,
+and domains with a leading dot for subdomains only. An entry may be limited to one port. `*` matches everything.
 """
 
 from __future__ import annotations

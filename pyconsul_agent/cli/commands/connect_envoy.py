@@ -22,7 +22,7 @@ from pyconsul_agent.structs.catalog import AccessLogsConfig
 from pyconsul_agent.structs.unsupported import Unsupported
 from pyconsul_agent.version import presented_for_release
 from pyconsul_agent.xds import access_logs
-from pyconsul_agent.xds.bootstrap import Bootstrap, build_bootstrap
+from pyconsul_agent.xds.bootstrap import BootstrapInputs, build_bootstrap
 from pyconsul_agent.xds.settings import Settings
 
 HOT_RESTART_FLAGS = ("--restart-epoch", "--hot-restart-version", "--parent-shutdown-time-s", "--disable-hot-restart")
@@ -81,7 +81,7 @@ def _bootstrap_config(context: Context, api: API, service: dict[str, Any]) -> di
     admin = resolve_address("admin-bind", context.text("admin-bind"))
     proxy = service.get("Proxy") or {}
     agent, tls = agent_grpc_target(context, api)
-    given = Bootstrap(
+    given = BootstrapInputs(
         proxy_id=service["ID"],
         service=proxy.get("DestinationServiceName") or service["Service"],
         datacenter=service.get("Datacenter", ""),

@@ -47,7 +47,7 @@ def translated(entry):
 
 
 def has_claim(matcher, payload):
-    assert matcher["filter"] == jwt.FILTER
+    assert matcher["filter"] == jwt.FILTER_NAME
     found = {"jwt_payload_login": payload}
     for segment in matcher["path"]:
         found = found.get(segment["key"]) if isinstance(found, dict) else None

@@ -136,7 +136,7 @@ def test_no_peer_can_add_a_root_to_the_trust_domain_of_another_cluster():
         bundle("two", "same.consul", "d"),
         bundle("odd", "own.consul/ns", "e"),
     ]
-    usable, refused = peers.trusts(bundles, "own.consul")
+    usable, refused = peers.peer_trusts(bundles, "own.consul")
     assert usable == dict.fromkeys(("east", "west"), PeerTrust(("east", "west"), "shop.consul", ("a",)))
     assert set(refused) == {"twin", "one", "two", "odd"}
     assert refused["twin"] == "the peer has the same trust domain as this cluster, so mesh traffic is denied"
