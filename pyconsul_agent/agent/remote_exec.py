@@ -213,7 +213,7 @@ class RemoteExec:
         return None
 
     async def _write(self, key: str, value: bytes, session: str) -> None:
-        """Write a key under the session's lock. Raises RPCError, or _Refused if the session has ended."""
+        """Write a key under the session's lock. Raises RPCError, or _SessionEnded if the session has ended."""
         row = DirEntry(key=key.encode("utf-8", "surrogateescape"), value=value or None, session=session)
         request = KVSRequest(datacenter=self._datacenter, op="lock", dir_ent=row, token=self._token())
         if not await self._caller.call(KVS_APPLY, request):

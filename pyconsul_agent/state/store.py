@@ -32,7 +32,7 @@ from pyconsul_agent.structs.slices import LARGE_ROW_COUNT
 RowT = TypeVar("RowT")
 
 _BULK_DIVISOR = 64
-"""A bulk deletion rebuilds its table, which is worthwhile above 1/_BULK_PART of the rows."""
+"""A bulk deletion rebuilds its table, which is worthwhile above 1/_BULK_DIVISOR of the rows."""
 
 
 class StoreSnapshot(Record):

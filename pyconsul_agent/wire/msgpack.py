@@ -188,7 +188,7 @@ _SHALLOW_CONVERTERS = FunctionsByType(_shallow_converter)
 @cache
 def _custom_codec(kind: type) -> tuple[Convert, Convert]:
     """Return the encoder and decoder of a struct with a custom format. Loaded lazily, since few processes need one."""
-    return cast(tuple[Convert, Convert], import_module(OWN_FORMS_PLUGIN).FORMS[kind.__name__])
+    return cast(tuple[Convert, Convert], import_module(OWN_FORMS_PLUGIN).CUSTOM_CODECS[kind.__name__])
 
 
 @cache

@@ -166,8 +166,8 @@ class GrowingIndex(SegmentIndex):
         found: set[int] = set()
         for low, high in condition:
             found.update(
-                *map(self._blocks_by_subject.get, subjects[bisect_left(subjects, low) : bisect_left(subjects, high)])
-            )  # type: ignore[arg-type]
+                *map(self._blocks_by_subject.get, subjects[bisect_left(subjects, low) : bisect_left(subjects, high)])  # type: ignore[arg-type]
+            )
         return found
 
     def encode(self, file_size: int) -> bytes:

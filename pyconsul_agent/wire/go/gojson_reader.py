@@ -115,14 +115,14 @@ class SyntaxErrorFinder:
     """Scans malformed JSON to reproduce the error message of Go's scanner."""
 
     def __init__(self, text: str) -> None:
-        self._decode_text = text
+        self._text = text
         self._position = 0
 
     def explain(self) -> NoReturn:
         """Scan the input and raise Malformed with Go's message for the first syntax error."""
         try:
             self._skip_whitespace()
-            if self._position >= len(self._decode_text):
+            if self._position >= len(self._text):
                 raise Truncated("EOF")
             self._scan_value(0)
             raise Truncated("unexpected EOF")
@@ -132,17 +132,17 @@ class SyntaxErrorFinder:
             raise Malformed(str(error), self._position) from None
 
     def _skip_whitespace(self) -> None:
-        while self._position < len(self._decode_text) and self._decode_text[self._position] in " \t\r\n":
+        while self._position < len(self._text) and self._text[self._position] in " \t\r\n":
             self._position += 1
 
     def _peek(self) -> str:
         self._skip_whitespace()
-        if self._position >= len(self._decode_text):
+        if self._position >= len(self._text):
             raise Truncated("unexpected EOF")
-        return self._decode_text[self._position]
+        return self._text[self._position]
 
     def _raise_invalid(self, context: str) -> NoReturn:
-        character = self._decode_text[self._position]
+        character = self._text[self._position]
         raise ValueError(f"invalid character {quote_character(character)} {context}")
 
     def _scan_value(self, depth: int) -> None:
@@ -203,8 +203,8 @@ class SyntaxErrorFinder:
 
     def _scan_string(self) -> None:
         self._position += 1
-        while self._position < len(self._decode_text):
-            character = self._decode_text[self._position]
+        while self._position < len(self._text):
+            character = self._text[self._position]
             if character == '"':
                 self._position += 1
                 return
@@ -212,26 +212,26 @@ class SyntaxErrorFinder:
                 self._raise_invalid("in string literal")
             if character == "\\":
                 self._position += 1
-                if self._position < len(self._decode_text) and self._decode_text[self._position] not in '"\\/bfnrtu':
+                if self._position < len(self._text) and self._text[self._position] not in '"\\/bfnrtu':
                     self._raise_invalid("in string escape code")
             self._position += 1
         raise Truncated("unexpected EOF")
 
     def _scan_number(self) -> None:
-        if self._decode_text[self._position] == "-":
+        if self._text[self._position] == "-":
             self._position += 1
-            if self._position >= len(self._decode_text):
+            if self._position >= len(self._text):
                 raise Truncated("unexpected EOF")
-            if not self._decode_text[self._position].isdigit():
+            if not self._text[self._position].isdigit():
                 self._raise_invalid("in numeric literal")
-        while self._position < len(self._decode_text) and self._decode_text[self._position] in "0123456789+-.eE":
+        while self._position < len(self._text) and self._text[self._position] in "0123456789+-.eE":
             self._position += 1
 
     def _scan_literal(self, word: str) -> None:
         for position, wanted in enumerate(word):
-            if self._position >= len(self._decode_text):
+            if self._position >= len(self._text):
                 raise Truncated("unexpected EOF")
-            if self._decode_text[self._position] != wanted:
+            if self._text[self._position] != wanted:
                 self._raise_invalid(f"in literal {word} (expecting '{word[position]}')")
             self._position += 1
 

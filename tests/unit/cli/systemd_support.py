@@ -50,7 +50,11 @@ def handed():
 def fake_system(tmp_path, monkeypatch):
     """Move every path of the commands below `tmp_path`, and replace every call of the system."""
     made = System()
-    paths = {install: ("DATA", "CONFIG", "DROP_IN", "HANDED"), systemd: ("UNIT_FILE",), releases: ("HOME", "COMMAND")}
+    paths = {
+        install: ("DATA_DIR", "CONFIG_DIR", "DROP_IN", "FIRST_START_DIR"),
+        systemd: ("UNIT_FILE",),
+        releases: ("INSTALL_DIR", "COMMAND_PATH"),
+    }
     for module, names in paths.items():
         for name in names:
             path = tmp_path / name / getattr(module, name).name
