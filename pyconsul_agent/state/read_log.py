@@ -54,10 +54,11 @@ class TableReads:
 class ReadLog:
     """The reads of one query, by the name of each table's attribute in `Tables`."""
 
-    __slots__ = ("_store_generation", "tables")
+    __slots__ = ("_is_outdated", "_store_generation", "tables")
 
     def __init__(self, store: Store) -> None:
         self._store_generation = store.generation
+        self._is_outdated = False
         self.tables: dict[str, TableReads] = {}
 
     @property
@@ -67,12 +68,13 @@ class ReadLog:
 
     def is_current(self, store: Store) -> bool:
         """Return whether the query would read the same now. Only the reads of changed tables are repeated."""
-        if store.generation != self._store_generation:
+        if self._is_outdated or store.generation != self._store_generation:
             return False
         for name, reads in self.tables.items():
             table = getattr(store.tables, name)
             if table.version != reads.version:
                 if not reads.match(table):
+                    self._is_outdated = True
                     return False
                 reads.version = table.version
         return True

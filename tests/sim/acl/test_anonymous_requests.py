@@ -131,7 +131,7 @@ class Walk:
             self.wrote.add(title)
 
     async def ask(self, line, body):
-        """Each request is new to the agent, so that no cache answers it."""
+        """Each request is new to the agent, so that no HTTP cache answers it."""
         with self._watched(line):
             return await self.api.ask(f"{line}{'&' if '?' in line else '?'}try={next(self._serial):06}", body, token="")
 
@@ -228,9 +228,11 @@ class Walk:
 
 
 @pytest.mark.heavy
-def test_anonymous_requests_neither_write_nor_scale_with_hidden_rows():
+@pytest.mark.parametrize("caches_queries", [True, False])
+def test_anonymous_requests_neither_write_nor_scale_with_hidden_rows(caches_queries):
     async def scenario(site):
         walk = await Walk.start(site)
+        walk.server._query_cache._is_enabled = caches_queries
         requests, before = walk.ordinary(), {}
         for title, send in requests.items():
             await send()  # imports, and what is computed once
