@@ -130,8 +130,11 @@ class GossipStreams:
             await _close(writer)
 
     async def _serve_one(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, peer: Address) -> None:
+        received = await reader.read(READ_BYTES)
+        if not received:  # a port check, such as the one by `troubleshoot`
+            return
         try:
-            message = await self._read(reader, opened=False)
+            message = await self._read(reader, opened=False, received=received)
         except StreamRefused as refused:
             self._track_wrong_key(peer[0], refused.reason)
             self._write(writer, error_reply(refused), opens=False)
@@ -183,10 +186,10 @@ class GossipStreams:
         self._meter.tcp_sent.add(len(data))
         writer.write(data)
 
-    async def _read(self, reader: asyncio.StreamReader, *, opened: bool) -> StreamMessage:
+    async def _read(self, reader: asyncio.StreamReader, *, opened: bool, received: bytes = b"") -> StreamMessage:
         parser = self._encryption.reader(opened=opened)
         while True:
-            data = await reader.read(READ_BYTES)
+            data, received = received or await reader.read(READ_BYTES), b""
             if not data:
                 raise ConnectionLost("EOF")
             message = parser.feed(data)

@@ -431,6 +431,23 @@ def test_silent_connections_are_closed_in_time():
     run(scenario)
 
 
+@pytest.mark.parametrize(("sent", "warns"), [(b"", False), (b"\x06", True)], ids=["port check", "truncated message"])
+def test_closed_stream_is_logged_only_if_it_carried_data(sent, warns):
+    class Closing(asyncio.Protocol):
+        def connection_made(self, transport):
+            transport.write(sent)
+            transport.close()
+
+    async def scenario(cluster):
+        await cluster.start("a", 1)
+        env = make_env(cluster.world, cluster.world.host("10.0.0.66"))
+        await env.net.connect(Closing, "10.0.0.1", 8301)
+        await asyncio.sleep(1)
+        assert bool(cluster.logs["a"].said("gossip stream failed")) == warns
+
+    run(scenario)
+
+
 def test_stop_while_joining_ends_the_join():
     async def scenario(cluster):
         pool = await cluster.start("a", 1)
