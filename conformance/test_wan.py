@@ -206,7 +206,7 @@ def refused(agent: Agent, path: str) -> bool:
     return answer.status == 500 and "No cluster leader" in str(answer.body)
 
 
-def test_two_datacenters_serve_each_other(start: Start, net: str) -> None:
+def test_wan_federation_supports_calls_dns_and_failover(start: Start, net: str) -> None:
     """All of it."""
     both = start_both(start, net)
     meet(both)

@@ -103,7 +103,7 @@ def test_settings_follow_changes_and_refuse_hidden_keys(client, admin):
         client.live_settings(Shop, "secret")
 
 
-def test_settings_and_elections_notice_a_restore(client, admin):
+def test_settings_reload_and_fencing_token_increases_after_restore(client, admin):
     admin.kv.put("shop/capacity", "2")
     snapshot = admin.send("GET", "/v1/snapshot").body
     admin.kv.put("shop/capacity", "3")
@@ -133,7 +133,7 @@ def test_web_service_survives_token_change_and_consul_outage(agent, client, admi
         assert client.pick("web") == ("10.0.0.1", 80)
 
 
-async def test_async_client_supports_same_calls(client):
+async def test_async_client_supports_services_elections_locks_and_settings(client):
     changes = asyncio.Queue()
     async with asyncio.timeout(PATIENCE_S), Consul() as consul:
         async with (

@@ -140,7 +140,7 @@ def test_consul_server_survives_missing_services(start: Start, real: Program, ne
 
 @pytest.mark.process
 @pytest.mark.parametrize("ours_count", [1, 2])
-def test_each_server_leads_in_turn(start: Start, real: Program, net: str, ours_count: int) -> None:
+def test_mixed_cluster_replicates_under_each_leader(start: Start, real: Program, net: str, ours_count: int) -> None:
     """A quorum of both makes, in which each leads in turn; what each has afterwards is equal."""
     programs = [OURS] * ours_count + [real] * (3 - ours_count)
     places = [(program, f"{'ours' if program == OURS else 'real'}{n}", f"{net}.{19 + n}") for n, program in

@@ -375,7 +375,7 @@ def test_every_kind_of_check_is_registered_alone_and_with_a_service(client, url)
         ("os_service", Check.os_service("none.service", interval="87600h")),
     ],
 )
-def test_checks_of_the_host_are_registered(client, shared, kind, check):
+def test_docker_and_os_service_checks_can_be_registered(client, shared, kind, check):
     """Their first run is drawn within the interval, so nothing of the host is asked."""
     if kind == "os_service" and shared:
         with pytest.raises(api.APIError, match=r'unknown field "OSService"|not implemented'):  # on Linux

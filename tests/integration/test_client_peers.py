@@ -83,7 +83,7 @@ def ignoring():
         yield client
 
 
-def test_rows_name_their_peer(sites):
+def test_imported_rows_include_peer_name(sites):
     for name, read in READS.items():
         assert {row.peer for row in read(sites.shop, peer="office")} == {"office"}, name
         assert {row.peer for row in read(sites.shop)} == {""}, name

@@ -95,7 +95,7 @@ def test_second_ctrl_c_stops_agents_immediately(terminal):
 
 
 @pytest.mark.parametrize("terminal", [183], indirect=True)
-def test_closing_the_terminal_ends_the_agents(terminal):
+def test_closing_terminal_stops_agents(terminal):
     terminal.close()
     terminal.process.send_signal(signal.SIGHUP)
     terminal.process.wait(PATIENCE_S)

@@ -22,7 +22,7 @@ ACLS = (
 
 
 @pytest.mark.parametrize("pairs", [in_ci(100), in_full(2000)])
-def test_ten_watchers_see_the_second_of_two_changes(pairs, tmp_path):
+def test_watchers_do_not_miss_second_of_two_rapid_changes(pairs, tmp_path):
     server = Agent(tmp_path, own("127.0.2.71"), "server", "-server", "-bootstrap", ACLS, "-log-level=info")
     client = Agent(tmp_path, own("127.0.2.72"), "client", f"-retry-join={server.ip}", "-retry-interval=1s", ACLS)
     ports, draw, stopped = [0] * WATCHERS, random.Random(1), threading.Event()

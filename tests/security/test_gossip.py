@@ -130,17 +130,17 @@ COUNTS = [
 
 @pytest.mark.parametrize(("nodes", "user_bytes"), COUNTS)
 @pytest.mark.parametrize("finish", [True, False])
-def test_ml_357_push_pull_counts_are_not_trusted(agents, nodes, user_bytes, finish):
+def test_push_pull_counts_are_not_trusted(agents, nodes, user_bytes, finish):
     message = push_pull(nodes, user_bytes)
     assert len(message) <= 40, "what ends Consul 1.10.11 is as short as this"
     assert exchange(SERVER, message, finish=finish) == b""
 
 
-def test_ml_357_node_count_does_not_preallocate(agents):
+def test_node_count_does_not_preallocate(agents):
     assert exchange(SERVER, push_pull(1_000_000, 20 * MIB)) == b""
 
 
-def test_ml_357_concurrent_oversized_push_pulls_are_harmless(agents):
+def test_concurrent_oversized_push_pulls_are_harmless(agents):
     sockets = []
     for _ in range(200):
         connection = dial(SERVER, LAN_PORT)
@@ -155,15 +155,15 @@ def test_ml_357_concurrent_oversized_push_pulls_are_harmless(agents):
 
 
 @pytest.mark.parametrize("length", [-1, 20 * MIB + 1, 0x7FFFFFFF, 2**63 - 1])
-def test_ml_361_user_message_length_is_not_trusted(agents, length):
+def test_user_message_length_is_not_trusted(agents, length):
     assert exchange(SERVER, b"\x08" + packed(UserMsgLen=length), finish=False) == b""
 
 
-def test_ml_361_incomplete_user_message_is_freed_on_close(agents):
+def test_incomplete_user_message_is_freed_on_close(agents):
     assert exchange(SERVER, b"\x08" + packed(UserMsgLen=20 * MIB) + b"x" * MIB) == b""
 
 
-def test_ml_361_slow_streams_time_out_without_blocking(agents, stranger):
+def test_slow_streams_time_out_without_blocking(agents, stranger):
     """120 of them say a byte each second; each has 10 s in all."""
     began = time.monotonic()
     slow = [dial(SERVER, LAN_PORT) for _ in range(120)]
@@ -207,18 +207,18 @@ BOMBS = {
 
 
 @pytest.mark.parametrize("name", BOMBS)
-def test_ml_363_decompression_is_bounded_on_streams(agents, name):
+def test_decompression_is_bounded_on_streams(agents, name):
     assert exchange(SERVER, BOMBS[name]) == b""
 
 
 @pytest.mark.parametrize("name", BOMBS)
-def test_ml_363_decompression_is_bounded_in_packets(agents, stranger, name):
+def test_decompression_is_bounded_in_packets(agents, stranger, name):
     for _ in range(20):
         stranger.send(SERVER, BOMBS[name][:60_000])
     assert stranger.is_answered(SERVER, "server")
 
 
-def test_ml_363_compound_parts_share_one_limit(agents, stranger):
+def test_compound_parts_share_decompression_limit(agents, stranger):
     (packet,) = pack_compounds([lzw_bomb(60 * 1024)] * 100)
     for _ in range(10):
         stranger.send(SERVER, packet[:60_000])
@@ -245,20 +245,20 @@ INCOMPLETE = {
 
 
 @pytest.mark.parametrize("name", INCOMPLETE)
-def test_ml_336_malformed_alive_adds_no_member(agents, stranger, name):
+def test_malformed_alive_adds_no_member(agents, stranger, name):
     stranger.send(SERVER, b"\x04" + INCOMPLETE[name])
     assert stranger.is_answered(SERVER, "server")
 
 
 @pytest.mark.parametrize("kind", [0, 1, 2, 3, 5, 8, 11, 13])
-def test_ml_336_messages_without_fields_are_dropped(agents, stranger, kind):
+def test_messages_without_fields_are_dropped(agents, stranger, kind):
     for body in (b"\x80", b"\xc0", b"", packed(Unknown=1)):
         stranger.send(SERVER, bytes((kind,)) + body)
     assert stranger.is_answered(SERVER, "server")
 
 
 @pytest.mark.parametrize("name", [*INCOMPLETE])
-def test_ml_336_malformed_push_pull_merges_nothing(agents, name):
+def test_malformed_push_pull_merges_nothing(agents, name):
     state = msgpack.unpackb(INCOMPLETE[name], raw=True) or {}
     name_and_state = {b"Name": state.pop(b"Node", b""), b"State": 0, **state}
     good = packed(Name="other", Addr=HOST, Port=8301, Meta=None, Incarnation=1, State=0, Vsn=VERSIONS)
@@ -268,20 +268,20 @@ def test_ml_336_malformed_push_pull_merges_nothing(agents, name):
 # --- ML-compound ------------------------------------------------------------------------------------------------------
 
 
-def test_ml_compound_truncation_keeps_complete_parts(agents, stranger):
+def test_compound_truncation_keeps_complete_parts(agents, stranger):
     number, ping = stranger.ping("server")
     stranger.send(SERVER, struct.pack(">BBHH", 7, 2, len(ping), 500) + ping + b"\x04\x80")
     assert stranger.hears_ack(number)
 
 
 @pytest.mark.parametrize("count", [1, 2, 255])
-def test_ml_compound_with_truncated_lengths_is_dropped(agents, stranger, count):
+def test_compound_with_truncated_lengths_is_dropped(agents, stranger, count):
     number, ping = stranger.ping("server")
     stranger.send(SERVER, bytes((7, count)) + ping[: 2 * count - 1])
     assert not stranger.hears_ack(number, SILENCE_S)
 
 
-def test_ml_compound_nesting_is_rejected(agents, stranger):
+def test_compound_nesting_is_rejected(agents, stranger):
     number, ping = stranger.ping("server")
     (inner,) = pack_compounds([ping])
     (outer,) = pack_compounds([inner])
@@ -289,7 +289,7 @@ def test_ml_compound_nesting_is_rejected(agents, stranger):
     assert not stranger.hears_ack(number, SILENCE_S)
 
 
-def test_ml_compound_of_255_parts_requires_valid_crc(agents, stranger):
+def test_compound_of_255_parts_requires_valid_crc(agents, stranger):
     number, ping = stranger.ping("server")
     (packet,) = pack_compounds([b"\x03\x80"] * 254 + [ping])
     stranger.send(SERVER, damaged(add_crc(packet)))
@@ -305,7 +305,7 @@ def sealed(plain: bytes, key: bytes = KEY, version: int = 1) -> bytes:
     return seal_packet(plain, AESCipher(key), os.urandom(NONCE_LENGTH), version=version)
 
 
-def test_ml_key_plain_packets_are_dropped_unparsed_and_unanswered(agents, stranger):
+def test_plaintext_packets_are_dropped_when_encryption_is_on(agents, stranger):
     _, ping = stranger.ping("sealed")
     for packet in (ping, add_crc(ping), compress_message(ping), *pack_compounds([ping]), lzw_bomb(MIB)[:60_000]):
         stranger.send(SEALED, packet)
@@ -326,13 +326,13 @@ FORGED = {
 
 
 @pytest.mark.parametrize("name", FORGED)
-def test_ml_key_undecryptable_messages_are_dropped(agents, insider, name):
+def test_undecryptable_messages_are_dropped(agents, insider, name):
     _, ping = insider.ping("sealed")
     insider.send(SEALED, FORGED[name](ping))
     assert insider.datagrams(SILENCE_S) == []
 
 
-def test_ml_key_both_versions_are_accepted_and_replies_encrypted(agents, insider):
+def test_both_encryption_versions_are_accepted_and_replies_encrypted(agents, insider):
     for version in (0, 1):
         number, ping = insider.ping("sealed")
         insider.send(SEALED, sealed(ping, version=version))
@@ -357,7 +357,7 @@ def stream(message: bytes, key: bytes) -> bytes:
     ],
     ids=["plain", "plain and compressed", "another key", "damaged"],
 )
-def test_ml_key_unencrypted_stream_gets_encrypted_error(agents, request_, error):
+def test_unencrypted_stream_gets_encrypted_error(agents, request_, error):
     answer = exchange(SEALED, request_, finish=False)
     assert answer[0] == 10
     assert error.encode() not in answer
@@ -366,12 +366,12 @@ def test_ml_key_unencrypted_stream_gets_encrypted_error(agents, request_, error)
 
 
 @pytest.mark.parametrize("length", [0, 28, 20 * MIB + 1, 0xFFFFFFFF])
-def test_ml_key_encrypted_stream_length_is_not_trusted(agents, length):
+def test_encrypted_stream_length_is_not_trusted(agents, length):
     answer = exchange(SEALED, b"\x0a" + struct.pack(">I", length) + b"x" * 100)
     assert answer == b"" or answer[0] == 10
 
 
-def test_ml_nonce_is_unique_per_message(agents, insider):
+def test_nonce_is_unique_per_message(agents, insider):
     for _ in range(200):
         insider.send(SEALED, insider.seal.packet(insider.ping("sealed")[1]))
     answers = insider.datagrams(SILENCE_S, at_least=101)
@@ -396,14 +396,14 @@ OLD = {
 
 
 @pytest.mark.parametrize("name", OLD)
-def test_ml_replay_stale_and_unknown_node_messages_are_ignored(agents, stranger, name):
+def test_stale_and_unknown_node_messages_are_ignored(agents, stranger, name):
     for _ in range(3):
         stranger.send(SERVER, encode_message(OLD[name]))
     assert stranger.is_answered(SERVER, "server")
 
 
 @pytest.mark.parametrize("kind", [Dead, Suspect])
-def test_ml_replay_accusations_of_the_agent_itself_are_refuted(agents, stranger, kind):
+def test_accusations_against_local_agent_are_refuted(agents, stranger, kind):
     for incarnation in (1, 7, 1000):
         stranger.send(SERVER, encode_message(kind(incarnation, "server", "client")))
         assert stranger.is_answered(SERVER, "server")
@@ -411,13 +411,13 @@ def test_ml_replay_accusations_of_the_agent_itself_are_refuted(agents, stranger,
         wait_for(lambda: view(agents["client"])["server"][0] == 1, what="the other sees it alive")
 
 
-def test_ml_replay_forged_death_is_refuted(agents, stranger):
+def test_forged_death_is_refuted(agents, stranger):
     stranger.send(SERVER, encode_message(Dead(1, "client", "client")))
     assert stranger.is_answered(SERVER, "server")
     wait_for(lambda: view(agents["server"])["client"][0] == 1, what="it is alive again")
 
 
-def test_ml_replay_duplicate_event_is_delivered_once(agents, stranger):
+def test_duplicate_event_is_delivered_once(agents, stranger):
     server = agents["server"]
     assert server.ask("PUT", "/v1/event/fire/once", b"")[0] == 200
     (event,) = wait_for(lambda: server.get("/v1/event/list?name=once"), what="the event")
@@ -429,7 +429,7 @@ def test_ml_replay_duplicate_event_is_delivered_once(agents, stranger):
     assert len(server.get("/v1/event/list?name=once")) <= 2, "the stranger's own copy, at most, but not five"
 
 
-def test_ml_replay_relays_do_not_amplify(agents, stranger):
+def test_relays_do_not_amplify(agents, stranger):
     """An indirect ping makes one small packet; nothing else goes where the stranger says."""
     host, port = stranger.socket.getsockname()
     inner = b"\x08" + bytes((3,)) + packed(LTime=1, Name="x", Payload=b"x" * 400, CC=False)
@@ -445,7 +445,7 @@ def test_ml_replay_relays_do_not_amplify(agents, stranger):
 
 
 @pytest.mark.parametrize("own_id", [True, False])
-def test_ml_name_stays_with_responding_address(agents, stranger, own_id):
+def test_name_stays_with_responding_address(agents, stranger, own_id):
     """Whether the stranger copies the member's ID or has its own."""
     tags = dict(view(agents["server"])["client"][3])
     if not own_id:
@@ -458,13 +458,13 @@ def test_ml_name_stays_with_responding_address(agents, stranger, own_id):
     wait_for(lambda: "Conflicting address for node" in agents["server"].out, what="the conflict in the log")
 
 
-def test_ml_name_of_local_agent_cannot_be_taken(agents, stranger):
+def test_name_of_local_agent_cannot_be_taken(agents, stranger):
     tags = dict(view(agents["server"])["server"][3])
     stranger.send(SERVER, encode_message(Alive(4_000_000_000, "server", HOST, 8301, encode_tags(tags), VERSIONS)))
     assert stranger.is_answered(SERVER, "server")
 
 
-def test_ml_name_other_datacenter_is_rejected(agents, stranger):
+def test_member_of_other_datacenter_is_rejected(agents, stranger):
     tags = {"role": "node", "dc": "dc9", "id": "11111111-2222-3333-4444-555555555555", "build": "1.10.11:"}
     stranger.send(SERVER, encode_message(Alive(1, "ghost", HOST, 8301, encode_tags(tags), VERSIONS)))
     assert stranger.is_answered(SERVER, "server")
@@ -490,7 +490,7 @@ VALUES = {
 
 
 @pytest.mark.parametrize("name", VALUES)
-def test_mp_packet_values_are_bounded_by_input_size(agents, stranger, name):
+def test_msgpack_packet_values_are_bounded_by_input_size(agents, stranger, name):
     for kind in (*range(14), 244):
         stranger.send(SERVER, bytes((kind,)) + VALUES[name])
     for kind in range(10):  # inside a user message: serf's own
@@ -499,13 +499,13 @@ def test_mp_packet_values_are_bounded_by_input_size(agents, stranger, name):
 
 
 @pytest.mark.parametrize("name", VALUES)
-def test_mp_stream_values_are_bounded_by_input_size(agents, name):
+def test_msgpack_stream_values_are_bounded_by_input_size(agents, name):
     for kind in (0, 6, 8, 9):
         exchange(SERVER, bytes((kind,)) + VALUES[name])
 
 
 @pytest.mark.parametrize("name", VALUES)
-def test_mp_serf_state_values_are_bounded_by_input_size(agents, name):
+def test_msgpack_serf_state_values_are_bounded_by_input_size(agents, name):
     state = b"\x02" + VALUES[name]
     me = packed(
         Name="server", Addr=socket.inet_aton(SERVER), Port=8301, Meta=None, Incarnation=0, State=0, Vsn=VERSIONS

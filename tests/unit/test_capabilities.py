@@ -23,7 +23,7 @@ def test_older_agent_has_only_its_own_capabilities(tags, expected):
     assert (Capability.SYSTEM_METADATA in capabilities_of(tags)) == (tags["build"] != "1.8.7:abc")
 
 
-def test_enrolled_0_4_0_server_has_everything_up_to_its_release():
+def test_enrolled_0_4_0_server_has_all_0_4_0_capabilities():
     expected = {capability for capability in Capability if capability.value.release <= (0, 4, 0)}
     assert capabilities_of(TAGS_OF_0_4_0 | {"proof": "nonce"}) == expected
 

@@ -5,14 +5,14 @@ from math import inf
 from pyconsul_agent.rate import TokenBucket
 
 
-def test_overdrawn_bucket_reports_the_time_to_repay():
+def test_overdrawn_bucket_reports_wait_time():
     bucket = TokenBucket(rate=10, burst=5, now=0)
     bucket.spend(25, now=0)
     assert (bucket.is_overdrawn, bucket.wait_s()) == (True, 2.0)
     assert (bucket.take(now=2.0), bucket.take(now=2.1)) == (False, True)
 
 
-def test_refund_stops_at_the_burst():
+def test_refund_is_capped_at_burst_size():
     bucket = TokenBucket(rate=0, burst=2, now=0)
     bucket.refund(10)
     assert [bucket.take(now=0) for _ in range(3)] == [True, True, False]

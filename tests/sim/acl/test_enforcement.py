@@ -343,7 +343,7 @@ def test_templated_policies_apply_on_servers_and_clients():
 
 
 @pytest.mark.parametrize(("version", "later"), [("1.10.11", False), ("1.22", True)])
-def test_changed_acl_behavior_requires_newer_version(version, later):
+def test_acl_headers_errors_and_builtin_policy_depend_on_version(version, later):
     async def scenario(site):
         api = await site.client(await site.server(present_version=version), present_version=version)
         await api.ok("PUT /v1/kv/a")

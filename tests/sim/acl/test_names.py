@@ -218,7 +218,7 @@ def test_central_envoy_json_syncs_with_service_token():
     simulate(scenario)
 
 
-def test_hidden_and_missing_rows_are_indistinguishable():
+def test_filters_do_not_leak_hidden_values():
     async def scenario(site):
         api = await site.server()
         check = {"Name": "db", "ServiceID": "db", "Output": "tiger " + "x" * 300}

@@ -22,7 +22,7 @@ ORDERS = list(itertools.permutations(range(3)))[1:]
 
 @pytest.mark.heavy
 @pytest.mark.parametrize("order", ORDERS, ids=lambda order: "".join(str(place + 1) for place in order))
-def test_t_all_return_exchanged(order):
+def test_t_cluster_survives_swapped_addresses(order):
     """Servers leave one after the other, and return with each other's addresses: the same cluster, all of its data."""
 
     async def scenario(run):
@@ -46,7 +46,7 @@ def test_t_all_return_exchanged(order):
 
 @pytest.mark.heavy
 @pytest.mark.parametrize("first", [0, 1])
-def test_t_vote_of_another_at_the_address(first):
+def test_t_vote_from_reused_address_is_not_counted(first):
     """Of three that left one after the other the last is missing: its address answers for nobody, the others wait.
 
     They name the missing one, and take no write; with it everything is there.
@@ -84,7 +84,7 @@ def test_t_vote_of_another_at_the_address(first):
 
 @pytest.mark.heavy_variants
 @pytest.mark.parametrize("key", ["", "cHljb25zdWxfYWdlbnRfaw=="], ids=["by ID", "by key"])
-def test_t_no_address_is_left(key):
+def test_t_cluster_survives_network_change(key):
     """All come back in another network, where neither memory nor configuration names anybody."""
 
     async def scenario(run):
@@ -104,7 +104,7 @@ def test_t_no_address_is_left(key):
 
 
 @pytest.mark.parametrize("moves", [False, True], ids=["same address", "new address"])
-def test_t_replaced_container(moves):
+def test_t_replacement_container_reclaims_name(moves):
     """A client that lost its data and is back within a second, under its old name with a new ID, has the name."""
 
     async def scenario(run):
@@ -134,7 +134,7 @@ def test_t_replaced_container(moves):
     run_example(scenario, seed=53, **IMAGE)
 
 
-def test_t_renamed_agent():
+def test_t_renamed_agent_replaces_old_node():
     """An agent that returns under another name, with its ID, at once: it keeps trying, and the old name goes."""
 
     async def scenario(run):
@@ -177,7 +177,7 @@ def test_t_leave_while_another_is_down():
 
 
 @pytest.mark.heavy
-def test_t_lone_leader_moved():
+def test_t_lone_server_is_joinable_after_move():
     """A lone server that returns elsewhere is in raft with its new address at once, and others can join it."""
 
     async def scenario(run):
@@ -198,7 +198,7 @@ def test_t_lone_leader_moved():
 
 
 @pytest.mark.heavy
-def test_t_joined_once():
+def test_t_restart_tolerates_reassigned_join_address():
     """Containers that were started with `-join` of an address return when that address is somebody else's."""
 
     async def scenario(run):
@@ -220,7 +220,7 @@ def test_t_joined_once():
 
 
 @pytest.mark.heavy
-def test_t_silent_before_promotion():
+def test_t_frozen_nonvoter_does_not_cost_quorum():
     """The only voter stays leader when a returning server freezes while it waits for its vote."""
 
     async def scenario(run):
@@ -244,7 +244,7 @@ def test_t_silent_before_promotion():
 
 
 @pytest.mark.heavy
-def test_t_replaced_under_a_new_leader():
+def test_t_new_leader_removes_replaced_server():
     """The leader that gives a replacement its vote removes the old server, though another one took the new one in."""
 
     async def scenario(run):
@@ -277,7 +277,7 @@ def test_t_replaced_under_a_new_leader():
     run_example(scenario, seed=62, **IMAGE)
 
 
-def test_t_joined_nobody_who_stays():
+def test_t_join_is_retried_until_server_is_found():
     """A join that succeeded but led to no server is repeated."""
 
     async def scenario(run):

@@ -58,7 +58,7 @@ async def row(run, node, key):
 # --- the disk -----------------------------------------------------------------------------------------------------
 
 
-def test_t_fsync_fails_then_ok():
+def test_t_fsync_failure_is_fatal():
     """Who met one failed write stops, though the next would succeed; nothing acknowledged is lost."""
 
     async def scenario(run):
@@ -84,7 +84,7 @@ def test_t_fsync_fails_then_ok():
     run_example(scenario, seed=21)
 
 
-def test_t_restart_loop_disk_full():
+def test_t_startup_on_full_disk_fails_cleanly():
     """A start that cannot write ends with one clear line and harms nothing; with room again the next one succeeds."""
 
     async def scenario(run):
@@ -114,7 +114,7 @@ def test_t_restart_loop_disk_full():
     run_example(scenario, seed=22)
 
 
-def test_t_old_backup_restored():
+def test_t_server_with_old_disk_catches_up():
     """A server that comes back with an older copy of its disk is filled again while the others live.
 
     It cannot lead before, because its log is shorter. That it had promised more than it knows, nobody can tell when a
@@ -153,7 +153,7 @@ def test_t_old_backup_restored():
 # --- the old leader -----------------------------------------------------------------------------------------------
 
 
-def test_t_stale_leader_pause():
+def test_t_resumed_leader_serves_no_stale_read():
     """A stopped leader that runs again answers what it was asked meanwhile from the new state, or not at all."""
 
     async def scenario(run):
@@ -198,7 +198,7 @@ def test_calls_to_unresponsive_leader_end_after_failover(multiplier):
 
 
 @pytest.mark.heavy
-def test_t_client_retry_twice():
+def test_t_write_is_applied_at_most_once():
     """A write whose outcome nobody learned is in the log once or not at all, whoever passed it on."""
 
     async def scenario(run):
@@ -244,7 +244,7 @@ def test_t_client_retry_twice():
 # --- the state machine --------------------------------------------------------------------------------------------
 
 
-def test_t_apply_nondeterminism():
+def test_t_apply_is_deterministic():
     """Servers whose clocks and configurations differ reach the same state from the same commands."""
 
     async def scenario(run):
@@ -269,7 +269,7 @@ def test_t_apply_nondeterminism():
     run_example(scenario, seed=26, node_meta={"rack": "r1"})
 
 
-def test_t_apply_raises():
+def test_t_apply_error_is_not_fatal():
     """A committed command that cannot be applied is refused, everywhere and after every restart, and stops nobody."""
 
     async def scenario(run):
@@ -291,7 +291,7 @@ def test_t_apply_raises():
     run_example(scenario, seed=27)
 
 
-def test_t_unknown_entry_type():
+def test_t_unknown_entry_is_skipped_if_marked_ignorable():
     """What a newer peer marks as skippable is passed over by all; tests/unit shows that anything else stops."""
 
     async def scenario(run):
@@ -308,7 +308,7 @@ def test_t_unknown_entry_type():
 
 
 @pytest.mark.heavy
-def test_t_leave_last_quorum():
+def test_t_cluster_recovers_after_all_servers_leave():
     """All servers leave, one after the other, and are started again: they form the same cluster with all its data."""
 
     async def scenario(run):
@@ -331,7 +331,7 @@ def test_t_leave_last_quorum():
 
 
 @pytest.mark.heavy
-def test_t_same_id_twice():
+def test_t_duplicate_server_id_is_rejected():
     """A second machine with a copy of a server's data directory gets no entries and no place, and stops."""
 
     async def scenario(run):
@@ -395,7 +395,7 @@ def test_t_two_new_ips_and_t_all_new_ips(moved):
 
 
 @pytest.mark.heavy
-def test_t_ae_flap():
+def test_t_anti_entropy_repairs_with_bounded_writes():
     """Two writers of one service: anti-entropy wins once a round, so the log grows by a bounded, visible number."""
 
     async def scenario(run):
@@ -431,7 +431,7 @@ async def wait_for(run, node, key, index, wait_s, timeout_s=60.0):
 
 
 @pytest.mark.heavy
-def test_t_watch_missed():
+def test_t_watch_sees_last_write_across_failover():
     """A chain of blocking queries sees the last write soon, its indexes rise, also across a change of leaders."""
 
     async def scenario(run):
@@ -473,7 +473,7 @@ def test_t_watch_missed():
     run_example(scenario, seed=33)
 
 
-def test_t_watch_backwards():
+def test_t_watch_returns_lower_index_after_restore():
     """A restore takes indexes back: who waits with a later one is answered at once with the earlier."""
 
     async def scenario(run):
@@ -495,7 +495,7 @@ def test_t_watch_backwards():
 
 
 @pytest.mark.heavy
-def test_t_watch_starved():
+def test_t_watch_ignores_unrelated_writes():
     """A watch sleeps through any number of writes elsewhere and still wakes at its own."""
 
     async def scenario(run):
@@ -513,7 +513,7 @@ def test_t_watch_starved():
     run_example(scenario, seed=35)
 
 
-def test_t_watch_future_index():
+def test_t_watch_on_future_index_times_out():
     """An index that has not come yet waits for its time and gets the true one, which is lower."""
 
     async def scenario(run):
@@ -529,7 +529,7 @@ def test_t_watch_future_index():
 
 
 @pytest.mark.heavy
-def test_t_session_ttl_failover():
+def test_t_session_ttl_survives_failover():
     """A change of leaders never shortens a session; it ends within twice its time on the new one."""
 
     async def scenario(run):
@@ -554,7 +554,7 @@ def test_t_session_ttl_failover():
     run_example(scenario, seed=37)
 
 
-def test_t_lockdelay_failover():
+def test_t_lock_delay_survives_failover():
     """The delay after a lost lock is kept by a leader that was elected meanwhile."""
 
     async def scenario(run):
@@ -579,7 +579,7 @@ def test_t_lockdelay_failover():
 
 
 @pytest.mark.heavy
-def test_t_lock_pause():
+def test_t_paused_lock_holder_is_fenced():
     """A holder that slept past its time cannot write with what it knows of the lock: LockIndex and session moved on."""
 
     async def scenario(run):
@@ -602,7 +602,7 @@ def test_t_lock_pause():
 
 
 @pytest.mark.heavy
-def test_t_clock_jump_ttl():
+def test_t_session_ttl_ignores_clock_jump():
     """The wall clock jumps a day either way on every machine: no session ends early or lives on, no lock delay too."""
 
     async def scenario(run):

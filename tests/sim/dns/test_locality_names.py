@@ -99,7 +99,7 @@ def test_local_and_tagged_names_return_healthy_instances(use_cache):
 
 
 @pytest.mark.parametrize("use_cache", [False, True])
-def test_nearest_follows_the_coordinates(use_cache):
+def test_nearest_lookup_sorts_by_current_coordinates(use_cache):
     async def scenario(run):
         for number in (1, 2, 3):
             await instance(run, number)

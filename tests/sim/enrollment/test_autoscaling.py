@@ -151,7 +151,7 @@ def run_group(size, rounds, seed):
 
 
 @pytest.mark.heavy
-def test_small_group_is_replaced_under_each_fault():
+def test_autoscaling_group_survives_replacement_under_each_fault():
     run_group(size=3, rounds=3, seed=1)
 
 
@@ -161,5 +161,5 @@ def test_servers_forget_departed_group_larger_than_cluster():
 
 
 @pytest.mark.long
-def test_group_of_20_is_replaced_100_times():
+def test_autoscaling_group_of_20_survives_100_replacements():
     run_group(size=20, rounds=100, seed=1)

@@ -225,7 +225,7 @@ def test_enrolled_cluster_keeps_all_values_by_default(flags, prefixes):
     enrollment_support.simulate(scenario)
 
 
-def test_forgetting_a_tree_erases_its_values_and_leaves_a_row(monkeypatch):
+def test_forgetting_prefix_erases_values_and_is_recorded(monkeypatch):
     async def scenario(site):
         api = await site.server(history=ALL_VALUES)
         for key in ("app/a", "app/b/c", "apple"):

@@ -237,7 +237,7 @@ def test_large_values_evict_old_values_but_not_health_changes():
 
 
 @pytest.mark.parametrize("busy_key", ["web/state", "vault/{number}"])
-def test_busy_key_or_prefix_uses_up_its_own_history_first(busy_key):
+def test_busy_key_or_prefix_evicts_own_history_first(busy_key):
     async def scenario(site):
         api = await site.server(history={**ALL_VALUES, "max_bytes": 2**18, "max_value_bytes": 2**18})
         for color in ("blue", "mistake"):
@@ -330,7 +330,7 @@ def test_unknown_history_is_not_reported_as_foreign():
     simulate(scenario)
 
 
-def test_only_a_restore_of_another_log_skips_indexes():
+def test_restore_skips_indexes_only_for_snapshot_from_other_log():
     async def scenario(site):
         api = await site.server()
         backup, index = (await api.ask("GET /v1/snapshot")).body, await present(api)

@@ -118,7 +118,7 @@ def test_edited_receiver_keeps_incident_and_is_notified_of_last_instance():
 
 
 @pytest.mark.long
-def test_isolated_server_is_one_incident_from_the_leader():
+def test_leader_reports_isolated_server_as_one_incident():
     async def scenario(office):
         follower = next(node for node in office.servers if not node.is_leader)
         office.site.cluster.isolate(follower)
@@ -176,7 +176,7 @@ def test_restored_snapshot_does_not_make_a_failed_machine_healthy():
 
 
 @pytest.mark.heavy
-def test_list_of_problems_is_not_empty_without_a_leader():
+def test_problem_list_reports_missing_leader():
     async def scenario(office):
         survivor, *others = office.servers
         assert await office.problems(survivor) == []
@@ -190,7 +190,7 @@ def test_list_of_problems_is_not_empty_without_a_leader():
 
 
 @pytest.mark.long
-def test_single_remaining_server_is_a_problem_until_it_is_dismissed():
+def test_single_remaining_server_is_reported_until_dismissed():
     async def scenario(office):
         for node in [node for node in office.servers if not node.is_leader]:
             await node.leave()
@@ -259,7 +259,7 @@ def test_restore_keeps_dismissals_missing_services_and_incidents():
 
 
 @pytest.mark.heavy
-def test_snapshot_of_another_cluster_brings_its_missing_services():
+def test_restore_into_new_cluster_keeps_missing_service_problems():
     archives = []
 
     async def original(site):
@@ -344,7 +344,7 @@ def test_probe_failure_during_instance_shutdown_is_not_reported():
 
 
 @pytest.mark.heavy
-def test_message_about_a_restarted_instance_has_the_reason_of_its_previous_run():
+def test_restarted_instance_alert_includes_earlier_check_output():
     async def scenario(office):
         await office.set(office.n4, "db", "fail")
         await asyncio.sleep(2)
@@ -358,7 +358,7 @@ def test_message_about_a_restarted_instance_has_the_reason_of_its_previous_run()
     in_office(scenario, after="8s")
 
 
-def test_instance_that_is_removed_right_after_its_first_probe_is_reported_with_the_reason():
+def test_short_lived_instance_is_reported_with_check_output():
     async def scenario(site):
         node = await site.found()
         await site.serving(node)
@@ -373,7 +373,7 @@ def test_instance_that_is_removed_right_after_its_first_probe_is_reported_with_t
     simulate(scenario)
 
 
-def test_server_that_cannot_remember_missing_services_is_named(monkeypatch):
+def test_server_without_missing_service_tracking_is_reported(monkeypatch):
     monkeypatch.setattr("pyconsul_agent.serf.consul.ANNOUNCED", ())
 
     async def scenario(site):

@@ -90,7 +90,7 @@ def test_port_conflict_creates_no_peering():
     simulate(scenario)
 
 
-def test_port_without_a_certificate_names_the_ca_as_the_cause(monkeypatch):
+def test_peering_token_error_reports_ca_signing_failure(monkeypatch):
     async def sealed(service, csr):
         raise RPCError("Vault is sealed")
 
@@ -103,7 +103,7 @@ def test_port_without_a_certificate_names_the_ca_as_the_cause(monkeypatch):
     simulate(scenario)
 
 
-def test_finding_does_not_blame_the_port_when_the_ca_cannot_sign(monkeypatch):
+def test_closed_port_finding_reports_ca_signing_failure(monkeypatch):
     async def sealed(service, csr):
         raise RPCError("Vault is sealed")
 

@@ -237,7 +237,7 @@ def test_checker_detects_injected_fault(plant, fault, count, caught, monkeypatch
 
 
 @pytest.mark.heavy
-def test_recovery_completes_restore_for_client_unsure_of_old_server():
+def test_recovery_confirms_restore_when_client_cannot_reach_old_server():
     async def scenario(site):
         site.flags = QUIET
         old = await site.found()
@@ -309,7 +309,7 @@ def test_left_servers_are_reported_and_rejoin_without_data_loss():
 
 
 @pytest.mark.heavy
-def test_servers_refuse_a_recovery_with_a_leader_or_without_a_servers_key():
+def test_recovery_requires_leaderless_cluster_and_server_key():
     async def scenario(site):
         server = await site.found(**QUIET)
         client = await site.join(await site.token())

@@ -106,7 +106,7 @@ async def assert_nothing_is_lost(cluster, survivors):
         assert member.node.configuration()[0] == configuration(*survivors)
 
 
-def test_scenario_leaves_servers_with_different_logs():
+def test_recovery_fixture_has_divergent_logs():
     disks, held = ruins()
     assert sorted(map(len, held.values())) == [1, 2, 3, 3, 3]
     assert len(held[max(disks, key=lambda number: len(disks[number].log))]) == 1
@@ -160,7 +160,7 @@ def test_survivors_keep_their_terms_and_wait_through_restarts():
     in_world(scenario)
 
 
-def test_second_request_proceeds_without_absent_survivor():
+def test_repeated_recovery_proceeds_without_absent_survivor():
     """The former leader must still give up its longer log, although it has recovered from it twice."""
     former, behind, best = by_progress()
 

@@ -218,7 +218,7 @@ def test_removed_name_unknown_to_snapshot_cannot_rejoin():
 
 
 @pytest.mark.heavy
-def test_servers_that_were_removed_after_a_recovery_do_not_return_together():
+def test_removed_servers_stop_even_after_forming_own_quorum():
     async def scenario(site):
         left, *lost, client = await site.whole(**QUIET)
         for node in (left, *lost):

@@ -146,7 +146,7 @@ def test_future_dated_backup_warns_on_restore():
     simulate(scenario)
 
 
-def test_trial_neither_advises_nor_claims_removal():
+def test_trial_restore_ignores_missing_servers_and_rejects_removal():
     async def scenario(site):
         site.flags = QUIET
         await site.found()

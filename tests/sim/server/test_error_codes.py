@@ -24,7 +24,7 @@ def test_reworded_error_keeps_its_code_through_a_client_agent(monkeypatch):
     simulate(scenario)
 
 
-def test_both_encoders_send_the_code():
+def test_both_response_encoders_include_error_code():
     header = netrpc.RequestHeader(7, "A.B")
     sent = netrpc.encode_error(header, "text", LivenessUnknown.error_code)
     assert netrpc.echo_response(netrpc.encode_request(7, "A.B", b"")[1:], LivenessUnknown("text")) == sent
@@ -43,7 +43,7 @@ def test_errors_that_consul_defines_are_sent_without_a_code():
         ("it is not certain yet that the machine is gone: m3 has just enrolled or returned", LivenessUnknown),
     ],
 )
-def test_message_of_an_older_release_gets_the_same_type(message, kind):
+def test_error_type_is_inferred_from_older_release_message(message, kind):
     assert type(RPCError(message)) is kind
 
 
@@ -51,7 +51,7 @@ def test_unknown_code_falls_back_to_the_message():
     assert type(received_error("No cluster leader", "code-of-a-later-release")) is NoLeader
 
 
-def test_sent_code_overrides_what_the_message_quotes():
+def test_error_code_takes_precedence_over_message_text():
     error = Unsupported('the machine "No cluster leader" runs Consul')
     assert has_code(error, ErrorCode.UNSUPPORTED)
     assert not has_code(error, ErrorCode.NO_LEADER)

@@ -135,7 +135,7 @@ def test_deleted_lock_fails_over_while_other_program_leaks_lock_keys(monkeypatch
     simulate(scenario)
 
 
-def test_denied_caller_learns_nothing_about_the_quota():
+def test_acl_denial_takes_precedence_over_quota_error():
     async def scenario(site):
         api = await site.server()
         await set_free_space(api, 20 * MIB)

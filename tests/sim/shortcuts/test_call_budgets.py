@@ -44,7 +44,7 @@ def measured():
 
 
 @pytest.mark.heavy
-def test_requests_stay_within_their_budgets(measured):
+def test_requests_stay_within_function_call_budgets(measured):
     totals = {kind: sum(calls.values()) for kind, calls in measured.items()}
     for kind, calls in measured.items():
         by_function = Counter()

@@ -273,7 +273,7 @@ def test_anonymous_request_does_not_inherit_cached_token():
 
 
 @pytest.mark.heavy
-def test_reply_that_needs_slices_is_requested_once():
+def test_large_reply_needs_only_one_rpc():
     async def scenario(site):
         for first in range(0, LARGE_ROW_COUNT + 1, 64):
             await site.api.ok("PUT /v1/txn", [{"KV": {"Verb": "set", "Key": f"k/{first + n}"}} for n in range(64)])
@@ -289,7 +289,7 @@ def test_reply_that_needs_slices_is_requested_once():
     example(scenario)
 
 
-def test_merged_value_that_changes_from_one_to_true_is_not_served_from_a_cache():
+def test_cache_distinguishes_1_from_true_in_merged_config():
     async def scenario(site):
         proxy = {"Service": "proxy", "Port": 1, "Kind": "connect-proxy", "Proxy": {"DestinationServiceName": "web"}}
         await site.api.ok("PUT /v1/catalog/register", {"Node": "n1", "Address": "10.9.0.1", "Service": proxy})
@@ -304,7 +304,7 @@ def test_merged_value_that_changes_from_one_to_true_is_not_served_from_a_cache()
 
 @pytest.mark.heavy_variants
 @pytest.mark.parametrize("place", ["client", "leader"])
-def test_response_that_is_too_long_to_compress_at_once_is_not_rendered_twice(place, monkeypatch):
+def test_large_gzip_response_is_not_rendered_twice(place, monkeypatch):
     monkeypatch.setattr(forwarded, "GZIP_BYTES_MAX", 0)
 
     async def scenario(site):
@@ -316,7 +316,7 @@ def test_response_that_is_too_long_to_compress_at_once_is_not_rendered_twice(pla
     example(scenario)
 
 
-def test_unique_requests_are_not_cached_without_room_for_trials(monkeypatch):
+def test_requests_are_cached_only_on_repeat_without_trial_budget(monkeypatch):
     monkeypatch.setattr("pyconsul_agent.env.read_cache.TRIAL_ENTRY_BYTES_MAX", 2**40)
 
     async def scenario(site):

@@ -127,7 +127,7 @@ def test_cached_request_form_cannot_bypass_blocked_key(fast):
     example(scenario, http_config={"block_endpoints": ["/v1/kv/b"]})
 
 
-def test_writes_that_depend_on_their_address_take_the_general_path(fast):
+def test_write_address_allowlist_disables_shortcut(fast):
     async def scenario(site):
         assert await compared(site, fast) == (200, False)
 

@@ -21,7 +21,7 @@ LOCALITY = {"Name": "web", "Locality": {"Region": "r"}}
 ACLS = {"enabled": True, "default_policy": "deny", "tokens": {"initial_management": "root", "agent": "root"}}
 
 
-def test_stored_additions_are_on_by_default_and_off_in_reference_version():
+def test_stored_features_are_on_by_default_and_off_in_reference_version():
     assert all(getattr(DEFAULT, row) and not getattr(REFERENCE, row) for row in STORED_FEATURES)
     assert DEFAULT.build == REFERENCE.build and not (DEFAULT.no_bad_request_prefix or DEFAULT.validates_keys)
     assert (
@@ -50,7 +50,7 @@ def test_newer_parameter_is_honored_or_rejected():
     with_agents(scenario, "")
 
 
-def test_addition_is_blocked_by_named_consul_server(monkeypatch):
+def test_newer_features_are_rejected_until_old_consul_server_leaves(monkeypatch):
     async def scenario(run):
         await send(run, "/v1/config", {"Kind": "service-defaults", "Name": "web"})
         monkeypatch.setattr("pyconsul_agent.version.CONSUL_REVISION", "abc")  # as in the build tag of Consul

@@ -207,7 +207,7 @@ def test_stored_ca_enables_connect_unless_disabled(flags, status):
     with_state("rich", scenario, **flags)
 
 
-def test_secondary_gets_all_kinds_and_overview_counts_by_status():
+def test_rpc_lists_all_entry_kinds_and_overview_counts_by_status():
     async def scenario(run, server):
         rows = {row["method"]: row for row in recorded("rpc-reads")}
 

@@ -116,7 +116,7 @@ def test_custom_public_listener_is_secured_on_every_filter_chain():
 
 
 @pytest.mark.parametrize("is_required", [True, False])
-def test_only_a_required_extension_closes_a_sidecar(is_required):
+def test_unsupported_extension_blocks_sidecar_only_if_required(is_required):
     async def scenario(site):
         api = await site.server(**ON, default_intention_policy="allow")
         arguments = {"ProxyType": "connect-proxy", "Listener": "inbound", "Script": "-- nothing"}

@@ -203,7 +203,7 @@ def test_name_cannot_inject_rules():
     assert not found.operator_read()
 
 
-def test_templates_need_their_variables():
+def test_policy_template_rejects_missing_variable():
     assert authorizer([parse_rules(render(TEMPLATES["builtin/dns"], ""))], default_allow=False).query_read("any")
     with pytest.raises(RPCError, match="builtin/node: the variable name is required"):
         render(TEMPLATES["builtin/node"], "")

@@ -287,7 +287,7 @@ def test_hung_python_check_is_killed(module):
     assert result == Result("critical", "Timed out (500ms) running check", at_once=True)
 
 
-def test_modules_of_the_working_directory_are_not_found(tmp_path, monkeypatch):
+def test_python_check_does_not_import_from_working_directory(tmp_path, monkeypatch):
     (tmp_path / "mine.py").write_text(MODULE)
     monkeypatch.chdir(tmp_path)
     assert "ModuleNotFoundError" in python("nothing").output

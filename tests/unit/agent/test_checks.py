@@ -34,7 +34,7 @@ def test_check_definitions_are_validated(check, problem):
     assert check_problem(check) == problem
 
 
-def test_check_type_precedence():
+def test_ambiguous_check_type_is_resolved_by_precedence():
     assert check_type_name(CheckType(grpc="x", http="y")) == "grpc"
     assert check_type_name(CheckType(http="y", ttl=TEN)) == "http"
     assert check_type_name(CheckType(docker_container_id="d", script_args=("a",))) == "docker"

@@ -130,7 +130,7 @@ def test_targets_are_parsed():
 
 
 @given(st.binary(max_size=60))
-def test_any_reply_decodes_or_is_refused(data):
+def test_fuzzed_grpc_reply_raises_only_decode_error(data):
     for body in (data, b"\0" + len(data).to_bytes(4, "big") + data):
         with contextlib.suppress(DecodeError):
             assert serving_status(body) >= 0

@@ -95,7 +95,7 @@ NO_LEADER = ReportedFault(kind="no-leader", severity="critical", node="b")
         ({"is_server": True, "peers": (heard("b", 60, leads=True), heard("c"))}, "warning clock-skew b"),
     ],
 )
-def test_observations_give_findings(seen, found):
+def test_observations_produce_expected_findings(seen, found):
     assert ", ".join(f"{each.severity} {each.kind} {each.node}" for each in judged(**seen).findings) == found
 
 

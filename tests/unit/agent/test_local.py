@@ -263,7 +263,7 @@ def test_check_watchers_are_notified_until_unsubscribed():
 
 
 @pytest.mark.parametrize(("members", "factor"), [(1, 1), (128, 1), (129, 2), (256, 2), (512, 3), (8192, 7)])
-def test_big_clusters_sync_slower(members, factor):
+def test_sync_interval_scales_with_cluster_size(members, factor):
     assert scale_factor(members) == factor
 
 

@@ -254,7 +254,7 @@ def test_redirects_are_limited():
         ("web.example", "*", True),
     ],
 )
-def test_proxy_bypass_rules(host, no_proxy, is_spared):
+def test_proxy_is_bypassed_for_loopback_and_no_proxy_hosts(host, no_proxy, is_spared):
     proxies = Proxies({"http_proxy": "proxy.example:3128", "NO_PROXY": no_proxy})
     assert (proxies.for_url(parse(f"http://{host}/")) is None) == is_spared
 

@@ -215,11 +215,11 @@ def test_event_without_job_is_rejected(payload):
 
 
 @given(st.binary(max_size=300))
-def test_any_bytes_are_a_job_or_a_decode_error(data):
+def test_fuzzed_job_raises_only_decode_error(data):
     with contextlib.suppress(DecodeError):
         read_job(data)
 
 
-def test_waits_of_jobs_are_bounded():
+def test_job_wait_time_is_clamped():
     assert read_job(spec("x", wait=0)).wait_s == remote_exec.WAIT_S_MIN
     assert read_job(spec("x", wait=10**30)).wait_s == remote_exec.WAIT_S_MAX

@@ -180,7 +180,7 @@ async def test_falls_back_to_rpc_without_streaming_support(agent):
 
 
 @without_grpc
-async def test_subscriptions_are_tried_again_after_a_while(agent):
+async def test_streaming_is_retried_after_fallback_interval(agent):
     agent.write(register("web"))
     await agent.get()
     await agent.learn_subscriptions()
@@ -278,7 +278,7 @@ def event(index, name="web1", op=0):
     return SubscribeEvent(index=index, service_health=ServiceHealthUpdate(op=op, check_service_node=instance))
 
 
-def test_nothing_is_shown_before_the_snapshot_ends():
+def test_view_is_published_only_after_end_of_snapshot():
     view = HealthView(WEB)
     assert not view.apply(event(5))
     assert (view.subscribe_request.index, view.subscribe_request.topic) == (0, Topic.SERVICE_HEALTH)
@@ -290,7 +290,7 @@ def test_nothing_is_shown_before_the_snapshot_ends():
     assert (view.index, view.reply().nodes) == (1, None)
 
 
-def test_batches_change_several_instances():
+def test_view_applies_every_event_in_batch():
     view = HealthView(replace(WEB, connect=True))
     assert view.subscribe_request.topic == Topic.SERVICE_HEALTH_CONNECT
     view.apply(SubscribeEvent(index=5, end_of_snapshot=True))

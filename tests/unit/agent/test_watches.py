@@ -172,7 +172,7 @@ def test_handler_failure_is_logged():
     run(scenario)
 
 
-def test_http_handlers_get_the_json_and_the_index():
+def test_http_handler_receives_json_body_and_index_header():
     async def scenario(it):
         config = {
             "path": "http://h/x",

@@ -83,7 +83,7 @@ def test_candidates_wait_for_lock_delay(consul):
     assert try_once(caller, new)
 
 
-def test_term_between_read_and_write_is_detected(consul):
+def test_acquire_fails_if_another_term_followed_stale_read(consul):
     caller = Clocked(consul)
     slow, quick = (ElectionHold(caller, KEY, b"", LockSettings(name)) for name in ("slow", "quick"))
     run_blocking(slow._open())
@@ -173,7 +173,7 @@ def test_sigterm_ends_the_term(consul):
 
 
 @pytest.mark.parametrize("removal", ["delete", "restore without the key", "restore of a released key"])
-def test_others_wait_for_a_leader_whose_key_was_deleted_or_restored(consul, client, removal):
+def test_candidate_waits_out_lease_when_leader_key_is_deleted_or_restored(consul, client, removal):
     caller = Clocked(consul)
     earlier, old, new = (ElectionHold(caller, KEY, b"", LockSettings(name)) for name in ("earlier", "old", "new"))
     run_blocking(new._open())

@@ -216,12 +216,12 @@ def assert_released_at_sigterm(consul, done):
 
 
 @pytest.mark.process
-def test_sigterm_ends_the_block_then_releases_then_kills(consul, python):
+def test_sigterm_interrupts_block_and_releases_lock_before_exit(consul, python):
     assert_released_at_sigterm(consul, run(python, TERMINATED, consul.url))
 
 
 @pytest.mark.process
-def test_sigterm_cancels_a_task_then_releases_then_kills(consul):
+def test_sigterm_cancels_task_and_releases_lock_before_exit(consul):
     assert_released_at_sigterm(consul, run(sys.executable, TERMINATED_TASK, consul.url))
 
 
@@ -250,7 +250,7 @@ asyncio.run(main())
 @pytest.mark.process
 @pytest.mark.parametrize("inner", ["election", "nothing"])
 @pytest.mark.parametrize("program", [REGISTERED, REGISTERED_TASK], ids=["blocking", "asyncio"])
-def test_sigterm_deregisters_a_service_before_it_kills(consul, program, inner):
+def test_sigterm_deregisters_service_before_exit(consul, program, inner):
     done = run(sys.executable, program, consul.url, inner)
     assert done.returncode == -signal.SIGTERM, done.stderr
     assert not consul.client.agent.services()

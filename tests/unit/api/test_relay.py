@@ -195,7 +195,7 @@ async def test_silent_peers_time_out(caplog):
     ] * 2
 
 
-async def test_callers_wait_while_descriptors_are_short(monkeypatch, caplog):
+async def test_accept_resumes_after_descriptor_exhaustion(monkeypatch, caplog):
     def check_room():
         if "too many open files" not in caplog.text:
             raise OSError(errno.EMFILE, "")

@@ -120,7 +120,7 @@ async def test_client_verifies_service_and_datacenter(agent, db):
             shake(client, server, server_hostname=host)
 
 
-async def test_settings_of_a_library_do_not_weaken_a_context(agent, db):
+async def test_tls_context_ignores_weakened_verification_settings(agent, db):
     other, client = Root("other"), db.client_context("api")
     client.load_verify_locations(cadata=other.pem)
     client.check_hostname, client.verify_mode = False, ssl.CERT_NONE
@@ -221,7 +221,7 @@ async def test_handshakes_fail_when_agent_hangs(db, monkeypatch):
         shake(db.client_context("db"), db.server_context())
 
 
-async def test_contexts_work_only_within_the_block(agent):
+async def test_tls_contexts_are_unusable_outside_with_block(agent):
     tls = ServiceTLS(Caller(agent), "db")
     with pytest.raises(ConsulError, match="outside of its `with` block"):
         tls.server_context()
@@ -253,7 +253,7 @@ async def test_wrapped_listener_tracks_roots_and_intentions(agent, db):
 
 
 @pytest.mark.parametrize("uvloop", [False, True])
-def test_checks_apply_on_both_event_loops(agent, uvloop):
+def test_peer_verification_works_on_asyncio_and_uvloop(agent, uvloop):
     async def main():
         async with ServiceTLS(Caller(agent), "db") as db, serving("127.0.0.1", ssl=db.server_context()) as address:
             assert await echoes(address, ssl=db.client_context("db"))

@@ -98,7 +98,7 @@ def test_policy_is_not_written_over_a_concurrent_change(site, monkeypatch, event
 
 
 @pytest.mark.parametrize(("field", "kind"), [("Policies", "policy"), ("Roles", "role")])
-def test_manifest_that_owns_only_policies_or_only_roles_prunes_the_last_one(site, field, kind):
+def test_prune_deletes_last_policy_or_role_in_manifest(site, field, kind):
     content = ("-rules", RULES) if kind == "policy" else ("-service-identity", "web")
     assert site.run("acl", kind, "create", "-name=app", *content)[0] == 0
     site.write({MANIFEST: f'{{"{field}": ["app"]}}'})
@@ -114,13 +114,13 @@ def test_manifest_that_owns_only_policies_or_only_roles_prunes_the_last_one(site
         ("config/nameless.hcl", 'Kind = "service-defaults"\n', 'the entry needs a "Name"'),
     ],
 )
-def test_file_that_must_not_be_written_stops_the_run(site, name, text, problem):
+def test_disallowed_file_aborts_apply_before_any_write(site, name, text, problem):
     site.write({"kv/app/a": "1", name: text})
     code, _, err = site.apply()
     assert (code, site.keys()) == (1, {}) and problem in err
 
 
-def test_changing_a_role_in_use_needs_no_consent_unless_it_is_emptied(site):
+def test_role_in_use_requires_force_only_when_emptied(site):
     site.write({"roles/app.json": '{"ServiceIdentities": [{"ServiceName": "web"}]}'})
     assert site.apply()[0] == 0
     assert site.run("acl", "token", "create", "-role-name=app")[0] == 0
@@ -164,7 +164,7 @@ def test_excluded_keys_are_not_pruned(site):
 
 
 @pytest.mark.parametrize("prefixes", ['"app/"', '["app/", 1]'])
-def test_manifest_with_anything_but_a_list_of_strings_is_refused(site, prefixes):
+def test_manifest_prefixes_must_be_list_of_strings(site, prefixes):
     site.write({MANIFEST: f'{{"Prefixes": {prefixes}}}', "kv/app/a": "1"})
     code, _, err = site.apply()
     assert (code, site.keys()) == (1, {}) and "must be a list of strings" in err

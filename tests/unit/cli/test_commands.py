@@ -82,7 +82,7 @@ def test_rtt_prints_coordinate_distance():
     assert (code, err) == (1, 'Could not find a coordinate for node "nosuch"\n')
 
 
-def test_rtt_over_the_wan_needs_datacenters_and_one_area():
+def test_wan_rtt_requires_datacenter_in_node_names():
     maps = [
         {"Datacenter": "dc1", "AreaID": "wan", "Coordinates": [coordinate("a.dc1", 0.0)]},
         {"Datacenter": "dc2", "AreaID": "wan", "Coordinates": [coordinate("b.dc2", 0.001)]},

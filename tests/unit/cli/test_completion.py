@@ -73,7 +73,7 @@ def test_install_is_idempotent_and_uninstall_reverts(tmp_path):
     assert completion.update_shell_setup(["-autocomplete-uninstall"], environ, PROGRAM, out, err) == 1
 
 
-def test_install_needs_a_program_and_a_shell(tmp_path):
+def test_completion_install_requires_executable_and_shell(tmp_path):
     for environ, program, text in (
         ({}, PROGRAM, "HOME is not set"),
         ({"HOME": str(tmp_path)}, "/x/pyconsul_agent/__main__.py", "installed program"),

@@ -80,7 +80,7 @@ def members_of(detailed):
     return found[::-1]
 
 
-def test_members_table_details_filter_and_segment():
+def test_members_output_matches_recording():
     members = members_of(case("members", "members-detailed")["stdout"])
     seen = []
 
@@ -287,7 +287,7 @@ def test_kv_get_matches_recording(name, reply):
         assert_same(run, replay(run, address), address)
 
 
-def test_binary_value_is_printed_as_it_is():
+def test_kv_get_prints_binary_value_unchanged():
     pair = {**kv("bin", "x"), "Value": base64.b64encode(b"\x00\xff\xfe").decode()}
     script = "import sys; from pyconsul_agent.cli.main import main; sys.exit(main(sys.argv[1:]))"
     with server(lambda *_: (200, [pair])) as address:
@@ -335,7 +335,7 @@ def test_info_sorts_groups_and_keys():
         assert_same(run, replay(run, address), address)
 
 
-def test_monitor_prints_lines_and_notes_the_end():
+def test_monitor_prints_lines_and_reports_disconnect():
     with server(lambda *_: (200, b"one\ntwo\n")) as address:
         code, out, err = replay({"argv": ["consul", "monitor", "-log-level=debug"]}, address)
     assert (code, out) == (1, "one\ntwo\n\n")

@@ -43,7 +43,7 @@ def test_any_http_status_is_healthy(status):
     thread.join()
 
 
-def test_address_comes_from_the_environment_too():
+def test_address_is_read_from_environment():
     address, thread = serve_once(b"HTTP/1.1 200 OK\r\n\r\n")
     assert run(environ={"CONSUL_HTTP_ADDR": f"http://{address}"})[0] == 0
     thread.join()

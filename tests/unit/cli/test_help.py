@@ -44,7 +44,7 @@ def test_help_after_a_double_dash_is_an_argument():
     assert requests == [("PUT", "/v1/kv/key", b"--help")]
 
 
-def test_own_flags_come_before_shared_ones():
+def test_help_lists_command_flags_before_shared_flags():
     _, out, err, _ = ask(["kv", "put", "-help"])
     assert (out + err).index("-cas") < (out + err).index("-http-addr")
 

@@ -23,7 +23,7 @@ def run(agent, *words, token=ROOT):
     return consul(str(agent.http), *words, CONSUL_HTTP_TOKEN=token)
 
 
-def test_keep_shows_the_prefixes_and_asks_before_it_erases(agent):
+def test_kv_keep_lists_prefixes_and_requires_erase_flag(agent):
     assert run(agent, "kv", "keep", "-all")[1] == "Earlier values are kept for all keys (set by `kv keep`).\n"
     code, _, err = run(agent, "kv", "keep", "app/")
     assert code == 1 and "-erase" in err

@@ -147,7 +147,7 @@ def test_call_allowed_only_under_consul_is_reported(to_all, sources_of_web, expe
     assert unsupported_features(Store()) == expected
 
 
-def test_every_row_supplies_error_message():
+def test_every_unsupported_feature_row_is_used_in_an_error():
     text = "".join(sources().values())
     assert [row.name for row in Unsupported if f"Unsupported.{row.name}.refusal(" not in text] == []
 

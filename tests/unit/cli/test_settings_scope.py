@@ -51,7 +51,7 @@ def roll_back(site, prefix, index, *flags):
     return out + err
 
 
-def test_lock_marks_are_the_flags_that_the_client_writes():
+def test_lock_marks_match_client_lock_flags():
     assert LOCK_MARKS == (LOCK_FLAGS, SEMAPHORE_FLAGS)
 
 
@@ -90,7 +90,7 @@ def test_keys_outside_the_scope_are_never_read(site, monkeypatch):
     assert base64.b64encode(b"foreign") not in b"".join(bodies)
 
 
-def test_scope_flags_add_to_the_manifest_and_a_bare_export_obeys_it(site):
+def test_export_scope_flags_accumulate_in_manifest(site):
     site.put("a/1", "b/tmp/1", "b/1", "c/1")
     for flags in (["-prefix=a"], ["-exclude=b/tmp/"], ["-prefix=b/"], []):
         assert site.export(*flags)[0] == 0
@@ -152,7 +152,7 @@ def test_manifest_must_name_program_state_to_own_it(site):
 
 @pytest.mark.parametrize(("name", "text"), [("policies/app.hcl", "# none\n"), ("roles/team.json", "{}")])
 @pytest.mark.parametrize("is_removed", [False, True])
-def test_taking_permissions_from_tokens_needs_force(site, name, text, is_removed):
+def test_revoking_token_permissions_requires_force(site, name, text, is_removed):
     site.write({MANIFEST: '{"Policies": ["app"], "Roles": ["team"]}', "policies/app.hcl": RULES})
     site.write({"roles/team.json": '{"ServiceIdentities": [{"ServiceName": "web"}]}'})
     assert site.apply()[0] == 0

@@ -68,7 +68,7 @@ def test_inspect_output_matches_recording(name, here):
     assert_same(run, replay(run, CLOSED), CLOSED)
 
 
-def test_every_recorded_run_is_replayed_here():
+def test_every_snapshot_recording_is_covered():
     replayed = {*INSPECTIONS, *SAVES, *RESTORES, "snapshot-save-none", "snapshot-restore-missing"}
     # Sizes of ACL rows in KB do not tell their bytes; its types and layout are those of the other inspection.
     assert replayed | {"acl-snapshot-inspect"} == {p.id for p in runs("snapshot")}

@@ -64,7 +64,7 @@ ALONE = {"members": {"a": 1, "gone": 4}, "leader": "", "catalog": {}, "reason": 
         ({"members": {"a": 1, "s": 1, "t": 1}}, ["these members are not in the catalog yet: t"]),
     ],
 )
-def test_faults_name_their_cause(change, faults):
+def test_fault_messages_include_cause(change, faults):
     found = find_faults(AgentObservations(**{**WELL, **change}))
     assert len(found) == len(faults)
     for text, wanted in zip(found, faults, strict=True):
@@ -295,7 +295,7 @@ def test_dns_check_looks_up_own_node():
 
 
 @pytest.mark.parametrize(("servers", "promoted_at", "waited_s"), [(3, 12, 12), (3, 99, 25), (2, 12, 0)])
-def test_wait_includes_the_promotion_of_new_servers(monkeypatch, servers, promoted_at, waited_s):
+def test_wait_flag_waits_for_server_promotion(monkeypatch, servers, promoted_at, waited_s):
     pauses = []
     monkeypatch.setattr(troubleshoot, "time", SimpleNamespace(monotonic=lambda: len(pauses), sleep=pauses.append))
     members = [{"Name": name, "Status": 1, "Tags": {"role": "consul"}} for name in "abc"[:servers]]

@@ -46,7 +46,7 @@ def test_watch_filter_is_rejected_on_reference_version():
     assert code == 1 and err.endswith("-filter needs an agent with present_version 1.16.4 or later.\n")
 
 
-def test_snapshot_supports_source_suffix_and_decode(address, tmp_path):
+def test_snapshot_save_appends_filename_fields_and_output_decodes(address, tmp_path):
     consul(address, "kv", "put", "k", "v")
     (tmp_path / "web.json").write_text('{"Kind": "service-defaults", "Name": "web"}')
     consul(address, "config", "write", tmp_path / "web.json")

@@ -34,7 +34,7 @@ def listing(*servers, seed=1):
     return result
 
 
-def test_new_servers_come_last_and_the_first_is_used():
+def test_new_server_is_appended_to_list():
     servers = listing(ONE, TWO)
     servers.add(THREE)
     assert servers.servers == (ONE, TWO, THREE)
@@ -67,7 +67,7 @@ def test_unreachable_server_is_last_resort():
     assert servers.first == ONE
 
 
-def test_only_server_is_kept():
+def test_sole_server_is_kept_after_failure():
     servers = listing(ONE)
     servers.mark_failed(ONE)
     assert servers.first == ONE
@@ -80,14 +80,14 @@ def test_readdressed_server_keeps_position():
     assert servers.servers == (moved, TWO)
 
 
-def test_removed_server_is_gone():
+def test_server_removal_is_idempotent():
     servers = listing(ONE, TWO)
     assert servers.remove("srv1") == ONE
     assert servers.remove("srv1") is None
     assert servers.servers == (TWO,)
 
 
-def test_adopted_order_keeps_concurrent_changes():
+def test_reordering_keeps_concurrent_changes():
     servers = listing(ONE, TWO, THREE)
     order = [THREE, ONE, TWO]
     servers.remove("srv1")
@@ -96,7 +96,7 @@ def test_adopted_order_keeps_concurrent_changes():
     assert servers.servers == (THREE, TWO, server(4))
 
 
-def test_order_whose_first_server_is_gone_is_not_adopted():
+def test_reordering_is_rejected_if_first_server_was_removed():
     servers = listing(ONE, TWO)
     servers.remove("srv2")
     assert not servers.set_order([TWO, ONE])
@@ -202,13 +202,13 @@ def test_no_further_server_is_dialed_after_the_hold_timeout():
     assert outcome(make_router(pool, ONE, TWO, hold_timeout_s=0.0005)).error is REFUSED
 
 
-def test_read_is_repeated_at_the_next_server_after_eof():
+def test_read_is_retried_on_next_server_after_eof():
     pool = Pool(srv1=[EOF], srv2=[FOUND])
     assert outcome(make_router(pool, ONE, TWO)).reply == FOUND
     assert pool.calls == [("srv1", "KVS.Get"), ("srv2", "KVS.Get")]
 
 
-def test_write_is_not_repeated_after_eof():
+def test_write_is_not_retried_after_eof():
     pool = Pool(srv1=[EOF], srv2=[True])
     router = make_router(pool, ONE, TWO)
     assert outcome(router, KVS_APPLY, KVSRequest()).error is EOF
@@ -216,12 +216,12 @@ def test_write_is_not_repeated_after_eof():
     assert router.servers == (TWO, ONE)
 
 
-def test_write_is_repeated_when_there_was_no_leader():
+def test_write_is_retried_after_no_leader_error():
     pool = Pool(srv1=[NO_LEADER], srv2=[True])
     assert outcome(make_router(pool, ONE, TWO), KVS_APPLY, KVSRequest()).reply is True
 
 
-def test_application_error_rotates_but_is_not_repeated():
+def test_application_error_rotates_servers_without_retry():
     pool = Pool(srv1=[DENIED])
     router = make_router(pool, ONE, TWO)
     assert outcome(router).error is DENIED
@@ -241,7 +241,7 @@ def test_rate_limit_refuses_before_sending():
     assert pool.calls == []
 
 
-def test_server_that_leaves_is_forgotten_by_the_pool_too():
+def test_departed_or_moved_server_is_removed_from_pool():
     pool = Pool()
     router = make_router(pool, ONE, TWO)
     router.server_left("srv1")
@@ -269,7 +269,7 @@ def test_rebalance_changes_nothing_when_no_server_answers():
     assert len(pool.calls) == 2
 
 
-def test_rebalance_happens_after_two_minutes_and_then_every_two_to_three():
+def test_rebalance_runs_every_two_to_three_minutes():
     pool = Pool()
     router = make_router(pool, ONE)
     counts = []
@@ -293,7 +293,7 @@ def taken(bucket, now, tries=100):
     return sum(bucket.take(now) for _ in range(tries))
 
 
-def test_bucket_gives_its_burst_at_once_and_then_its_rate():
+def test_bucket_allows_burst_then_refills_at_rate():
     bucket = TokenBucket(2.0, 5, 10.0)
     assert taken(bucket, 10.0) == 5
     assert taken(bucket, 10.4) == 0

@@ -103,7 +103,7 @@ def test_invalid_input_gives_one_line_error_without_secret(options, given, cause
     assert TOKEN[-40:-10] not in str(raised.value)
 
 
-def test_data_of_another_kind_of_cluster_and_a_damaged_file_are_refused(options, tmp_path):
+def test_unenrolled_data_dir_and_corrupt_enrollment_file_are_rejected(options, tmp_path):
     (tmp_path / "raft").mkdir()
     with pytest.raises(ConfigError, match="a cluster that does not use enrollment"):
         options({"init": True})
@@ -112,7 +112,7 @@ def test_data_of_another_kind_of_cluster_and_a_damaged_file_are_refused(options,
         options({})
 
 
-def test_every_mistyped_character_is_noticed():
+def test_join_token_typo_is_detected_at_any_position():
     for place, character in enumerate(TOKEN):
         with pytest.raises(DecodeError):
             parse_join_token(TOKEN[:place] + ("a" if character != "a" else "b") + TOKEN[place + 1 :])

@@ -61,7 +61,7 @@ def read(**files):
 # --- sources -------------------------------------------------------------------------------------------------------
 
 
-def test_defaults_of_a_client():
+def test_client_options_have_expected_defaults():
     result = options()
     assert (result.node_name, result.datacenter, result.domain) == ("host1", "dc1", "consul.")
     assert (result.leave_on_terminate, result.skip_leave_on_interrupt) == (True, False)
@@ -70,7 +70,7 @@ def test_defaults_of_a_client():
     assert result.performance.raft_heartbeat_timeout_s == 5.0
 
 
-def test_defaults_of_a_server():
+def test_server_does_not_leave_on_signals_by_default():
     result = options({"server": True})
     assert (result.leave_on_terminate, result.skip_leave_on_interrupt) == (False, True)
 
@@ -112,11 +112,11 @@ def test_log_format_variable_overrides_files_but_not_flags():
     assert options(flags, files=files, paths=("a.json",), environ={"PYCONSUL_LOG_FORMAT": "modern"}).log_json
 
 
-def test_hcl_fragment_is_last():
+def test_hcl_fragment_has_highest_precedence():
     assert options({"ports": {"dns": 1}}, fragments=("ports { dns = 2 }",)).ports.dns == 2
 
 
-def test_singular_definitions_become_elements():
+def test_service_and_services_keys_are_merged():
     assert merge([{"service": [{"name": "a"}]}, {"services": [{"name": "b"}], "service": {"name": "c"}}]) == {
         "services": [{"name": "a"}, {"name": "b"}, {"name": "c"}]
     }
@@ -126,7 +126,7 @@ def test_keys_match_in_any_letter_case():
     assert read(**{"a.json": '{"LOG_LEVEL": "warn", "Ports": {"DNS": 53}}'}).ports.dns == 53
 
 
-def test_file_of_the_2015_image_is_accepted():
+def test_legacy_image_config_is_accepted():
     text = json.dumps(
         {
             "data_dir": "/data", "ui_dir": "/ui", "client_addr": "0.0.0.0", "ports": {"dns": 53, "rpc": 8400},
@@ -141,7 +141,7 @@ def test_file_of_the_2015_image_is_accepted():
     assert '"atlas_token" has no effect in this agent' in result.warnings
 
 
-def test_dev_mode_defaults():
+def test_dev_mode_defaults_to_server_with_fast_timing():
     result = options({"data_dir": ""}, dev_mode=True)
     assert result.dev_mode
     assert result.server
@@ -150,7 +150,7 @@ def test_dev_mode_defaults():
     assert result.gossip_lan.probe_interval == 0.1
 
 
-def test_durations_are_seconds():
+def test_durations_are_parsed_to_seconds():
     result = read(
         **{"a.json": '{"performance": {"leave_drain_time": "500ms"}, "dns_config": {"service_ttl": {"*": "1m"}}}'}
     )
@@ -243,7 +243,7 @@ def test_warning_order_matches_consul():
     assert "will not be discoverable via DNS" in start_warnings(options({"node_name": "has space!"}))[0]
 
 
-def test_gossip_key_lengths():
+def test_gossip_key_length_is_validated():
     assert len(decode_key("pUqJrVyVRj5jsiYEkM/tFQ==")) == 16
     with pytest.raises(ConfigError, match="key size must be 16, 24 or 32 bytes"):
         decode_key("YWJj")
@@ -252,7 +252,7 @@ def test_gossip_key_lengths():
 # --- addresses -----------------------------------------------------------------------------------------------------
 
 
-def test_private_address_rule():
+def test_private_address_selection_prefers_default_route():
     assert private_ipv4([LOOPBACK]) == "127.0.0.1"
     assert private_ipv4([LOOPBACK, ETH0]) == "172.17.0.2"
     assert private_ipv4([LOOPBACK, ETH1, ETH0, PUBLIC]) == "172.17.0.2", "the default route decides"

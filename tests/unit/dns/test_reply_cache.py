@@ -136,7 +136,7 @@ def request_for(service):
 
 
 @pytest.mark.parametrize("count", [2, 3, 4, 5, 6])
-def test_every_order_is_equally_likely(count):
+def test_shuffle_is_uniform(count):
     draw, seen = random.Random(7), Counter()
     for _ in range(20_000):
         seen[tuple(random_indexes(draw, count, 2))] += 1
@@ -230,7 +230,7 @@ def test_reload_invalidates_and_can_disable_cache():
         ("consul.", "NS"),
     ],
 )
-def test_replies_with_other_inputs_are_not_cached(name, type_):
+def test_uncacheable_query_kinds_bypass_cache(name, type_):
     assert asyncio.run(both_ways(web(1), DNSConfig(), [packet({"name": name, "type": type_})])) == 0
 
 
@@ -337,7 +337,7 @@ def _row(table):
     return {NODES: Node(node="x"), SERVICES: ServiceRow("x", NodeService(service="s")), CHECKS: Check(node="x")}[table]
 
 
-def test_outdated_stamp_caches_nothing():
+def test_reply_with_outdated_state_version_is_not_cached():
     local = Local()
     replies = PreparedReplies(local, random.Random(1), StoppedClock(), Instruments().dns)
     replies.set_config(DNSConfig())

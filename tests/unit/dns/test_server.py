@@ -93,7 +93,7 @@ class Failing:
         (RPCError("rpc error making call: Permission denied"), dns.NXDOMAIN),
     ],
 )
-def test_errors_of_the_catalog_become_rcodes(error, rcode):
+def test_catalog_errors_map_to_rcodes(error, rcode):
     @scenario(Failing(error))
     async def _(setup):
         reply = await setup.ask("web.service.consul.")
@@ -242,7 +242,7 @@ def test_overlong_label_fails_only_its_node():
         assert (await setup.ask("web.service.consul.", "SRV")).answers
 
 
-def test_prepared_queries_are_executed_when_servers_offer_them():
+def test_prepared_query_lookup_sends_source_and_uses_query_ttl():
     catalog = Catalog()
     catalog.register({"Node": "n1", "Address": "10.3.0.1", "Service": {"Service": "web", "Port": 1}})
     seen = []
@@ -282,7 +282,7 @@ def test_instances_come_in_random_order():
         assert len(first) == 6
 
 
-def test_reverse_names_have_the_ttl_of_nodes():
+def test_ptr_records_use_node_ttl():
     catalog = Catalog()
     catalog.register({"Node": "n", "Address": "10.7.0.1", "Service": {"Service": "web", "Address": "10.7.0.2"}})
 

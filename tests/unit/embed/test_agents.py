@@ -108,7 +108,7 @@ async def test_pending_request_ends_on_stop(consul):
     assert time.monotonic() - began < 5 * SLOWNESS
 
 
-async def test_clusters_lose_and_regain_servers():
+async def test_cluster_survives_leader_restart_and_reports_quorum_loss():
     async with Cluster(servers=3, clients=1) as cluster:
         (client,) = cluster.clients
         await client.kv.put("a", "1")
@@ -217,7 +217,7 @@ def test_single_bootstrap_server_becomes_leader(consul):
     assert consul.is_leader
 
 
-def test_streams_are_sent_and_read_whole(consul):
+def test_snapshot_streams_are_buffered_and_endless_streams_rejected(consul):
     consul.kv.put("a", "1")
     archive = consul.send("GET", "/v1/snapshot").body
     consul.kv.put("a", "2")

@@ -48,7 +48,7 @@ def test_no_leader_without_majority(consul_cluster):
         consul_cluster.until_leader()
 
 
-def test_servers_come_back_one_by_one(consul_cluster):
+def test_cluster_keeps_data_after_all_servers_restart(consul_cluster):
     consul_cluster.until_leader().kv.put("a", "1")
     for server in consul_cluster.servers:
         server.kill()

@@ -31,7 +31,7 @@ def test_only_recently_repeated_keys_are_admitted():
     assert cache.admits(99) and not cache.admits(0)
 
 
-def test_restarted_request_is_not_a_repeated_one():
+def test_restarted_request_does_not_count_toward_cache_admission():
     cache = ReadCache(10 * ENTRY_OVERHEAD_BYTES, may_restart=True)
     assert [cache.admits(key) for key in "aabbba"] == [False, False, False, False, True, True]
 

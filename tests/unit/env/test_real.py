@@ -95,7 +95,7 @@ def test_client_address_is_independent_of_listen_address(uvloop, bound, to):
 
 
 @both_loops
-def test_closing_a_listener_leaves_accepted_connections_alone(uvloop):
+def test_closing_listener_keeps_accepted_connections_open(uvloop):
     async def test(env):
         listener = await serve_streams(env.net, echo, LOCAL, 0)
         reader, writer = await open_stream(env.net, *listener.local)
@@ -486,7 +486,7 @@ def test_lowest_metric_default_route_wins(tmp_path):
     assert default_route_interface(str(tmp_path / "absent")) is None
 
 
-def test_clocks_share_their_base_with_the_loop():
+def test_clocks_agree_with_loop_and_system_time():
     async def test(env):
         before = env.clock.monotonic()
         await asyncio.sleep(0)

@@ -131,7 +131,7 @@ def test_local_and_forwarded_requests_stay_in_the_lan(request_):
     assert (len(lan.asked), wan.asked) == (1, [])
 
 
-def test_every_other_datacenter_is_asked_once_for_its_lan():
+def test_keyring_request_is_forwarded_once_per_datacenter():
     asked = []
 
     async def elsewhere(datacenter, method, body):

@@ -69,7 +69,7 @@ def test_recordings_cover_both_pools_and_roles():
     }  # fmt: skip
 
 
-def test_expect_of_one_is_bootstrap():
+def test_bootstrap_expect_1_sets_bootstrap_tag():
     tags = server_tags(ServerTags(datacenter="dc1", node_id="i", build="1.10.11:", port=8300, expect=1))
     assert tags["bootstrap"] == "1"
     assert "expect" not in tags
@@ -94,11 +94,11 @@ def test_server_is_read_from_its_tags():
         {"raft_vsn": ""}, {"wan_join_port": "x"}, {"ft_new": "x"}, {"sl_a": "noport"}, {"port": "8³00"},
     ],
 )  # fmt: skip
-def test_malformed_tags_make_no_server(changes):
+def test_member_with_malformed_tags_is_not_server(changes):
     assert parse_server(server(**changes)) is None
 
 
-def test_oldest_servers_are_recognized():
+def test_consul_0_5_server_tags_are_parsed():
     tags = {
         "role": "consul",
         "dc": "dc1",
@@ -112,12 +112,12 @@ def test_oldest_servers_are_recognized():
     assert (info.build, info.raft_version, info.id) == ((0, 5, 2), 0, "")
 
 
-def test_client_datacenter_is_none_for_others():
+def test_client_datacenter_is_none_for_server():
     assert client_datacenter(client()) == "dc1"
     assert client_datacenter(server()) is None
 
 
-def test_build_is_the_first_three_numbers():
+def test_build_tag_parses_to_version_tuple():
     assert parse_version("1.10.11:abc") == (1, 10, 11)
     assert parse_version("'1.9.3+ent:1.2.3") == (1, 9, 3)
     assert parse_version("1.10") is None
@@ -153,7 +153,7 @@ RULES = LanRules("me", "id-me", "dc1")
         ([Member(name="plain", address="10.0.0.9", port=8301)], None),
     ],
 )
-def test_lan_join_rules(members, reason):
+def test_lan_join_rejects_conflicting_members(members, reason):
     assert RULES(members) == reason
 
 

@@ -16,7 +16,7 @@ from pyconsul_agent.structs.coordinate import VivaldiCoordinate
 
 
 @pytest.mark.parametrize("rtt", [-0.001, 10.001, math.nan])
-def test_absurd_round_trip_times_change_nothing(rtt):
+def test_invalid_rtt_leaves_coordinate_unchanged(rtt):
     client = CoordinateClient(random.Random(1))
     with pytest.raises(CoordinateError):
         client.observe("b", new_coordinate(), rtt)

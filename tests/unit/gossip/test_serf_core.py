@@ -70,7 +70,7 @@ def sent(serf, limit=100_000):
 # --- members ----------------------------------------------------------------------------------------------------
 
 
-def test_update_brings_new_tags_and_keeps_the_status():
+def test_member_update_replaces_tags_and_keeps_status():
     serf = with_members("b")
     serf.handle(NotifyUpdate(node("b", color="blue")), 0.0)
     assert said(serf.take()) == ["member-update b"]
@@ -115,7 +115,7 @@ def test_timeout_tag_parsing_matches_consul(tag, is_reaped):
     assert ("member-reap b" in said(serf.take())) is is_reaped
 
 
-def test_reconnect_is_tried_while_most_of_the_pool_failed():
+def test_reconnect_is_attempted_to_failed_member():
     serf = with_members("b")
     serf.handle(NotifyLeave(node("b")), 0.0)
     serf.tick(30.0)
@@ -137,7 +137,7 @@ def test_reconnect_rate_falls_with_pool_size(size, per_round):
     assert per_round * rounds * 0.7 <= tried <= per_round * rounds * 1.3
 
 
-def test_members_that_failed_long_ago_are_tried_every_30_s_only():
+def test_reconnect_slows_to_every_30s_after_ten_minutes():
     serf = with_members("b")
     serf.handle(NotifyLeave(node("b")), 0.0)
     tried = []
@@ -148,7 +148,7 @@ def test_members_that_failed_long_ago_are_tried_every_30_s_only():
     assert [second for second in tried if second > 600] == list(range(630, 901, 30))
 
 
-def test_intents_of_names_that_never_joined_are_forgotten():
+def test_intents_for_unknown_nodes_expire():
     serf = new_serf()
     tell(serf, JoinIntent(ltime=5, node="ghost"))
     assert "ghost" in serf._table.intents
@@ -179,7 +179,7 @@ def test_leave_completes_after_retransmissions():
     assert IntentSent(ticket, timed_out=False) in serf.take()
 
 
-def test_leave_alone_needs_no_announcement():
+def test_sole_member_leaves_without_broadcast():
     serf = new_serf()
     ticket = serf.begin_leave(0.0)
     assert IntentSent(ticket, timed_out=False) in serf.take()
@@ -214,7 +214,7 @@ def test_join_is_announced_with_the_current_clock():
 # --- user events --------------------------------------------------------------------------------------------------
 
 
-def test_own_user_event_is_delivered_here_and_broadcast():
+def test_user_event_is_delivered_locally_and_broadcast():
     serf = with_members("b")
     serf.user_event("deploy", b"v1")
     assert UserEvent(1, "deploy", b"v1", False) in serf.take()
@@ -293,7 +293,7 @@ def test_duplicate_query_is_ignored():
     assert tell(serf, query()) == []
 
 
-def test_answer_after_the_deadline_is_not_sent():
+def test_query_response_after_deadline_is_not_sent():
     serf = new_serf()
     tell(serf, query())
     assert not serf.respond(5, 17, b"late", 1.5)
@@ -343,7 +343,7 @@ def test_unknown_internal_query_is_not_delivered():
     assert not any(isinstance(e, (QueryReceived, SendUser)) for e in effects)
 
 
-def test_answers_are_relayed_through_other_members():
+def test_query_responses_are_relayed_through_other_members():
     serf = with_members("b", "c")
     effects = [e for e in tell(serf, query(relay_factor=2)) if isinstance(e, SendUser)]
     relays = [e for e in effects if e.to != ASKER]
@@ -352,12 +352,12 @@ def test_answers_are_relayed_through_other_members():
     assert tell(other, decode(relays[0].data)) == [SendUser(ASKER, effects[0].data)]
 
 
-def test_relay_forwards_nothing_but_answers():
+def test_relay_forwards_only_query_responses():
     relay = Relay(destination=RelayAddress(ip=bytes((10, 0, 0, 9)), port=53), inner=b"anything")
     assert not any(isinstance(e, SendUser) for e in tell(new_serf(), relay))
 
 
-def test_own_query_counts_each_node_once_and_ends_in_time():
+def test_query_deduplicates_responses_and_finishes_at_timeout():
     serf = with_members("b")
     number = serf.ask("load", b"", 0.0, timeout_s=2.0, ack=True)
     (asked,) = sent(serf)
@@ -379,7 +379,7 @@ def test_oversized_query_is_rejected():
         new_serf().ask("load", bytes(1024), 0.0, timeout_s=1.0)
 
 
-def test_long_key_lists_are_cut_to_fit_an_answer():
+def test_key_list_is_truncated_to_response_limit():
     ring = Keyring(tuple(bytes((n,)) * 32 for n in range(30)))
     serf = new_serf()
     serf.set_keyring(ring)
@@ -406,7 +406,7 @@ def written(effects):
     return "".join(e.text for e in effects if isinstance(e, AppendSnapshot))
 
 
-def test_snapshot_lets_a_restarted_node_find_its_peers_and_its_clocks():
+def test_snapshot_restores_peers_and_lamport_clocks():
     serf = with_members("b", "c", snapshot=SnapshotState())
     tell(serf, JoinIntent(ltime=40, node="b"))
     serf.user_event("x", b"")
@@ -437,7 +437,7 @@ def test_snapshot_keeps_failed_members_until_they_are_reaped():
     assert replay(text, rejoin_after_leave=False).alive.keys() == {"me"}
 
 
-def test_snapshot_is_synced_when_there_is_a_new_address_and_only_then():
+def test_snapshot_is_synced_only_for_new_address():
     serf = with_members("b", snapshot=SnapshotState())
     serf.tick(0.5)
     seen = tell(serf, JoinIntent(ltime=40, node="b"))
@@ -470,7 +470,7 @@ def test_long_snapshot_is_compacted():
 # --- hostile input --------------------------------------------------------------------------------------------------
 
 
-def test_garbage_changes_nothing():
+def test_malformed_messages_leave_state_unchanged():
     serf = with_members("b")
     before = serf.stats()
     for data in (b"", b"\xff", b"\x00\xc1", b"\x09\x80", b"\x03\x81\xa5LTime\xff", bytes(20_000)):

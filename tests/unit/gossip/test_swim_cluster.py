@@ -51,7 +51,7 @@ def test_failure_is_detected_within_probe_and_suspicion_time(seed):
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_confirmations_make_detection_in_a_larger_pool_fast(seed):
+def test_failure_in_pool_of_8_is_detected_within_20s(seed):
     world = World(seed)
     hosts = world.cluster(8)
     world.run(5)
@@ -153,7 +153,7 @@ def test_leave_is_immediate_alone_and_times_out_without_peers():
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_two_halves_declare_each_other_dead_and_one_contact_heals_the_pool(seed):
+def test_partitioned_pool_heals_after_one_join(seed):
     world = World(seed)
     hosts = world.cluster(6)
     left = {"n0", "n1", "n2"}

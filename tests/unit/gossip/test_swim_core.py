@@ -341,7 +341,7 @@ def test_abandoned_stream_times_out():
     assert rig.swim.node("late") is None
 
 
-def test_tcp_pings_are_answered_for_my_name_only_and_user_messages_delivered():
+def test_stream_acks_only_pings_for_self_and_delivers_user_messages():
     rig = Rig()
     assert decode_stream(rig.swim.stream_requested(Ping(5, "me"), STRANGER, rig.now)) == Ack(5)
     assert rig.swim.stream_requested(Ping(5, "other"), STRANGER, rig.now) is None
@@ -416,7 +416,7 @@ def test_left_member_still_reports_own_state():
 A, B, C = bytes(16), bytes([1]) * 24, bytes([2]) * 32
 
 
-def test_keys_are_added_used_and_removed_by_memberlists_rules():
+def test_keyring_operations_match_memberlist():
     ring = Keyring((A,)).add(B).add(C).add(B)
     assert ring.keys == (A, B, C)
     assert ring.use(C).keys == (C, A, B)

@@ -69,7 +69,7 @@ def extra_targets(rig):
     return pings[0].node, [ping.node for ping in pings[1:]]
 
 
-def test_in_a_large_pool_at_rest_each_member_pings_the_next_three_in_turn():
+def test_idle_large_pool_rotates_extra_pings_over_three_neighbors():
     rig = Rig(others=30, config=LAN)
     for watched in ["n10", "n1", "n0"] * 4:
         probed, extra = extra_targets(rig)
@@ -180,7 +180,7 @@ def test_lossy_pool_of_30_detects_failures_within_8s(seed):
     assert {event.member.name for event in seen} <= {"n0", "n7"}
 
 
-def test_day_checker_verifies_every_detection_time():
+def test_soak_checker_reports_single_slow_detection():
     run = PoolDay(1, agents=3)
     run.report.detection_s = [4.0] * 99 + [8.01]
     assert run.report.broken() == ["a death seen after 8.01 s"]

@@ -127,7 +127,7 @@ def test_unsupported_external_checks_differ_from_server_error(error, status):
         ("/v1/kv/a.b..c", "/v1/kv/a.b..c"),
     ],
 )
-def test_path_cleaning(path, clean):
+def test_clean_path_removes_dots_and_duplicate_slashes(path, clean):
     assert clean_path(path) == clean
     assert clean_path(clean) == clean
 
@@ -217,7 +217,7 @@ def test_token_source_precedence(line, headers, token):
     assert site.asked.token == token
 
 
-def test_read_options_are_passed_on():
+def test_read_options_are_passed_to_rpc():
     site = kv(KVS_Get=IndexedDirEntries())
     site.do("GET /v1/kv/a?index=7&wait=10s&stale=false&dc=dc2&filter=x")
     asked = site.asked
@@ -343,7 +343,7 @@ def test_deregister_ignores_address_and_rejects_unknown_fields():
     assert response.body.decode().endswith('"Namespace" - Namespaces are a Consul Enterprise feature')
 
 
-def test_instances_have_lists_and_maps_and_never_null():
+def test_empty_service_tags_and_meta_are_not_null():
     site = Site(Catalog, Catalog_ServiceNodes=IndexedServiceNodes(service_nodes=(ServiceNode(node="n"),)))
     response = site.do("GET /v1/catalog/service/web?tag=a&tag=b&near=_agent")
     (row,) = json.loads(response.body)
@@ -359,13 +359,13 @@ def test_gateway_services_omit_unset_fields():
     assert list(shown) == ["Gateway", "Service", "GatewayKind", "Port", "CreateIndex", "ModifyIndex"]
 
 
-def test_status_of_an_empty_cluster():
+def test_status_returns_empty_leader_and_peers():
     site = Site(Status, Status_Leader="", Status_Peers=[])
     assert site.do("GET /v1/status/leader").body == b'""'
     assert site.do("GET /v1/status/peers").body == b"[]"
 
 
-def test_dropped_instances_are_replaced_by_the_last():
+def test_passing_filter_swaps_last_instance_into_gap():
     def instance(name, status):
         return CheckServiceNode(node=Node(node=name), checks=(HealthCheck(status=status),))
 
@@ -614,7 +614,7 @@ def test_too_stale_query_is_retried_on_leader():
     assert len(site.caller.asked) == 3
 
 
-def test_lists_and_explanations_of_prepared_queries():
+def test_prepared_query_list_and_explain_return_index():
     explained = PreparedQueryExplainResponse(index=1)
     site = Site(PreparedQueries, PreparedQuery_List=IndexedPreparedQueries(index=7), PreparedQuery_Explain=explained)
     listed = site.do("GET /v1/query")
@@ -657,7 +657,7 @@ def test_cached_read_misses_then_hits(family, line, replies):
     assert shown == [(200, None, None), (200, "MISS", None), (200, "HIT", "0"), (200, None, None)]
 
 
-def test_other_reads_do_not_use_the_cache():
+def test_node_list_ignores_cached_parameter():
     shown, site = cached(Catalog, ("GET /v1/catalog/nodes?cached", {}), Catalog_ListNodes=IndexedNodes(index=3))
     assert (shown, len(site.cache)) == ([(200, None, None)], 0)
 

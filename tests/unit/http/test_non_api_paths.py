@@ -117,7 +117,7 @@ def test_custom_content_path_is_escaped(given):
         assert b"<script>" not in moved.body
 
 
-def test_settings_reach_the_page_as_text():
+def test_ui_settings_are_escaped_in_page():
     page = ask(
         with_ui(settings={"dashboards": {"service": f"https://a/{HOSTILE}?x={{{{Service.Name}}}}"}}), "/ui/"
     ).body
@@ -205,5 +205,5 @@ def test_profiles_report_objects_tasks_and_time():
 
 
 @pytest.mark.parametrize("text", ["x", "-1", "0", "nan", "inf", "301"])
-def test_lengths_of_profiles_are_bounded(text):
+def test_invalid_profile_duration_is_rejected(text):
     assert ask(NonAPIPaths(None, Profiles()), "/debug/pprof/profile", query=f"seconds={text}").status == 400

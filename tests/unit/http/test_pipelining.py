@@ -54,7 +54,7 @@ def test_half_close_unblocks_query_before_next_request():
     assert talk(BLOCKING + WRITE, EOF) == ([200, 200], 1, 2)
 
 
-def test_after_a_half_close_a_last_blocking_query_is_released():
+def test_half_close_cancels_final_blocking_query():
     assert talk(WRITE + BLOCKING, EOF, takes_s=1.2) == ([200], 1, 2)
 
 

@@ -71,7 +71,7 @@ def test_cached_headers_match_parser_result():
     ],
     ids=["other headers", "fragment", "absolute", "not ASCII", "PUT", "long"],
 )
-def test_other_requests_fall_back_to_parser(data):
+def test_requests_not_matching_cached_headers_use_parser(data):
     _, known = asked(get(b"/v1/echo?1"), get(b"/v1/echo?2"), data)
     assert known == [False, False, False]
 

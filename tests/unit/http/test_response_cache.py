@@ -113,7 +113,7 @@ def test_state_change_invalidates_cache():
     assert talk(state, conversation) == ["/v1/kv/a 2", "/v1/kv/a 3", "/v1/kv/a 3"]
 
 
-def test_without_a_stamp_every_request_reaches_its_handler():
+def test_cache_is_bypassed_without_state_version():
     async def conversation(client):
         answers = [await client.ask() for _ in range(3)]
         state.stamps["kv"] = None
@@ -137,7 +137,7 @@ def test_response_built_during_change_is_not_cached():
     assert [answer[-1] for answer in talk(state, conversation)] == ["1", "2", "3", "4"]
 
 
-def test_new_response_headers_show_in_the_next_answer():
+def test_response_header_change_invalidates_cache():
     async def conversation(client):
         for _ in range(3):
             await client.ask()
@@ -162,7 +162,7 @@ def test_new_response_headers_show_in_the_next_answer():
         b"GET /v1/other/a HTTP/1.1\r\nHost: x\r\n\r\n",
     ],
 )
-def test_response_with_other_inputs_is_not_cached(data):
+def test_uncacheable_requests_always_reach_handler(data):
     async def conversation(client):
         for _ in range(4):
             await client.ask(data)

@@ -71,7 +71,7 @@ async def ask(bench, context, request=REQUEST, host="10.0.0.2"):
 
 
 @pytest.mark.parametrize("certificate", ["", "client"])
-def test_requests_over_tls_are_answered_like_others(certificate):
+def test_https_request_succeeds_with_or_without_client_certificate(certificate):
     answer, warned = with_https(tls(), lambda bench: ask(bench, client(certificate)))
     assert answer.startswith(b"HTTP/1.1 200 OK")
     assert answer.endswith(b"/v1/echo")
@@ -117,7 +117,7 @@ def test_plain_http_on_https_port_gets_error():
     assert pairs["error"] == "first record does not look like a TLS handshake"
 
 
-def test_garbage_is_closed_without_an_answer():
+def test_non_tls_bytes_close_connection_silently():
     async def scenario(bench):
         reader, writer = await dial(bench)
         writer.write(b"\x00\x01\x02")
@@ -193,7 +193,7 @@ def test_connections_survive_certificate_change():
     assert new.startswith(b"HTTP/1.1 200 OK")
 
 
-def test_old_versions_and_other_suites_are_refused():
+def test_tls_version_below_minimum_is_rejected():
     old = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     old.load_verify_locations(cadata=CA.pem)
     old.check_hostname = False

@@ -49,7 +49,7 @@ def test_handler_receives_decoded_request():
     assert request.remote == "10.0.0.2"
 
 
-def test_no_server_header_and_no_invented_content_type():
+def test_options_response_omits_server_and_content_type_headers():
     head = head_of(ask("/v1/echo", method="OPTIONS").answer).lower()
     assert b"server:" not in head
     assert b"content-type:" not in head
@@ -57,7 +57,7 @@ def test_no_server_header_and_no_invented_content_type():
 
 
 @pytest.mark.parametrize("path", ["/v1/kv/%ff", "/v1/kv/%c3%28"])
-def test_bytes_that_are_not_utf8_pass_in_a_path(path):
+def test_non_utf8_path_is_accepted(path):
     bench = ask(path)
     assert status_of(bench.answer) == b"HTTP/1.1 200 OK"
     assert bench.requests[0].path.encode("utf-8", "surrogateescape") == bytes.fromhex(path[8:].replace("%", "")).join(
@@ -194,13 +194,13 @@ def test_unknown_method_gets_allow_header():
 
 
 @pytest.mark.parametrize("surplus", [b"h", b"xx\r\n\r\n", b"FOO /v1/echo HTTP/1.1\r\nHost: x\r\n\r\n"])
-def test_stray_bytes_behind_a_request_do_not_repeat_it(surplus):
+def test_trailing_garbage_does_not_replay_request(surplus):
     bench = send(b"PUT /v1/kv/k HTTP/1.1\r\nHost: x\r\nContent-Length: 3\r\n\r\nabc" + surplus)
     assert [request.body for request in bench.requests] == [b"abc"]
     assert bench.answer.endswith(b"400 Bad Request")
 
 
-def test_stray_bytes_behind_a_body_do_not_make_it_a_request():
+def test_trailing_garbage_does_not_turn_body_into_request():
     body = b"PUT /v1/kv/other HTTP/1.1\r\n"
 
     async def scenario(bench):
@@ -307,7 +307,7 @@ def test_expect_continue_is_answered_before_the_body():
     assert status_of(second) == b"HTTP/1.1 200 OK"
 
 
-def test_any_other_expectation_fails():
+def test_unknown_expect_header_returns_417():
     bench = ask("/v1/kv/k", "Expect: wonders", method="PUT", body=b"x")
     assert status_of(bench.answer) == b"HTTP/1.1 417 Expectation Failed"
     assert bench.requests == []
@@ -445,7 +445,7 @@ def test_idle_connection_holds_no_parser():
     assert serve(scenario) == ([False, True, False], 1)
 
 
-def test_connections_that_end_leave_no_deadline_behind():
+def test_closed_connections_leak_no_deadlines():
     async def scenario(bench):
         for _ in range(20):
             async with connection(bench) as (_, writer):

@@ -26,7 +26,7 @@ def test_equal_output_passes_and_differences_are_reported():
     assert judged(TABLE, out=TABLE["stdout"], err="warning\n")
 
 
-def test_marked_parts_vary_and_their_surroundings_do_not():
+def test_comparison_ignores_only_marked_variable_parts():
     run = {
         "argv": ["consul", "kv"],
         "stdout": "index 5 of a\n",
@@ -63,7 +63,7 @@ def test_log_needs_banner_format_and_key_lines():
     assert judged(run, out=LOG.replace("Starting", "starting") + LINE)
 
 
-def test_counters_of_info_vary_and_their_names_do_not():
+def test_info_comparison_ignores_volatile_values_but_not_names():
     run = {"argv": ["consul", "info"], "stdout": "agent:\n\tchecks = 0\nraft:\n\tterm = 2\n\tstate = Leader\n"}
     assert judged(run, out="agent:\n\tchecks = 0\nraft:\n\tterm = 9\n\tstate = Leader\n") == []
     assert judged(run, out="agent:\n\tchecks = 1\nraft:\n\tterm = 2\n\tstate = Leader\n")
@@ -86,7 +86,7 @@ def test_known_differences_refer_to_recorded_runs():
 
 
 @pytest.mark.parametrize("setup", ["cluster", "acl"])
-def test_runs_that_end_agents_come_last(setup):
+def test_recorded_runs_that_stop_agents_are_replayed_last(setup):
     names = [run["name"] for run in cli.load(cli.GOLDEN) if run["setup"] == setup]
     last = [name for name in names if name in cli.LAST[setup]]
     assert names[-len(last) :] == last

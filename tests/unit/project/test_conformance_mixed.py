@@ -187,7 +187,7 @@ def test_concurrent_runs_use_distinct_networks():
         pytest.fail(f"{error}; nets are {NETS_APART} apart")
 
 
-def test_dns_is_asked_for_every_name_and_type_by_both_transports():
+def test_dns_questions_are_unique_and_cover_all_types():
     questions = mixed_dns.questions()
     assert len(questions) == len(set(questions)) > 400
     assert {kind for _, kind, _ in questions} == {*mixed_dns.KINDS, "PTR"}

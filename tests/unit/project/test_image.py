@@ -34,7 +34,7 @@ def test_entrypoint_has_both_legacy_names():
         assert f"install start {place} " in dockerfile
 
 
-def test_servers_of_the_image_find_each_other_at_any_address():
+def test_image_config_enables_network_search_and_rejoin():
     for path in ("docker/config/pyconsul.json", "docker/official.json"):
         config = json.loads((ROOT / path).read_text())
         assert config["search_network"] is config["rejoin_after_leave"] is True

@@ -115,7 +115,7 @@ def test_legacy_mode_reads_image_config_first():
     assert folders("agent", "-config-dir=/etc/consul.d", files=("/data/node-id",)) == ["-config-dir=/etc/consul.d"]
 
 
-def test_interfaces_become_addresses_that_flags_may_overrule():
+def test_interface_variables_set_addresses_and_flags_override_them():
     words = command(
         "agent", "-bind=10.9.9.9", environ={"CONSUL_BIND_INTERFACE": "eth1", "CONSUL_CLIENT_INTERFACE": "eth0"}
     )

@@ -92,11 +92,11 @@ def violations():
     return found
 
 
-def test_only_error_codes_matches_the_text_of_an_error():
+def test_error_text_is_matched_only_in_error_codes_module():
     assert violations()[matches_error_text] == [], "catch a class from errors.py, or use error_codes.has_code"
 
 
-def test_only_capabilities_reads_a_capability_tag():
+def test_capability_tags_are_read_only_in_capabilities_module():
     assert violations()[reads_capability_tag] == [], "use capabilities.supports"
 
 
@@ -119,5 +119,5 @@ def test_only_metadata_tables_access_system_metadata():
         (uses_raw_metadata, "store.tables.system_metadata.scan(prefix)", True),
     ],
 )
-def test_rule_recognizes_a_violation(rule, source, is_violation):
+def test_ownership_rules_detect_violations(rule, source, is_violation):
     assert any(map(rule, ast.walk(ast.parse(source)))) == is_violation

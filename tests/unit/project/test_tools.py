@@ -21,15 +21,15 @@ def succeeds(*words):
     assert done.returncode == 0, (done.stdout + done.stderr)[-8000:]
 
 
-def test_format():
+def test_ruff_format_check_passes():
     succeeds(sys.executable, "-m", "ruff", "format", "--check", "--no-cache")
 
 
-def test_lint():
+def test_ruff_lint_passes():
     succeeds(sys.executable, "-m", "ruff", "check", "--no-cache", "--output-format=concise")
 
 
-def test_types():
+def test_types_pass_mypy():
     succeeds(sys.executable, "-m", "mypy")
 
 

@@ -81,7 +81,7 @@ def test_expression_parses_to_tree(text, tree):
     assert parse_filter(text) == tree
 
 
-def test_operator_precedence():
+def test_and_binds_tighter_than_or():
     a, b, c = (Match((name,), "Is Empty", None) for name in "abc")
     assert parse_filter("a is empty or b is empty and c is empty") == Or((a, And((b, c))))
     assert parse_filter("(a is empty or b is empty) and c is empty") == And((Or((a, b)), c))
@@ -216,7 +216,7 @@ def test_indexes_and_hidden_fields_are_not_selectable():
             assert problem(f"{selector} == 1", form) == f'Selector "{selector}" is not valid'
 
 
-def test_every_kind_of_row_has_fields_of_known_kinds():
+def test_row_types_expose_typed_filter_fields():
     for form in (Node, ServiceNode, NodeService, HealthCheck, CheckServiceNode, NodeInfo):
         assert len(fields_of(form)) >= 3
     assert {name: field.kind for name, field in fields_of(HealthCheck).items()} == {
@@ -314,7 +314,7 @@ def test_regex_searches_share_budget():
     assert len(compile_filter('Output matches "GET .* 200 .*"', HealthCheck).select(rows)) == 3000
 
 
-def test_rows_that_pass_keep_their_order():
+def test_filter_preserves_row_order():
     rows = [NodeService(id=str(number), port=number % 3) for number in range(9)]
     assert [row.id for row in run_steps(filter_rows("Port == 1", NodeService, rows))] == ["1", "4", "7"]
     assert run_steps(filter_rows("", NodeService, [])) is None
@@ -334,7 +334,7 @@ WORDS = st.sampled_from(
 @pytest.mark.heavy
 @settings(max_examples=120, deadline=None)
 @given(st.one_of(st.lists(WORDS, max_size=25).map("".join), st.text(max_size=60)))
-def test_any_text_is_a_filter_or_a_filter_error(text):
+def test_fuzzed_filter_raises_only_filter_error(text):
     try:
         kept = compile_filter(text, NodeService)
     except FilterError as error:

@@ -41,7 +41,7 @@ def test_expressions_expand_to_name_parts(service, regexp, wanted):
     assert render(query(service, regexp), "geo-db-main", segment="alpha").service.service == wanted
 
 
-def test_every_string_of_the_service_part_is_rendered():
+def test_template_expands_all_service_string_fields():
     stored = query(
         "x", near="${name.suffix}", tags=("${name.suffix}", "t"), node_meta={"${k}": "${name.suffix}"},
         failover=QueryDatacenterOptions(datacenters=("${name.suffix}",)), only_passing=True,
@@ -73,12 +73,12 @@ def test_expressions_that_cannot_be_evaluated_are_refused(text):
         "(", "[", "a**", "a*+", r"(a)\1", "(?=a)", "(?<!a)", "(?P=x)", "(?x)a", r"a\Z", "x" * 4097,
     ],
 )  # fmt: skip
-def test_regular_expressions_that_are_wrong_or_too_long_are_refused(regexp):
+def test_invalid_or_oversized_regex_is_rejected(regexp):
     with pytest.raises(BadTemplate, match=r"^Bad Regexp: "):
         check(query("x", regexp))
 
 
-def test_repeated_groups_match_the_longest_name_of_dns():
+def test_repeated_group_matches_maximum_length_dns_name():
     name = "geo-" + "ab-" * 83
     assert render(query("${match(1)}", "^geo-([[:alpha:]]+-)*$"), name, segment="").service.service == "ab-"
 

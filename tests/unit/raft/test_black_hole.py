@@ -31,7 +31,7 @@ def test_leader_hands_over_to_a_follower_that_lacks_its_entries():
     assert (round(seconds), request.stalls) == (handover.PATIENCE_S, 1)
 
 
-def test_successor_inherits_the_longer_wait():
+def test_successor_inherits_handover_backoff():
     one = One()
     one.ask(TimeoutNowRequest(protocol_version=3, addr=L, stalls=2))
     seconds, request = wait_for_handover(one.lead())

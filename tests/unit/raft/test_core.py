@@ -176,7 +176,7 @@ def test_undecodable_configuration_is_refused():
 
 
 @pytest.mark.parametrize("version", [0, 1, 4])
-def test_unsupported_protocol_version_is_refused_without_an_object(version):
+def test_unsupported_protocol_version_returns_only_error(version):
     one = One()
     one.raft.receive(7, AppendEntriesRequest(protocol_version=version, term=9, leader=L), one.now)
     one.pump()
@@ -220,7 +220,7 @@ def test_split_vote_resolves_within_one_second():
     assert one.raft.deadline - one.now >= 5.0  # enough of that
 
 
-def test_timeout_now_makes_a_candidate_with_the_transfer_flag():
+def test_timeout_now_starts_election_with_transfer_flag():
     one = One()
     one.ask(append(2))
     one.raft.receive(7, TimeoutNowRequest(protocol_version=3), one.now)
@@ -306,7 +306,7 @@ def test_proposals_are_batched_behind_uncommitted_entries():
     assert [answer.error for answer in one.answers.values()] == [None] * 14
 
 
-def test_waiting_entries_join_a_transaction_that_is_due_anyway():
+def test_deferred_entries_join_pending_disk_transaction():
     one = One().lead().follow_up()
     for _ in range(4):
         one.raft.propose(0, b"x", one.now)
@@ -393,7 +393,7 @@ def test_unresponsive_follower_delays_commits_by_one_pause():
         assert accept(one, "n2")["n2"] == 5
 
 
-def test_entries_that_fill_a_request_end_the_pause():
+def test_full_batch_is_sent_to_spare_voter_without_delay():
     one = followed()
     write(one, 5)
     accept(one, "n2", "n3")
@@ -481,7 +481,7 @@ def test_leader_without_quorum_steps_down_after_its_lease_timeout():
     assert (one.raft.role, one.raft.leader_address) == (Role.FOLLOWER, "")
 
 
-def test_tick_at_the_deadline_of_a_leader_without_quorum_always_deposes_it():
+def test_leader_without_quorum_steps_down_exactly_at_lease_deadline():
     """`contact + timeout` and `now - contact` round differently where a power of two lies between."""
     rng = random.Random(3)
     for _ in range(50):
@@ -565,7 +565,7 @@ def test_membership_change_produces_next_configuration(kind, server, expected):
         (Change("add_voter", Server(id="n9", address="x"), 3), r"configuration changed since 3 \(latest is 4\)"),
     ],
 )
-def test_impossible_changes_are_refused(change, text):
+def test_invalid_membership_changes_are_rejected(change, text):
     with pytest.raises(RaftError, match=text):
         next_configuration(Configuration(servers=(Server(id="n1", address="a"),)), 4, change)
 
@@ -768,7 +768,7 @@ def test_snapshot_from_leader_without_restore_reverts_it():
     assert one.ask(snapshot(6, term=4, sender=4)).success
 
 
-def test_user_restore_of_a_deposed_leader_is_thrown_away():
+def test_deposed_leader_discards_user_restore():
     one = One().lead().follow_up()
     place = one.raft.begin_restore(one.now)
     one.sent.clear()
@@ -798,7 +798,7 @@ def test_log_with_a_hole_after_the_snapshot_is_refused_at_start():
         Raft(CONFIG, SERVERS[0], InitialState(HardState(1), meta, 9, 9, 1), Disk(), random.Random(1), 0.0)
 
 
-def test_batch_of_64_proposals_takes_little_time():
+def test_batch_of_64_proposals_takes_under_5ms():
     one = One().lead().follow_up()
     best = 1.0
     for _ in range(5):
@@ -814,7 +814,7 @@ def test_batch_of_64_proposals_takes_little_time():
     assert best < 0.005  # measured 0.2 ms; the bound is for busy machines
 
 
-def test_refused_votes_are_remembered_until_a_leader_is_heard():
+def test_vote_rejections_are_kept_until_leader_contact():
     one = One()
     one.raft.expire(one.now)
     one.raft.tick(one.now)
@@ -898,7 +898,7 @@ def test_restarted_server_still_keeps_its_lease_promise():
 
 
 @pytest.mark.parametrize("failures", [1, 2, 5, 12, 1000])
-def test_back_off_never_outlasts_half_a_heartbeat_timeout(failures):
+def test_backoff_is_capped_at_half_heartbeat_timeout(failures):
     for multiplier in (1, 5):
         raft = Raft(RaftConfig.scaled(multiplier), SERVERS[0], InitialState(), Disk(), random.Random(1), 50.0)
         limit = RaftConfig.scaled(multiplier).heartbeat_timeout_s / 2

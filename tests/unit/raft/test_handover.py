@@ -96,7 +96,7 @@ def complain(leader, *names):
 @pytest.mark.parametrize(
     ("complaining", "silent", "hands_over"), [("bc", "", True), ("b", "", False), ("bc", "c", False)]
 )
-def test_unreachable_port_needs_current_complaints_from_a_quorum(leader, complaining, silent, hands_over):
+def test_leader_hands_over_only_if_live_quorum_reports_it_unreachable(leader, complaining, silent, hands_over):
     complain(leader, *complaining)
     leader.silent = set(silent)
     handover.step(leader, 0.0)
@@ -140,7 +140,7 @@ def test_slow_commits_cause_no_handover(leader):
     assert leader.handovers == []
 
 
-def test_stalled_leader_stays_while_the_others_could_not_elect_a_successor(leader):
+def test_stalled_leader_stays_if_no_successor_is_electable(leader):
     leader.silent = {"c"}
     stall(leader, 400)
     leader.silent, leader.peers["c"].log_state = set(), LogState.LOST

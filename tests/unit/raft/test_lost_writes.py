@@ -32,7 +32,7 @@ def test_committed_entry_conflict_blocks_replication_from_that_leader(evidence):
     assert (one.raft.last_index, one.raft.last_term) == (5, 2)
 
 
-def test_conflict_with_an_uncommitted_entry_is_no_loss():
+def test_uncommitted_entry_conflict_is_not_lost_write():
     one = follower(commit=2)
     assert one.ask(CONTRADICTIONS["an entry"]).success
     assert one.raft.lost_writes is None
@@ -44,14 +44,14 @@ def test_leader_with_foreign_log_id_cannot_replace_log():
     assert not one.raft.lost_writes.is_own_cluster
 
 
-def test_later_leader_with_the_entries_ends_the_refusal():
+def test_new_leader_with_committed_entries_clears_lost_writes():
     one = follower(commit=4)
     one.ask(append(3, (2, 2), [(3, 3)]))
     assert one.ask(append(4, (5, 2), [(6, 4)])).success
     assert one.raft.lost_writes is None
 
 
-def test_loss_is_noticed_after_a_restart(monkeypatch):
+def test_committed_entry_conflict_is_detected_after_restart(monkeypatch):
     disk = follower(commit=4).disk
     stored = replace(disk.initial(), committed=4)
     monkeypatch.setattr(type(disk), "initial", lambda disk: stored)

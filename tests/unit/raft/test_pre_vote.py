@@ -262,7 +262,7 @@ def test_rejecting_older_log_starts_own_pre_vote():
     assert one.raft.deadline == one.now
 
 
-def test_rival_does_not_shorten_lease():
+def test_competing_pre_vote_does_not_shorten_lease():
     one = One(config=ASKING)
     one.ask(append(1))
     one.raft.peer_refused("n2", one.now)

@@ -94,7 +94,7 @@ def test_leadership_is_announced_only_after_restore():
     simulate(scenario, count=1)
 
 
-def test_no_snapshot_is_taken_while_one_is_restored():
+def test_snapshot_is_rejected_during_restore():
     async def scenario(cluster):
         member = await alone(cluster)
         with pytest.raises(RaftError, match="still being restored"):
@@ -139,7 +139,7 @@ def test_leader_snapshot_is_installed_after_local_restore():
     simulate(scenario, count=3, config=small(trailing_logs=3, memory_entries_max=8))
 
 
-def test_server_that_is_stopped_while_it_restores_ends_at_once():
+def test_server_stops_promptly_during_restore():
     async def scenario(cluster):
         member = await alone(cluster)
         member.stopping.set()

@@ -77,7 +77,7 @@ def test_checker_detects_broken_lease_promise(monkeypatch):
 
 
 @pytest.mark.heavy
-def test_lease_holds_against_wrong_evidence_in_a_partition():
+def test_lease_is_safe_under_partitions_and_false_suspicion():
     assert not broken_within(10, weather=CUT_AND_SUSPECT)
 
 

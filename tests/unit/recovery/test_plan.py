@@ -43,7 +43,7 @@ RECOVERABLE = {
 
 
 @pytest.mark.parametrize("case", RECOVERABLE)
-def test_plan_continues_from_the_best_copy(case):
+def test_plan_selects_best_data_source(case):
     reports, expected = RECOVERABLE[case]
     plan = make_plan(reports, {})
     assert plan.state is ClusterState.RECOVERABLE
@@ -81,5 +81,5 @@ def test_plan_lists_a_former_server_only_if_it_may_have_later_writes(reports, is
         ([], ClusterState.NO_DATA),
     ],
 )
-def test_plan_recovers_nothing_in_the_other_states(reports, state):
+def test_plan_classifies_non_recoverable_cluster_states(reports, state):
     assert make_plan(reports, {}).state is state

@@ -111,6 +111,6 @@ REMOVALS = {
 
 
 @pytest.mark.parametrize("case", REMOVALS)
-def test_removal_is_binding(case):
+def test_removal_binding_decision_matches_rule_table(case):
     offered, known, expected = REMOVALS[case]
     assert rules.is_removal_binding(offered, known) is expected

@@ -87,7 +87,7 @@ ALL_ALIVE = {"a": "alive", "b": "alive", "c": "alive"}
 
 
 @pytest.mark.parametrize("seed", [1, 2])
-def test_joined_nodes_see_each_other_alive_and_stay_so(seed):
+def test_joined_members_stay_alive_and_healthy(seed):
     async def scenario(cluster):
         await three(cluster)
         await asyncio.sleep(60)
@@ -114,7 +114,7 @@ def test_member_events_reach_subscribers_and_the_log():
     run(scenario)
 
 
-def test_leave_is_seen_as_left():
+def test_leaving_member_is_marked_left():
     async def scenario(cluster):
         await three(cluster)
         began = asyncio.get_running_loop().time()
@@ -128,7 +128,7 @@ def test_leave_is_seen_as_left():
     run(scenario)
 
 
-def test_silent_stop_is_seen_as_failed_and_can_be_forced_to_left_and_pruned():
+def test_stopped_member_fails_and_can_be_force_left_and_pruned():
     async def scenario(cluster):
         await three(cluster)
         await cluster.pools["c"].stop()
@@ -144,7 +144,7 @@ def test_silent_stop_is_seen_as_failed_and_can_be_forced_to_left_and_pruned():
     run(scenario)
 
 
-def test_user_event_reaches_all_once():
+def test_user_event_reaches_each_member_once():
     async def scenario(cluster):
         await three(cluster)
         subscriptions = {name: pool.subscribe() for name, pool in cluster.pools.items()}
@@ -157,7 +157,7 @@ def test_user_event_reaches_all_once():
     run(scenario)
 
 
-def test_new_tags_reach_all():
+def test_tag_update_propagates():
     async def scenario(cluster):
         await three(cluster)
         tags = dict(cluster.pools["b"].local_member().tags) | {"acls": "1"}
@@ -250,7 +250,7 @@ def test_only_members_with_key_can_join():
     run(scenario)
 
 
-def test_rotated_keys_keep_the_pool_together():
+def test_members_stay_alive_during_key_rotation():
     async def scenario(cluster):
         await three(cluster, keyring=Keyring((KEY,)))
         for pool in cluster.pools.values():
@@ -266,7 +266,7 @@ def test_rotated_keys_keep_the_pool_together():
     run(scenario)
 
 
-def test_key_operations_reach_every_member_and_count_its_answer():
+def test_key_operations_reach_all_members_and_count_responses():
     async def scenario(cluster):
         kept = []
         await three(cluster, keyring=Keyring((KEY,)), on_keyring=kept.append)
@@ -378,7 +378,7 @@ def test_last_two_members_can_leave_concurrently():
     run(scenario)
 
 
-def test_node_that_left_does_not_rejoin_by_itself():
+def test_left_node_does_not_rejoin_on_restart():
     async def scenario(cluster):
         for number, name in enumerate(("a", "b"), 1):
             await cluster.start(name, number, snapshot_path="/data/serf/local.snapshot")
@@ -650,13 +650,13 @@ def rejoined_by(answers, *, interval_s=30.0):
     return contacted, run_virtual(main())
 
 
-def test_rejoin_talks_to_three_members_of_the_snapshot():
+def test_rejoin_contacts_three_snapshot_members():
     contacted, over = rejoined_by(dict.fromkeys("abcde", (0.01, True)))
     assert len(contacted) == 3
     assert over == pytest.approx(0.03)
 
 
-def test_silent_addresses_of_the_snapshot_delay_a_rejoin_by_a_second_each():
+def test_unresponsive_address_delays_rejoin_by_at_most_1s():
     contacted, _ = rejoined_by(dict.fromkeys("abcd", (10.0, False)) | {"e": (0.01, True)})
     assert len(contacted) == 5
     assert dict(contacted)["e"] <= 4.0

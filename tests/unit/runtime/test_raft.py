@@ -239,7 +239,7 @@ class Slept:
         return self._clock.boottime() + self._seconds
 
 
-def test_t_stale_leader_suspend():
+def test_t_suspended_leader_loses_lease():
     """A leader that wakes from suspension, in which only the boot time goes on, has no lease before a new round."""
 
     async def scenario(cluster):
@@ -429,7 +429,7 @@ def test_unreplicated_restore_is_reverted():
     simulate(scenario, count=3, clean=False)
 
 
-def test_restore_that_one_follower_got_survives_the_leader():
+def test_restore_replicated_to_one_follower_survives_leader_crash():
     async def scenario(cluster):
         leader, saved = await about_to_restore(cluster)
         slow, quick = [member for member in cluster.alive() if member is not leader]
@@ -533,7 +533,7 @@ def test_single_member_starts_and_stops_without_bootstrap():
     run_sim(1, scenario)
 
 
-def test_killed_leader_is_noticed_by_its_refused_dials():
+def test_refused_connections_trigger_fast_failover():
     async def scenario(cluster):
         old = await cluster.boot()
         await cluster.level()
@@ -611,7 +611,7 @@ def test_acknowledged_writes_survive_kills_pauses_and_partitions(seed):
     simulate(scenario, seed=seed, clean=False, count=3, config=small(trailing_logs=20))
 
 
-def test_snapshot_that_the_state_machine_refuses_is_answered_with_its_reason():
+def test_rejected_snapshot_install_returns_fsm_error():
     async def scenario(cluster):
         leader = await cluster.boot()
         follower = next(m for m in cluster.alive() if m is not leader)

@@ -76,7 +76,7 @@ def test_both_peers_file_formats_are_read():
         peers_json({"id": "a", "address": "x:1", "non_voter": "no"}),
     ],
 )
-def test_unusable_file_is_refused(data):
+def test_invalid_peers_file_is_rejected(data):
     with pytest.raises(ConfigError, match=r"peers\.json"):
         raft_recovery.parse_peers(data)
 
@@ -182,7 +182,7 @@ def test_startup_reports_nothing_to_recover(tmp_path):
     run_async(scenario())
 
 
-def test_last_server_of_three_leads_again_with_every_write_after_peers_json():
+def test_peers_json_recovers_sole_survivor_without_data_loss():
     async def scenario(world):
         cluster = Cluster(world)
         cluster.add_example(performance={"raft_multiplier": 1})

@@ -183,7 +183,7 @@ def test_commit_index_survives_a_restart_but_not_a_truncation(tmp_path):
     assert use(tmp_path, load).committed == 30
 
 
-def test_diverged_log_is_kept_but_is_no_source_for_a_recovery(tmp_path):
+def test_diverged_log_is_kept_but_not_used_for_recovery(tmp_path):
     async def diverge(storage):
         await storage.load()
         await storage.set_aside(DIVERGED_PREFIX)

@@ -123,7 +123,7 @@ def test_committed_transactions_survive_reopen(opened):
     run(scenario())
 
 
-def test_truncation_comes_before_appending_and_compaction_after(opened):
+def test_commit_truncates_then_appends_then_compacts(opened):
     async def scenario():
         async with opened() as (storage, _):
             await storage.create_snapshot(replace(META, term=1), lambda: [b"state"])
@@ -136,7 +136,7 @@ def test_truncation_comes_before_appending_and_compaction_after(opened):
     run(scenario())
 
 
-def test_reader_gives_at_least_one_entry_and_stops_at_the_limit(opened):
+def test_reader_honors_byte_limit_but_returns_at_least_one_entry(opened):
     async def scenario():
         async with opened() as (storage, _):
             await storage.commit(entries=[entry(n, data=bytes(100)) for n in range(1, 5)])
@@ -202,7 +202,7 @@ def test_single_statement_autocommits(tmp_path):
     assert run(scenario()) == (False, (3,))
 
 
-def test_old_peer_list_entries_are_configurations(opened):
+def test_legacy_peer_entries_load_as_configurations(opened):
     async def scenario():
         async with opened() as (storage, _):
             data = encode_peers(CONFIGURATION)
@@ -263,7 +263,7 @@ def test_received_snapshot_is_invisible_until_published(opened):
 
 
 @pytest.mark.parametrize(("stored", "left"), [(entries(1, 4), 0), (entries(1, 9), 0), (entries(1, 9, 2), 9)])
-def test_log_that_the_newest_snapshot_replaces_is_dropped_at_start(opened, stored, left):
+def test_log_superseded_by_snapshot_is_dropped_at_start(opened, stored, left):
     async def scenario():
         async with opened() as (storage, _):
             await storage.commit(entries=stored)
@@ -274,7 +274,7 @@ def test_log_that_the_newest_snapshot_replaces_is_dropped_at_start(opened, store
     run(scenario())
 
 
-def test_log_without_the_snapshot_that_covers_its_beginning_is_refused(opened):
+def test_compacted_log_without_snapshot_is_rejected(opened):
     async def scenario():
         async with opened() as (storage, _):
             await storage.commit(entries=entries(7, 9))
@@ -324,7 +324,7 @@ def test_damaged_snapshot_is_skipped_for_the_older_one(tmp_path):
     run(scenario())
 
 
-def test_snapshot_directory_written_by_consul_is_read_by_its_crc64(tmp_path):
+def test_consul_snapshot_directory_with_crc64_loads(tmp_path):
     async def scenario():
         path = tmp_path / "raft" / "snapshots" / "2-5-1795385029385"
         path.mkdir(parents=True)
@@ -338,7 +338,7 @@ def test_snapshot_directory_written_by_consul_is_read_by_its_crc64(tmp_path):
     run(scenario())
 
 
-def test_flipped_bit_of_an_entry_is_noticed(tmp_path):
+def test_corrupt_entry_is_detected(tmp_path):
     async def scenario():
         await filled(tmp_path)
         storage = sqlite_storage(tmp_path)()
@@ -472,7 +472,7 @@ def test_restore_marker_survives_restart(opened):
     run(main())
 
 
-def test_reverted_restore_leaves_the_log_and_the_snapshot_from_before_it(opened):
+def test_reverted_restore_keeps_previous_log_and_snapshot(opened):
     async def main():
         async with opened() as (storage, _):
             await storage.create_snapshot(replace(META, index=2, term=1), lambda: [b"old state"])
@@ -491,7 +491,7 @@ def test_reverted_restore_leaves_the_log_and_the_snapshot_from_before_it(opened)
     run(main())
 
 
-def test_revert_leaves_a_snapshot_alone_that_is_being_received(opened):
+def test_revert_preserves_incoming_snapshot(opened):
     """The leader whose snapshot causes the revert sends it again at once."""
 
     async def main():
@@ -563,7 +563,7 @@ def damage(tmp_path, snapshot_id):
 
 
 @pytest.mark.parametrize("older", [False, True])
-def test_damaged_snapshot_that_the_log_does_not_cover_is_refused_in_one_line(tmp_path, older):
+def test_damaged_snapshot_not_covered_by_log_gives_one_line_error(tmp_path, older):
     """Going on with less would let this server vote against what it had acknowledged."""
     make = sqlite_storage(tmp_path)
 
@@ -672,7 +672,7 @@ async def written_in_batches(tmp_path):
 
 
 @pytest.mark.parametrize("kind", ["torn", "zero"])
-def test_t_torn_tail_and_t_zero_tail(tmp_path, kind):
+def test_t_torn_tail_is_discarded_and_t_zero_tail_is_discarded(tmp_path, kind):
     """A write-ahead log cut or zeroed at any place gives whole transactions, the first ones, and never half of one.
 
     As after a power failure: of what was not durable yet the mark says nothing. (With a mark a loss is refused, below.)
@@ -708,7 +708,7 @@ def test_t_torn_tail_and_t_zero_tail(tmp_path, kind):
     run(scenario())
 
 
-def test_t_fsync_fails_then_ok(tmp_path):
+def test_t_fsync_failure_is_fatal(tmp_path):
     """After one failed commit the storage refuses all others, though the disk is well again."""
 
     async def scenario():
@@ -748,7 +748,7 @@ def test_nothing_is_stored_after_a_restore_that_could_not_be_reverted(tmp_path, 
     run(scenario())
 
 
-def test_t_snapshot_vanishes(tmp_path, monkeypatch):
+def test_t_lost_snapshot_falls_back_to_previous(tmp_path, monkeypatch):
     """A snapshot is durable under its name before anybody relies on it; should it vanish, there is the one before."""
     told = []
     rename, sync = os.rename, raft_snapshots.sync_directory

@@ -89,7 +89,7 @@ def test_raft_and_snapshot_handlers_get_their_connections():
 
 
 @pytest.mark.parametrize("first", [1, 5, 8])
-def test_bytes_without_a_handler_are_closed_at_once(first):
+def test_unhandled_protocol_byte_closes_connection(first):
     async def main():
         async with World() as world:
             reader, writer = await world.dial()
@@ -122,7 +122,7 @@ async def test_oversized_body_closes_only_its_stream(world):
 
 
 @in_world(RPCLimits(incomplete_bytes_max=100_000))
-async def test_incomplete_requests_together_are_bounded(world):
+async def test_total_bytes_of_incomplete_requests_are_bounded(world):
     reader, writer = await world.dial()
     writer.write(b"\x00" + netrpc.encode_request(1, "Test.Echo", b"\xdb\x03\x00\x00\x00") + bytes(200_000))
     assert (await read_all(reader))[1]
@@ -250,7 +250,7 @@ async def test_idle_session_is_kept_alive_and_then_closed(world):
 
 
 @in_world()
-async def test_silent_server_is_noticed_by_keepalive(world):
+async def test_keepalive_detects_unresponsive_server(world):
     call = asyncio.create_task(world.pool.call_raw(SERVER, "Test.Block", b"\x80"))
     await asyncio.sleep(1)
     started = world.clock.monotonic()
@@ -298,7 +298,7 @@ async def test_dial_failure_after_cancellation_is_not_unhandled(world):
 
 
 @in_world(RPCLimits(streams_per_session_max=4))
-async def test_streams_above_the_limit_wait_their_turn(world):
+async def test_streams_over_session_limit_are_queued(world):
     calls = [world.pool.call_raw(SERVER, "Test.Slow", msgpack.encode(i)) for i in range(12)]
     tasks = [asyncio.create_task(call) for call in calls]
     await asyncio.sleep(0.5)
@@ -310,7 +310,7 @@ async def test_streams_above_the_limit_wait_their_turn(world):
 
 
 @in_world(RPCLimits(streams_max=2))
-async def test_streams_of_all_sessions_together_are_bounded(world):
+async def test_streams_over_global_limit_are_rejected(world):
     calls = [world.pool.call_raw(SERVER, "Test.Slow", msgpack.encode(i)) for i in range(3)]
     answers = await asyncio.gather(*calls, return_exceptions=True)
     assert answers[:2] == [b"\x00", b"\x01"]

@@ -157,7 +157,7 @@ def test_token_that_is_revoked_during_the_request_admits_no_machine():
 
 
 @pytest.mark.parametrize("event", ["is_alive", "may_be_arriving", "replaced"])
-def test_holder_that_may_be_running_is_not_displaced(event):
+def test_name_is_not_reassigned_while_holder_may_be_alive(event):
     leader = Leader(EPHEMERAL_TOKEN, PREDECESSOR)
 
     async def replace_holder():
@@ -172,7 +172,7 @@ def test_holder_that_may_be_running_is_not_displaced(event):
 
 
 @pytest.mark.parametrize(("generation", "expected"), [(10, "taken by a running machine"), (5, OK)])
-def test_returning_machine_yields_only_to_a_holder_in_the_restored_cluster(generation, expected):
+def test_returning_machine_loses_name_only_to_holder_in_restored_cluster(generation, expected):
     leader = Leader(PREDECESSOR, **RESTORED)
     leader.presence.is_alive.return_value, leader.presence.generation.return_value = True, generation
     assert expected in admit(leader, EPHEMERAL_RETURN)
@@ -192,7 +192,7 @@ def test_last_token_use_publishes_generation(token, is_published):
     assert leader.machine_list.publish.called == is_published
 
 
-def test_machine_is_reported_as_retired_only_behind_the_barrier():
+def test_admission_waits_for_barrier_before_reporting_retirement():
     leader = Leader()
 
     async def catch_up():

@@ -108,7 +108,7 @@ def test_server_missing_one_stats_poll_is_unhealthy():
     assert failure_tolerance(after.values()) == 0
 
 
-def test_stable_since_moves_with_each_change_of_health():
+def test_stable_since_resets_on_health_change():
     later, latest = Moment(110.0, START.wall_ns + 10**10), Moment(120.0, START.wall_ns + 2 * 10**10)
     first = server_states()
     ill = server_states(
@@ -153,7 +153,7 @@ def known(**statuses):
     return {name: info(name, status) for name, status in statuses.items()}
 
 
-def test_failed_voter_leaves_while_a_majority_remains():
+def test_failed_voter_is_removed_if_majority_remains():
     assert removable_servers(configuration(*"abc"), known(a=ALIVE, b=FAILED, c=ALIVE), AUTOPILOT_DEFAULTS) == Removals(
         (), ("node-b",)
     )
@@ -185,7 +185,7 @@ def test_dead_nonvoters_are_always_removed():
     )
 
 
-def test_failed_member_that_is_not_in_raft_is_left_to_gossip():
+def test_failed_member_outside_raft_is_not_removed():
     assert removable_servers(configuration("a"), known(a=ALIVE, x=FAILED), AUTOPILOT_DEFAULTS) == Removals()
 
 
@@ -315,7 +315,7 @@ def driven(membership, members, seconds, log=None):
     return left, seen, pilot
 
 
-def test_driver_removes_every_ten_seconds():
+def test_autopilot_removes_dead_servers_at_removal_interval():
     membership = Membership(configuration(*"abc", nonvoters="mx"))
     members = [member("a"), member("b"), member("c", FAILED), member("m")]
     left, _, _ = driven(membership, members, autopilot.REMOVAL_INTERVAL_S - 0.5)
@@ -324,7 +324,7 @@ def test_driver_removes_every_ten_seconds():
     assert (left, membership.removed, membership.promoted) == (["node-c"], ["x"], [])
 
 
-def test_driver_promotes_then_removes_on_first_evaluation():
+def test_autopilot_promotes_then_removes_on_first_evaluation():
     membership = Membership(configuration(*"abc", nonvoters="dmx"))
     members = [member("a"), member("b"), member("c", FAILED), member("d"), member("m")]
     left, seen, pilot = driven(membership, members, autopilot.STATE_INTERVAL_S - 0.5)
@@ -394,7 +394,7 @@ def test_cleanup_never_removes_live_voter_or_half_of_voters():
         assert not {name for name, status in statuses.items() if status is ALIVE} & set(gone.stale_ids)
 
 
-def test_default_durations():
+def test_defaults_are_200ms_last_contact_and_10s_stabilization():
     assert (AUTOPILOT_DEFAULTS.last_contact_threshold, AUTOPILOT_DEFAULTS.server_stabilization_time) == (
         duration(0.2),
         duration(10),

@@ -34,7 +34,7 @@ class SmallDisk(RealFiles):
     ],
     ids=["the oldest", "those after rotations", "those of a clock that was ahead", "for room", "never the last two"],
 )
-def test_pruning_order(tmp_path, times, room, kept):
+def test_pruning_honors_retention_and_free_space(tmp_path, times, room, kept):
     files = SmallDisk(room)
     folder = BackupFolder(files, str(tmp_path), "n1-0.backup")
     for time in times:

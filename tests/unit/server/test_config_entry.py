@@ -69,7 +69,7 @@ def test_unchanged_entry_is_not_rewritten():
     assert site.write(replace(WEB, modify_index=1), "upsert-cas") == (True, 0)
 
 
-def test_changed_entry_is_written_and_its_index_counts():
+def test_changed_entry_is_written_only_with_matching_cas_index():
     site = Site()
     site.write(WEB)
     other = replace(WEB, protocol="grpc")

@@ -211,7 +211,7 @@ def test_stale_reads_work_without_leader():
     assert (reply.known_leader, reply.last_contact) == (False, duration(9.0))
 
 
-def test_server_that_never_heard_a_leader_does_not_answer_stale_reads():
+def test_stale_read_fails_before_first_leader_contact():
     error, waited = call(Server(Leadership(), NoLeader()), KVS_GET, replace(GET, allow_stale=True))
     assert str(error) == "No cluster leader"
     assert waited >= 7
@@ -227,7 +227,7 @@ def test_stale_flag_does_not_apply_to_writes():
 
 
 @pytest.mark.parametrize(("method", "request_"), [(KVS_GET, GET), (KVS_APPLY, PUT)], ids=["read", "write"])
-def test_without_leader_a_call_is_held_and_fails(method, request_):
+def test_leaderless_call_fails_after_hold_timeout(method, request_):
     error, waited = call(Server(Leadership(), NoLeader()), method, request_)
     assert str(error) == "No cluster leader"
     assert 7.0 <= waited <= 7.0 + 7.0 / 16 + 0.01
@@ -322,7 +322,7 @@ def test_leaving_server_still_answers_stale_reads():
     assert call(server, KVS_GET, replace(GET, allow_stale=True))[0].index == 42
 
 
-def test_leaving_during_the_wait_ends_it():
+def test_leave_aborts_wait_for_leader():
     leaving = []
     server = Server(Leadership(), NoLeader(), is_leaving=lambda: bool(leaving))
 
@@ -371,7 +371,7 @@ def test_lease_is_checked_after_the_answer_was_computed():
 
 
 @pytest.mark.parametrize("error", [LeadershipLost(), NotLeader()])
-def test_answer_of_a_deposed_leader_is_dropped_and_the_new_leader_is_asked(error):
+def test_read_is_forwarded_to_new_leader_if_verification_fails(error):
     leadership = leading(lease=False)
     leadership.verify_error = error
     server = Server(leadership, ENTRIES)
@@ -387,7 +387,7 @@ def test_answer_of_a_deposed_leader_is_dropped_and_the_new_leader_is_asked(error
     assert server.forwards.sent[0][0] == "leader"
 
 
-def test_deposed_leader_without_successor_answers_no_leader():
+def test_deposed_leader_without_successor_returns_no_leader_error():
     leadership = leading(lease=False)
     leadership.verify_error = LeadershipLost()
     error, waited = call(Server(leadership), KVS_GET, GET)
@@ -401,7 +401,7 @@ def test_stale_read_at_a_leader_without_lease_is_answered():
     assert server.leadership.verified == 0
 
 
-def test_write_is_not_verified():
+def test_write_skips_leader_verification():
     server = Server(leading(lease=False))
     assert call(server, KVS_APPLY, PUT)[0] is True
     assert server.leadership.verified == 0
@@ -444,7 +444,7 @@ def test_default_read_waits_for_the_start_up_barrier_of_a_new_leader():
     assert len(server.runs) == 1
 
 
-def test_read_that_ran_before_the_barrier_of_a_later_leadership_runs_again():
+def test_read_is_rerun_after_reelection_barrier():
     # It blocked while this server was deposed and elected again: the lease is good, the state may be old.
     ready = [True]
     server = Server(leading(), consistent_ready=lambda: bool(ready))
@@ -459,7 +459,7 @@ def test_read_that_ran_before_the_barrier_of_a_later_leadership_runs_again():
     assert len(server.runs) == 2
 
 
-def test_read_that_finds_itself_deposed_asks_the_new_leader():
+def test_read_is_forwarded_if_leader_is_deposed_mid_query():
     leadership = leading()
     server = Server(leadership, ENTRIES)
 
@@ -477,7 +477,7 @@ def test_stale_read_does_not_wait_for_the_start_up_barrier():
     assert call(server, KVS_GET, replace(GET, allow_stale=True))[1] == 0
 
 
-def test_server_health_is_always_asked_of_a_verified_leader():
+def test_server_health_forces_consistent_read():
     server = Server(leading())
     call(server, OPERATOR_SERVER_HEALTH, DCSpecificRequest(allow_stale=True))
     assert server.leadership.verified == 1
@@ -552,7 +552,7 @@ class Lookup:
         self.failures.append(server)
 
 
-def test_forwarder_asks_the_server_that_gossip_names():
+def test_forwarder_routes_to_leader_and_remote_datacenter():
     pool, lookup = Pool(), Lookup()
     forwarder = Forwarder(pool, following(), lookup)
     run(forwarder.to_leader("KVS.Get", b"body"))

@@ -191,7 +191,7 @@ def test_secondary_replicates_primary_states():
     assert list(world.states()) == ["dc2"]
 
 
-def test_primary_forgets_datacenters_of_which_no_server_is_known():
+def test_primary_prunes_datacenters_without_known_servers():
     world = World()
     world.known.add("dc2")
     for name in ("dc1", "dc2", "dc3"):

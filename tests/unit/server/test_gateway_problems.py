@@ -27,7 +27,7 @@ def detect(*entries, day=0):
     return list(gateways.gateway_problems(tables, day * DAY_S))
 
 
-def test_gateway_that_is_not_accepted_is_the_cause_of_its_unbound_route():
+def test_unbound_route_is_attributed_to_rejected_gateway():
     refused = Condition(type="Accepted", status="False", message="gateway references invalid certificates")
     no_conflict = Condition(type="Conflicted", status="False", message="listener has no route conflicts")
     unbound = Condition(type="Bound", status="False", reason="FailedToBind", resource=ResourceReference(name="edge"))

@@ -112,7 +112,7 @@ def simulated(scenario, seed=1):
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_after_a_power_failure_replay_neither_repeats_nor_loses_a_row(seed, monkeypatch):
+def test_replay_after_power_loss_has_no_duplicates_or_gaps(seed, monkeypatch):
     monkeypatch.setattr(module, "TAIL_BYTES", 3000)
 
     async def scenario(disk):

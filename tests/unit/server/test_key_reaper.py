@@ -101,7 +101,7 @@ def test_rejected_deletion_is_proposed_again():
 
 
 @pytest.mark.parametrize("event", ["nothing", "restore", "backlog"])
-def test_elapsed_time_is_recorded_only_for_the_keys_that_it_was_measured_for(event):
+def test_elapsed_time_is_not_recorded_after_restore_or_backlog(event):
     leader = Leader()
 
     def midway():

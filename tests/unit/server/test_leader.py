@@ -200,7 +200,7 @@ def test_renamed_server_is_not_removed_because_its_old_name_left(members):
     assert membership.changes == []
 
 
-def test_peer_without_port_cannot_be_dialed_but_harms_no_other():
+def test_peer_without_port_raises_dial_error():
     with pytest.raises(DialError):
         ServerDirectory("dc1", "me").dial_address(Server(id="id-2", address="10.0.0.2"))
 

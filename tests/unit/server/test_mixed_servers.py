@@ -62,7 +62,7 @@ def with_misspelled_check(state):
 
 
 @pytest.mark.parametrize("sent", [None, "", "tcp"])
-async def test_proxy_defaults_are_logged_with_their_protocol_and_stored_without(sent):
+async def test_proxy_defaults_protocol_is_in_raft_log_but_not_snapshot(sent):
     leader = Leader()
     await leader.write(replace(decode_entry(HTTP), logged_protocol=sent))
     assert unpack_request(unpack(leader.log[0]))[1][b"Protocol"] == b"http"
@@ -261,7 +261,7 @@ def test_divergence_is_reported_after_last_consul_server_leaves(looks_again):
     assert watch.lines() == ()
 
 
-def test_transaction_aborted_by_both_is_not_reported():
+def test_transaction_also_aborted_by_consul_is_not_divergence():
     state = Follower()
     vague = {"Check": {"Verb": "delete", "Check": {"Node": "n"}}}
     assert state.apply(CommandType.TXN, {"Ops": [vague, {"KV": {"Verb": "get", "DirEnt": {"Key": "k"}}}]}).errors

@@ -88,7 +88,7 @@ def test_malformed_operation_is_refused(order):
         ({"build": "1.10.11:", "pyconsul": "0.3.0"}, "pyconsul services deregister -id=web"),
     ],
 )
-def test_older_agent_gets_no_operation_and_the_caller_gets_its_command(tags, command):
+def test_operation_on_older_agent_returns_manual_command(tags, command):
     leader = Leader(tags)
     problem = run(leader.give(Order(action=DEREGISTER, service_id="web"))).problem
     assert problem == f"n1 runs Consul or an earlier pyconsul. Run this on that machine: {command}"

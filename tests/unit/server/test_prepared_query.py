@@ -222,7 +222,7 @@ def test_failover_stops_at_first_datacenter_with_instances():
     assert bench.log.warnings == [("Failed querying for service in datacenter", "dc3")]
 
 
-def test_with_local_instances_no_other_datacenter_is_asked():
+def test_query_with_local_instances_does_not_fail_over():
     bench = Bench(dc2=remote_reply("dc2", instance()))
     bench.register("a", "10.0.0.1")
     bench.store_query(named(failover=QueryDatacenterOptions(nearest_n=1)))
@@ -240,7 +240,7 @@ def test_remote_query_does_not_fail_over():
     assert bench.sent == []
 
 
-def test_nearest_datacenters_come_before_named_ones_and_none_twice():
+def test_failover_targets_are_nearest_first_and_deduplicated():
     failover = QueryDatacenterOptions(nearest_n=2, datacenters=("d", "a", "d", "x"))
     assert [target.datacenter for target in failover_targets(failover, ["a", "b", "c", "d"])] == ["a", "b", "d"]
     assert failover_targets(QueryDatacenterOptions(), ["a"]) == []

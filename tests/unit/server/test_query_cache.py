@@ -54,7 +54,7 @@ async def tree():
     tree.cache.clear()
 
 
-async def test_unrelated_write_and_unrelated_deny_rule_keep_the_reply(tree):
+async def test_cached_reply_survives_unrelated_write_and_deny_rule(tree):
     kv.set_value(tree.store, 6, b"other", b"")
     assert tree.read() == tree.read(denying("app/unused"))
     assert tree.runs == 0
@@ -79,7 +79,7 @@ READS = {
 
 @pytest.mark.parametrize("method", [name for name in vars(VisibleRows) if not name.startswith("_")])
 @pytest.mark.parametrize("rules", ["", 'node "other" { policy = "read" }'])
-async def test_result_without_hidden_rows_is_not_shared_with_a_caller_who_sees_them(tree, method, rules):
+async def test_acl_filtered_result_is_not_served_to_privileged_caller(tree, method, rules):
     def query(store, watch):
         yield from ()
         return QueryMeta(index=int(bool(READS[method](store.tables.nodes))))

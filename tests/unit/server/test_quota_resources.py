@@ -52,7 +52,7 @@ def test_disk_headroom_leaves_room_for_two_snapshots():
     assert (headroom.resource, headroom.growth_bytes) == ("disk space", 10 * MIB)
 
 
-def test_deletion_ends_a_memory_refusal_even_if_the_process_does_not_shrink():
+def test_deletion_restores_headroom_even_if_process_memory_is_unchanged():
     estimate, full = HeadroomEstimate(), MemoryUsage(200 * MIB, 160 * MIB)
     assert estimate.update(2**40, full, snapshot_bytes=80 * MIB, log_bytes=0).growth_bytes == 0
     assert estimate.update(2**40, full, snapshot_bytes=MIB, log_bytes=0).growth_bytes == 10 * MIB

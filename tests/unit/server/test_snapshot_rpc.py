@@ -193,7 +193,7 @@ def test_recorded_conversation_is_answered_with_the_recorded_bytes(name):
     with_port(port(raft), test)
 
 
-def test_save_is_answered_before_the_caller_has_half_closed():
+def test_save_responds_without_waiting_for_half_close():
     async def test(world):
         reader, writer = await world.dial()
         writer.write(b"\x05" + msgpack.encode(asked()))
@@ -371,7 +371,7 @@ def test_errors_match_consul():
 
 @pytest.mark.parametrize("op", [SAVE, RESTORE])
 @pytest.mark.parametrize("elsewhere", ["leader", "datacenter"])
-def test_request_is_passed_on_unchanged_and_its_error_unwrapped(op, elsewhere):
+def test_request_is_forwarded_unchanged_and_error_is_not_wrapped(op, elsewhere):
     seen = []
 
     async def remote(server, request, archive):
@@ -390,7 +390,7 @@ def test_request_is_passed_on_unchanged_and_its_error_unwrapped(op, elsewhere):
     assert servers.bad == ([SERVER] if elsewhere == "datacenter" else [])
 
 
-def test_damaged_archive_touches_nothing_and_one_restore_runs_at_a_time():
+def test_damaged_archive_and_concurrent_restore_are_rejected():
     raft = Raft()
     words = refused(raft, asked(RESTORE), ARCHIVE[:-1])
     assert words == "unexpected EOF"

@@ -82,7 +82,7 @@ async def snapshot(stream):
 
 
 @in_world
-async def test_snapshot_then_changes_with_the_indexes_of_plain_queries(world):
+async def test_subscription_sends_snapshot_then_changes_with_query_indexes(world):
     world.write(register("web"), register("web", 2), register("db"))
     async with world.subscribe() as stream:
         assert await snapshot(stream) == (["web1", "web2"], 12)
@@ -98,7 +98,7 @@ async def test_snapshot_then_changes_with_the_indexes_of_plain_queries(world):
 
 
 @in_world
-async def test_instances_that_one_commit_touches_come_as_a_batch(world):
+async def test_changes_in_one_commit_arrive_as_one_batch(world):
     world.write(register("web"), register("web", 2))
     async with world.subscribe() as stream:
         await snapshot(stream)
@@ -127,7 +127,7 @@ async def test_case_change_deregisters_old_instance_first(world):
 
 
 @in_world
-async def test_absent_service_is_an_empty_snapshot_with_an_index_and_then_appears(world):
+async def test_missing_service_gets_empty_snapshot_then_updates(world):
     async with world.subscribe() as stream:
         assert await snapshot(stream) == ([], 1)
         world.write(register("web"))
@@ -135,7 +135,7 @@ async def test_absent_service_is_an_empty_snapshot_with_an_index_and_then_appear
 
 
 @in_world
-async def test_connect_topic_has_the_proxies(world):
+async def test_connect_topic_streams_proxy_instances(world):
     proxy = ConnectProxyConfig(destination_service_name="web")
     world.write(register("web"), register("web-proxy", kind="connect-proxy", proxy=proxy))
     async with world.subscribe(topic=CONNECT) as stream:
@@ -268,7 +268,7 @@ async def test_invalid_calls_fail_without_affecting_others(world):
 
 
 @in_world
-async def test_request_that_does_not_end_is_reset(world):
+async def test_incomplete_request_is_reset_after_timeout(world):
     async with world.raw() as client:
         number = client.call(b"\0\0", end=False)
         assert await client.read(grpc_server.REQUEST_TIMEOUT_S + 1)
@@ -276,7 +276,7 @@ async def test_request_that_does_not_end_is_reset(world):
 
 
 @in_world
-async def test_field_10_names_service_and_peer_has_no_instances(world):
+async def test_named_subject_selects_service_and_peer_subject_is_empty(world):
     world.write(register("web"), register("db"))
     named = b"\x08\x01\x52\x05\x0a\x03web"
     async with aclosing(events(world.pool.call(SERVER, PATH, named))) as stream:
@@ -287,7 +287,7 @@ async def test_field_10_names_service_and_peer_has_no_instances(world):
         assert (await anext(stream)).end_of_snapshot
 
 
-def test_calls_above_the_limit_are_refused_and_counted_down():
+def test_calls_over_limit_are_rejected_until_slot_is_freed():
     async def main():
         world = World()
         await world.server.start("127.0.0.1", 8300)
@@ -363,7 +363,7 @@ def test_buffered_bytes_are_bounded(monkeypatch):
     run(main())
 
 
-def test_feeds_are_bounded_and_idle_ones_make_room(monkeypatch):
+def test_feeds_are_bounded_and_idle_ones_evicted(monkeypatch):
     async def main():
         monkeypatch.setattr(feed_module, "FEEDS_MAX", 2)
         store = Store()
@@ -406,7 +406,7 @@ async def test_rapid_reset_closes_connection(world):
 
 @pytest.mark.heavy
 @in_world
-async def test_pings_after_messages_are_no_flood(world):
+async def test_pings_after_messages_do_not_trigger_flood_limit(world):
     world.write(register("web"))
     async with world.raw() as client:
         number = client.subscribe()
@@ -500,7 +500,7 @@ def test_close_on_protocol_byte_8_means_unsupported():
 
 
 @in_world
-async def test_lost_connection_fails_its_calls_and_the_next_dials_again(world):
+async def test_lost_connection_fails_calls_and_next_call_redials(world):
     world.write(register("web"))
     async with world.subscribe() as stream, world.subscribe("db") as other:
         await snapshot(stream)
@@ -516,7 +516,7 @@ async def test_lost_connection_fails_its_calls_and_the_next_dials_again(world):
 
 
 @in_world
-async def test_ended_call_leaves_nothing_at_the_server(world):
+async def test_finished_call_is_released_on_server(world):
     async with world.subscribe() as stream:
         await snapshot(stream)
         assert world.streaming._server.calls == 1

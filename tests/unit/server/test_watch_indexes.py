@@ -265,7 +265,7 @@ class Watcher:
         return [f"{self.name} {self._fields} {each}" for each in wrong]
 
 
-def test_every_read_is_watched_here_or_named_as_an_exception(monkeypatch):
+def test_every_read_method_is_covered_or_exempt(monkeypatch):
     reads = {name for name, each in Server(monkeypatch).endpoints.items() if each.method.is_read}
     assert reads == {*CATALOG, *MESH, *KEYS, *ACLS, *NEVER_WAIT, *NEVER_CHANGE, *NOT_WALKED}
 

@@ -79,7 +79,7 @@ def test_atomic_write_survives_crash(seed):
     assert crashed(seed, prepare_good).read("/x") == b"new" * 1000
 
 
-def test_names_without_a_directory_sync_may_vanish():
+def test_file_may_be_lost_in_crash_without_directory_sync():
     def prepare(disk, files):
         files.append("/x", b"1", sync=True)
 
@@ -127,7 +127,7 @@ def test_later_sync_does_not_repair_failed_sync():
     assert lost == 20
 
 
-def test_errors_are_injected_as_often_as_asked_and_where_asked():
+def test_injected_errors_honor_count_and_path_prefix():
     disk, files = make()
     disk.fail("write", errno.EIO, prefix="/a", count=2)
     files.append("/b", b"x")

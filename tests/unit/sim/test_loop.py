@@ -96,7 +96,7 @@ def test_call_soon_keeps_its_order_even_when_shuffled():
     assert run(test(), shuffle=True) == [number for number in range(50) for _ in range(2)]
 
 
-def test_waiting_for_nothing_is_a_deadlock():
+def test_unresolvable_future_raises_deadlock():
     async def test():
         await asyncio.get_running_loop().create_future()
 
@@ -162,7 +162,7 @@ def test_task_and_future_sets_have_deterministic_order():
     assert sorted(first[0]) == list(range(50))
 
 
-def test_postponed_steps_vary_the_order_of_tasks_and_not_that_of_callbacks():
+def test_postponed_steps_reorder_tasks_but_not_callbacks():
     async def test():
         loop, tasks, callbacks = asyncio.get_running_loop(), [], []
         loop.postponed_steps = 0.5

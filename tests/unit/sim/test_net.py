@@ -144,7 +144,7 @@ def test_bytes_arrive_in_order_and_half_close_keeps_the_other_direction():
     run_sim(1, test)
 
 
-def test_small_segments_come_byte_by_byte():
+def test_segment_size_limit_fragments_stream():
     async def test(world):
         listener, a, b = await pair(world)
         world.network.set_link(A, B, segment_bytes_max=1)
@@ -235,7 +235,7 @@ def test_long_partition_closes_idle_connections():
     run_sim(1, test)
 
 
-def test_partitions_keep_groups_together_and_the_rest_apart():
+def test_partition_blocks_only_cross_group_traffic():
     async def test(world):
         net = world.network
         a, b, c = (world.host(ip) for ip in (A, B, C))
@@ -305,7 +305,7 @@ def test_datagrams_are_lost_duplicated_reordered_and_dropped_over_the_mtu():
     run_sim(1, test)
 
 
-def test_latency_is_bounded_and_spikes_are_drawn():
+def test_latency_is_capped_except_for_spikes():
     async def test(world):
         a, b = world.host(A), world.host(B)
         world.network.set_link(A, B, latency_s=0.01, latency_sigma=2.0, latency_s_max=0.1)

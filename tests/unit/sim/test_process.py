@@ -276,7 +276,7 @@ def test_power_loss_keeps_synced_data_and_does_not_notify_peers(seed):
     run_sim(seed, test)
 
 
-def test_calls_into_a_process_run_in_it_and_die_with_it():
+def test_call_runs_in_process_and_fails_when_it_is_killed():
     async def test(world):
         async def main(env):
             await forever()

@@ -22,7 +22,7 @@ def test_shrinking_keeps_only_required_faults(count, needed):
     assert set(minimal_failing_subset(count, fails)) == needed or len(tried) >= TRIES_MAX
 
 
-def test_failure_that_needs_no_fault_needs_one_run():
+def test_fault_independent_failure_shrinks_to_empty_set():
     assert minimal_failing_subset(30, lambda kept: True) == ()
 
 

@@ -55,7 +55,7 @@ def test_node_names_differing_in_case_are_merged():
     assert {row.node for row in fsm.store.tables.checks.scan()} <= spellings
 
 
-def test_restored_index_rows_are_those_of_the_snapshot():
+def test_restored_index_table_matches_snapshot():
     rows = {
         value[b"Key"]: value[b"Value"]
         for kind, value, _ in iter_records([stream_of("snapA")])
@@ -79,7 +79,7 @@ def test_invalid_snapshot_changes_nothing(stream):
 
 @settings(max_examples=60, deadline=None)
 @given(st.binary(max_size=60), st.integers(0, 255))
-def test_any_bytes_after_a_header_load_or_are_refused(junk, kind):
+def test_fuzzed_snapshot_record_raises_only_decode_error(junk, kind):
     with contextlib.suppress(DecodeError):
         machine().restore([b"\x80" + bytes([kind]) + junk])
 
@@ -106,7 +106,7 @@ def test_chunks_of_older_term_are_dropped():
 
 @settings(max_examples=100, deadline=None)
 @given(st.binary(max_size=40))
-def test_any_bytes_are_chunk_info_or_refused(data):
+def test_fuzzed_chunk_info_raises_only_decode_error(data):
     with contextlib.suppress(DecodeError):
         decode_chunk_info(data)
 

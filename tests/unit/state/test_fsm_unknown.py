@@ -157,7 +157,7 @@ def test_partly_unknown_request_is_rejected(method, taken, refused, name):
         ((1, 16, 4), False, "1.22", FEATURES, ["Envoy extensions", "limits, session_checks, named_ports,"]),
     ],
 )
-def test_risks_follow_from_the_version_of_a_server(build, is_ours, presented, features, words):
+def test_divergence_risks_depend_on_server_version(build, is_ours, presented, features, words):
     server = ServerInfo(name="s", id="", address="", port=1, datacenter="", build=build, is_ours=is_ours)
     found = divergence_risks(server, Follower(*features).store, PRESENTABLE_VERSIONS[presented])
     assert all(each in line for each, line in zip(words, found, strict=True))

@@ -152,7 +152,7 @@ def test_non_uuid_session_id_is_rejected(text, words):
     assert str(refused.value) == f"failed session lookup: index error: {words}"
 
 
-def test_t_unknown_entry_type():
+def test_t_unknown_entry_is_skipped_if_marked_ignorable():
     """A command of the future stops the server, one that may be skipped does not."""
     machine = StateMachine(Store(), lambda: 0.0)
     assert machine.apply(LogEntry(index=1, type=0, data=b"\xff\x80")) is None
@@ -167,7 +167,7 @@ def test_every_command_type_is_classified():
 
 
 @pytest.mark.parametrize("defect", [KeyError("x"), TypeError("x"), ZeroDivisionError()], ids=repr)
-def test_t_apply_raises(monkeypatch, defect):
+def test_t_apply_error_is_not_fatal(monkeypatch, defect):
     """A command whose handler has a defect is refused whole, with a text, and the next one is applied."""
 
     def handler(request, txn, body):

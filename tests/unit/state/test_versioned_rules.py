@@ -25,7 +25,7 @@ def test_service_index_is_restored_despite_case_difference():
     assert run_steps(catalog.instances(state.store, WatchSet(), "web"))[0] == 40
 
 
-def test_proxies_and_native_services_get_the_address_of_their_service():
+def test_proxies_and_native_services_get_service_virtual_ip():
     state = Follower(*FEATURES)
     state.register("plain")
     state.register("proxy", Kind="connect-proxy", Port=21000, Proxy={"DestinationServiceName": "Web"})
@@ -59,7 +59,7 @@ def test_config_entry_assigns_and_holds_virtual_ip(kind):
     assert state.ips("web") == [""]
 
 
-def test_star_is_wildcard_only_in_intentions():
+def test_name_with_star_skips_virtual_ip_only_in_intentions():
     state = Follower(*FEATURES)
     state.entry("service-intentions", "a*")
     state.entry("service-defaults", "b*")

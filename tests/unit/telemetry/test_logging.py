@@ -211,7 +211,7 @@ def test_event_has_modern_and_classic_message(event, fields, classic, modern):
     assert new_out == [f"2026-11-22T22:14:11.882Z {modern}\n"]
 
 
-def test_every_event_that_components_may_name_is_in_the_table():
+def test_documented_events_match_event_table():
     import re
 
     from pyconsul_agent.env import log
@@ -257,7 +257,7 @@ def test_control_characters_never_reach_the_console(format):
     assert not any(character in text for character in "\x1b\r\u2028")
 
 
-def test_lines_are_held_until_release_and_console_lines_are_not():
+def test_startup_buffers_log_lines_but_not_console_lines():
     log, out = stream(format="classic", held=True)
     log.logger().event("join_start", pool="lan", addresses=["10.0.0.1"])
     log.logger().event("join_done", pool="lan", count=1)
@@ -278,7 +278,7 @@ def test_warning_lines_of_the_classic_console_have_their_own_writer():
     assert (out, warnings) == ([], ["==> WARNING: Expect Mode enabled, expecting 3 servers\n"])
 
 
-def test_level_filters_the_console_but_not_a_finer_monitor():
+def test_monitor_level_is_independent_of_console_level():
     log, out = stream()
     woken = []
     monitor = log.monitor(format="classic", level=TRACE, wake=lambda: woken.append(1))
@@ -306,7 +306,7 @@ def test_late_monitor_gets_the_backlog():
     assert monitor.take() == ["2026/11/22 22:14:11 [INFO] consul: New leader elected: a"]
 
 
-def test_named_loggers_and_roles():
+def test_logger_name_includes_component_or_role():
     log, out = stream(role="client")
     log.logger().named("dns").info("x")
     log.logger().event("leader_elected", node="a")

@@ -27,7 +27,7 @@ def make(**options):
     return wall, Registry(wall_ns=wall, **options)
 
 
-def test_display_is_the_last_complete_interval():
+def test_display_shows_last_complete_interval():
     wall, registry = make(hostname="host1")
     registry.gauge("raft.peers", 3)
     registry.count("rpc.request")
@@ -70,7 +70,7 @@ def test_filter_drops_by_longest_prefix():
     assert [c["Name"] for c in registry.display()["Counters"]] == ["consul.raft.apply", "consul.rpc.request"]
 
 
-def test_prometheus_text_format():
+def test_metrics_render_in_prometheus_text_format():
     wall, registry = make(retention_s=120.0)
     registry.count("rpc.request")
     wall.ns += 60 * SECOND_NS

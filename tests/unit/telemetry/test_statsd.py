@@ -154,7 +154,7 @@ def test_log_events_are_counted():
 # --- sinks ---------------------------------------------------------------------------------------------------------
 
 
-def test_line_format_per_sink():
+def test_statsd_and_dogstatsd_lines_are_formatted_and_sanitized():
     key = ("consul.h1.api.http", (("path", "v1 kv"), ("evil", "a|b\nc,d")))
     assert statsd_line("ms", key, 1.5) == b"consul.h1.api.http.v1_kv.a_b_c,d:1.500000|ms\n"
     line = dogstatsd_renderer(("env:a",), "h1")("c", key, 2)
@@ -265,7 +265,7 @@ def test_gauges_are_read_and_sent_to_statsd_and_dogstatsd():
     assert any(name.endswith(".raft.peers") and name != "consul.raft.peers" for name in names(shown["Gauges"]))
 
 
-def test_statsite_gets_a_stream():
+def test_statsite_receives_metrics_over_tcp():
     async def sink(env, received):
         async def connection(reader, writer):
             while data := await reader.read(1000):

@@ -26,7 +26,7 @@ def versions():
 
 
 @pytest.mark.parametrize("bytes_max", [UNLIMITED, 1000])
-def test_only_changed_runs_are_encoded(bytes_max):
+def test_only_changed_row_ranges_are_reencoded(bytes_max):
     encoded = []
 
     def encode(rows):
@@ -42,7 +42,7 @@ def test_only_changed_runs_are_encoded(bytes_max):
 
 
 @pytest.mark.parametrize("bytes_max", [UNLIMITED, 100_000])
-def test_only_changed_runs_are_decoded(bytes_max):
+def test_only_changed_row_ranges_are_decoded_again(bytes_max):
     known, previous = DecodedRuns(bytes_max), ()
     for number, rows in enumerate(versions()):
         reply = IndexedHealthChecks(index=number, health_checks=rows)

@@ -78,6 +78,6 @@ def test_truncated_or_invalid_payload_is_rejected(inside: bytes) -> None:
 
 @settings(deadline=None)
 @given(st.binary(max_size=64), st.sampled_from(FORMS), st.booleans())
-def test_any_bytes_decode_or_are_refused(data: bytes, form: type, wrapped: bool) -> None:
+def test_fuzzed_entry_raises_only_decode_error(data: bytes, form: type, wrapped: bool) -> None:
     with contextlib.suppress(DecodeError):
         decode(form, pack(data) if wrapped else data)

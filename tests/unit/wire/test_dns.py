@@ -26,7 +26,7 @@ def test_arbitrary_bytes_are_parsed_rejected_or_dropped(data):
 
 @settings(max_examples=300, deadline=None)
 @given(st.binary(max_size=80), st.integers(0, 2), st.integers(0, 1))
-def test_any_bytes_after_a_good_header_are_handled(data, additional, answers):
+def test_fuzzed_query_with_valid_header_never_raises(data, additional, answers):
     head = struct.pack("!6H", 1, dns.RD, 1, answers, 0, additional)
     result = dns.parse_query(head + data)
     assert isinstance(result, dns.Query | bytes)
@@ -45,7 +45,7 @@ def test_arbitrary_name_round_trips(labels):
     assert packed[12:-4] == wire
 
 
-def test_special_octets_are_escaped_so_that_they_equal_no_catalog_name():
+def test_special_octets_in_names_are_escaped():
     name, _ = dns.read_name(b"\x05a.b c\x02\xc3\xa9\x00", 0)
     assert name == "a\\.b\\ c.\\195\\169."
 
@@ -101,7 +101,7 @@ def test_letter_case_must_match_for_compression():
     assert b"\x03WEB\xc0\x10" in packed
 
 
-def test_messages_of_another_library_are_read_whole():
+def test_dnslib_messages_round_trip():
     other = dnslib.DNSRecord.question("example.com", "MX").reply()
     for line in (
         "example.com. 60 MX 10 mail.example.com.",

@@ -56,7 +56,7 @@ def test_legacy_encoding_is_rejected_in_strict_mode():
         decode_text('{"city": "Köln"}'.encode("windows-1252"))
 
 
-def test_damaged_and_other_data_is_refused_with_its_line():
+def test_encoding_error_includes_line_number():
     assert refusal(b'{"a": "\xc3\xb6",\n"b": "\xf6"}') == ("line 2: byte 0xf6 is not UTF-8; save the text as UTF-8")
     assert refusal(b"\x1f\x8b\x08\x00\x01\x02") == "line 1: byte 0x8b is not UTF-8; this is not a text file"
     assert refusal(TEXT.encode("utf-16")[:-1]) == "line 1: not valid UTF-16 text"
@@ -124,7 +124,7 @@ def test_comment_ends_at_carriage_return():
 
 @settings(max_examples=300, deadline=None)
 @given(st.binary(max_size=60) | st.text(alphabet='{}[]",:/*#\\\n a1', max_size=40).map(str.encode))
-def test_any_bytes_are_read_or_refused(data):
+def test_fuzzed_document_raises_only_decode_error(data):
     for language in ("json", "hcl"):
         with contextlib.suppress(DecodeError):
             value_of(data, language)

@@ -89,7 +89,7 @@ def test_pretty_format_matches_go():
 
 
 @given(values)
-def test_both_paths_write_the_same_bytes(value):
+def test_encoding_is_identical_with_and_without_orjson(value):
     fast = encode(value)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(gojson, "orjson", None)

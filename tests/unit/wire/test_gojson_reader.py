@@ -60,7 +60,7 @@ def test_deep_nesting_is_refused():
 
 
 @given(st.binary(max_size=60))
-def test_any_bytes_are_read_or_refused(body):
+def test_fuzzed_json_raises_only_value_error(body):
     try:
         parse(body)
     except ValueError as error:
@@ -149,7 +149,7 @@ def test_arbitrary_field_values_decode_or_are_rejected(value):
             assert str(error)
 
 
-def test_bytes_are_base64_and_keys_text():
+def test_kv_value_decodes_from_base64_and_key_from_text():
     entry = decode(DirEntry, json.loads('{"Key":"k","Value":"dg==","Flags":18446744073709551615}'))
     assert (entry.key, entry.value, entry.flags) == (b"k", b"v", (1 << 64) - 1)
 

@@ -57,7 +57,7 @@ NONCE = bytes(12)
         ({"SeqNo": 1, "Node": 7}, "cannot decode int"),
     ],
 )
-def test_numbers_beyond_their_width_and_wrong_types_are_refused(body, reason):
+def test_out_of_range_and_mistyped_fields_are_rejected(body, reason):
     with pytest.raises(DecodeError, match=reason):
         decode_message(b"\x00" + msgpack.packb(body, use_bin_type=False))
 
@@ -67,7 +67,7 @@ def test_unknown_fields_nil_and_trailing_bytes_are_tolerated():
     assert decode_message(b"\x00" + body + b"junk") == Ping(3)
 
 
-def test_newer_string_and_bin_types_are_understood():
+def test_msgpack_str8_and_bin_types_are_decoded():
     body = msgpack.packb({"Incarnation": 1, "Node": "n" * 40, "Addr": bytes(4), "Meta": b"m"}, use_bin_type=True)
     assert decode_message(b"\x04" + body) == Alive(1, "n" * 40, bytes(4), 0, b"m", b"")
 
@@ -156,7 +156,7 @@ def test_packet_parts_share_decompression_limit():
 
 @given(st.binary(max_size=200))
 @settings(max_examples=300, deadline=None)
-def test_any_datagram_decodes_or_is_refused(data):
+def test_fuzzed_datagram_raises_only_decode_error(data):
     for opened in (data, b"\x07" + data, b"\x09" + data, b"\x04" + data):
         try:
             for body in open_packet_body(opened).messages:
@@ -291,7 +291,7 @@ def test_bytes_after_the_message_are_ignored():
     st.sampled_from([b"", b"\x06", b"\x08", b"\x09", b"\x0a", b"\xf4", b"\x00", b"\x06\x81\xa5Nodes\x05"]),
 )
 @settings(max_examples=300, deadline=None)
-def test_any_stream_decodes_waits_or_is_refused(data, start):
+def test_fuzzed_stream_raises_only_decode_error(data, start):
     for ciphers in ([], [Gcm(KEY)]):
         reader = StreamReader(ciphers)
         try:

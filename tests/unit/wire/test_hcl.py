@@ -64,6 +64,6 @@ def test_nesting_is_bounded():
 
 @settings(max_examples=200, deadline=None)
 @given(st.text(alphabet=st.sampled_from('ab={}[]",\n 0.-<E#/*\\$é'), max_size=40))
-def test_any_text_is_read_or_refused(text):
+def test_fuzzed_hcl_raises_only_decode_error(text):
     with contextlib.suppress(DecodeError):
         to_plain_values(parse(text))

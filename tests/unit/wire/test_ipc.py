@@ -26,7 +26,7 @@ def values(data, *, cut=None):
     return found
 
 
-def test_recorded_conversations_are_read_written_and_answered_byte_for_byte():
+def test_ipc_replay_matches_recording_exactly():
     result = replay()
     assert not result.failed, result.failed[:3]
     assert len(result.passed) == 1377
@@ -43,7 +43,7 @@ def test_fragmented_stream_is_framed_correctly(contents, cut):
 
 @given(st.binary(max_size=400))
 @settings(max_examples=150, deadline=None)
-def test_any_bytes_give_values_or_a_decode_error(data):
+def test_fuzzed_stream_raises_only_decode_error(data):
     stream = ipc.MessageSplitter(bytes_max=200, values_max=50)
     stream.feed(data)
     try:
@@ -118,7 +118,7 @@ def test_body_of_wrong_type_is_rejected(form, value):
         ipc.decode_body(form, values(msgpack.packb(value))[0])
 
 
-def test_bodies_may_be_arrays_and_nil_and_have_bytes_for_text():
+def test_body_decodes_from_array_nil_or_byte_strings():
     assert ipc.decode_body(ipc.Join, [[b"a", b"b"], True, 7]) == ipc.Join(existing=("a", "b"), wan=True)
     assert ipc.decode_body(ipc.Join, None) == ipc.Join()
     assert ipc.decode_body(ipc.ForceLeave, {b"Node": b"n\xff", b"Other": 1}) == ipc.ForceLeave(node="n\udcff")

@@ -20,14 +20,14 @@ def test_compression_round_trips(data):
     assert decompress(compress(data), BIG) == data
 
 
-def test_long_input_passes_the_table_reset():
+def test_long_input_round_trips_across_table_reset():
     data = bytes((i * i * 31 + i // 7) & 0xFF for i in range(30_000))
     assert decompress(compress(data), BIG) == data
 
 
 @given(st.binary(max_size=300))
 @settings(max_examples=200, deadline=None)
-def test_any_bytes_decode_within_the_bound_or_are_refused(data):
+def test_fuzzed_input_respects_output_limit(data):
     with contextlib.suppress(DecodeError):
         assert len(decompress(data, 500)) <= 500
 

@@ -31,7 +31,7 @@ def test_durations_are_text_or_nanoseconds():
         decode(ServiceResolverConfigEntry, {"ConnectTimeout": "soon"})
 
 
-def test_numbers_without_a_declared_type_are_floats_and_bools_stay():
+def test_untyped_numbers_decode_as_floats_but_bools_do_not():
     entry, _ = decode(ProxyConfigEntry, {"Config": {"a": 1, "b": True, "c": {"d": [2]}}})
     assert [type(value) for value in entry.config.values()] == [float, bool, dict]
     assert type(entry.config["c"]["d"][0]) is float
@@ -86,6 +86,6 @@ NAMES = st.sampled_from(
     st.sampled_from(["service-router", "service-splitter", "service-resolver", "proxy-defaults", "ingress-gateway"]),
     st.dictionaries(NAMES, JSON, max_size=4),
 )
-def test_any_json_is_an_entry_or_refused(kind, body):
+def test_fuzzed_entry_raises_only_value_error(kind, body):
     with contextlib.suppress(ValueError):
         decode_entry({"Kind": kind, **body})

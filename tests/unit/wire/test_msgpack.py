@@ -14,7 +14,7 @@ from pyconsul_agent.wire import msgpack
 from pyconsul_agent.wire.go.gotime import decode_time, encode_time
 
 
-def test_keys_are_sorted_and_all_present():
+def test_encoding_includes_all_keys_in_sorted_order():
     assert list(msgpack.unpack(msgpack.encode(DirEntry(key=b"a")))) == [
         b"CreateIndex", b"Flags", b"Key", b"LockIndex", b"ModifyIndex", b"Session", b"Value",
     ]  # fmt: skip
@@ -26,7 +26,7 @@ def test_long_text_and_bytes_are_raw16_never_str8_or_bin():
     assert b"\xda\x01\x2c" + b"v" * 300 in encoded
 
 
-def test_nil_and_empty_are_kept_apart():
+def test_nil_and_empty_stay_distinct_in_round_trip():
     for value in (None, b""):
         assert msgpack.decode(DirEntry, msgpack.encode(DirEntry(value=value))).value == value
     for tags in (None, (), ("a",)):
@@ -67,7 +67,7 @@ def test_declared_lengths_are_not_trusted(data):
 
 
 @given(st.binary(max_size=200))
-def test_any_bytes_decode_or_raise_decode_error(data):
+def test_fuzzed_input_raises_only_decode_error(data):
     with contextlib.suppress(DecodeError):
         msgpack.decode(KVSRequest, data)
 

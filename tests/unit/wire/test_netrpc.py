@@ -78,13 +78,13 @@ def test_empty_error_text_is_never_sent():
         ("", "rpc: service/method request ill-formed: "),
     ],
 )
-def test_unknown_method_error_messages(name, text):
+def test_unknown_method_errors_match_go(name, text):
     assert netrpc.unknown_method(name, {"KVS", "Status"}) == text
 
 
 @settings(max_examples=200, deadline=None)
 @given(pieces=st.lists(st.binary(max_size=60), max_size=5), after_header=st.booleans())
-def test_any_bytes_raise_only_decode_errors(pieces, after_header):
+def test_fuzzed_input_raises_only_decode_error(pieces, after_header):
     reader = MessageReader(RequestHeader)
     if after_header:
         reader.feed(encode(RequestHeader(1, "A.B")))
@@ -118,7 +118,7 @@ def test_bodies_round_trip(bodies, step):
 
 
 @pytest.mark.parametrize("module", [netrpc, yamux_frames], ids=["netrpc", "yamux_frames"])
-def test_examples_in_the_docstrings_hold(module):
+def test_doctests_pass(module):
     assert doctest.testmod(module) == (0, 1)
 
 

@@ -74,7 +74,7 @@ def test_message_over_the_limit_is_refused_before_it_is_complete():
 
 @given(st.binary(max_size=200), st.integers(1, 50))
 @settings(max_examples=100, deadline=None)
-def test_any_bytes_decode_or_raise_decode_error(data, step):
+def test_fuzzed_input_raises_only_decode_error(data, step):
     with contextlib.suppress(DecodeError):
         decode_all(b"\x00" + data, step)
     with contextlib.suppress(DecodeError):

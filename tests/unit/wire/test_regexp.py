@@ -85,7 +85,7 @@ def test_groups_preserve_original_text():
 
 
 @given(st.text(max_size=40), st.text(max_size=200))
-def test_any_expression_is_searched_or_refused(expression, text):
+def test_fuzzed_regex_raises_only_bad_regexp(expression, text):
     try:
         compiled = compile_regexp(expression)
         assert isinstance(compiled, Regexp)

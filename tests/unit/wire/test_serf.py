@@ -19,7 +19,7 @@ def test_node_filter_round_trips():
     assert serf.decode_filter(bytes.fromhex("0092a26e32a26e33")) == item
 
 
-def test_meta_of_old_agents_is_the_role():
+def test_legacy_meta_decodes_as_role_tag():
     assert serf.decode_tags(b"web") == {"role": "web"}
     assert serf.decode_tags(b"") == {"role": ""}
 
@@ -64,7 +64,7 @@ def test_decoder_is_as_lenient_as_serf():
     assert serf.decode(bytes.fromhex("0181a44e6f6465c0")) == serf.JoinIntent()
 
 
-def test_names_that_are_no_utf8_survive():
+def test_non_utf8_names_round_trip():
     data = bytes.fromhex("0182a54c54696d6505a44e6f6465a1ff")
     assert serf.encode(serf.decode(data)) == data
 
@@ -82,7 +82,7 @@ def test_coordinate_of_another_version_is_refused():
 
 @settings(max_examples=300, deadline=None)
 @given(st.binary(max_size=80))
-def test_any_bytes_decode_or_raise_decode_error(data):
+def test_fuzzed_input_raises_only_decode_error(data):
     decoders = [serf.decode, serf.decode_filter, serf.decode_tags, serf.decode_coordinate, serf.decode_consul_event]
     for kind in range(10):
         for decode in decoders:
@@ -101,5 +101,5 @@ def test_compacted_snapshot_is_equivalent():
 
 
 @given(st.text(max_size=200))
-def test_any_text_replays(text):
+def test_fuzzed_snapshot_replay_never_raises(text):
     replay(text, rejoin_after_leave=False)

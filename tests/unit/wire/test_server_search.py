@@ -49,7 +49,7 @@ def test_query_size_fits_response_limit():
 
 
 @given(st.binary(max_size=700), st.booleans())
-def test_any_bytes_are_answered_or_refused(data, begins):
+def test_fuzzed_packet_raises_only_decode_error(data, begins):
     for read in (lambda d: build_response(d, [KEY], "10.0.0.3", 8301), lambda d: verify_response(d, [KEY], NONCE)):
         try:
             read((encode_query([KEY], NONCE)[:20] if begins else b"") + data)

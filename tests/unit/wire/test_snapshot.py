@@ -164,7 +164,7 @@ def test_writer_refuses_a_state_of_another_size():
         list(snapshot.write_archive(META, [b"hell"], 1))
 
 
-def test_bomb_is_inflated_in_bounded_pieces_and_refused():
+def test_decompression_bomb_is_read_in_bounded_chunks_and_rejected():
     bomb = archive_of([("state.bin", bytes(8_000_000))])
     largest = 0
 
@@ -181,7 +181,7 @@ def test_bomb_is_inflated_in_bounded_pieces_and_refused():
 
 @given(st.binary(max_size=300), st.booleans())
 @settings(max_examples=60, deadline=None)
-def test_any_bytes_are_read_or_raise_decode_error(data, packed):
+def test_fuzzed_archive_raises_only_decode_error(data, packed):
     with contextlib.suppress(DecodeError):
         read_archive(gzip.compress(data) if packed else data)
     with contextlib.suppress(DecodeError):

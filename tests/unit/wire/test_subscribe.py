@@ -145,7 +145,7 @@ def test_excessive_nesting_is_rejected():
 
 
 @given(st.binary(max_size=400))
-def test_any_bytes_decode_or_are_refused(data):
+def test_fuzzed_input_round_trips_or_raises_decode_error(data):
     for codec in (REQUEST, EVENT):
         try:
             value = codec.decode(data)

@@ -65,7 +65,7 @@ def test_syn_and_first_data_stay_together_when_output_is_short():
     assert [kind for kind, *_ in frames_of(piece)] == [1, 0]
 
 
-def test_call_and_answer_on_a_stream():
+def test_stream_carries_request_and_response():
     client, server = make_pair()
     number = client.open(b"question", 0.0)
     exchange(client, server)
@@ -76,16 +76,16 @@ def test_call_and_answer_on_a_stream():
     assert client.take_events() == [StreamDrained(number), StreamAcked(number), StreamData(number, b"answer")]
 
 
-def test_syn_may_ride_on_data():
+def test_data_frame_with_syn_opens_stream():
     server = server_after(frame(0, SYN, 1, 3, b"abc"))
     assert server.take_events() == [StreamOpened(1), StreamData(1, b"abc")]
 
 
-def test_even_stream_of_a_client_is_served():
+def test_even_stream_id_from_client_is_accepted():
     assert server_after(frame(1, SYN, 2, 0)).take_events() == [StreamOpened(2)]
 
 
-def test_half_close_by_both_ends_the_stream():
+def test_stream_closes_after_both_sides_half_close():
     client, server = make_pair()
     number = client.open(b"x", 0.0)
     exchange(client, server)
@@ -167,7 +167,7 @@ def test_ping_replies_are_bounded():
     assert len(drain(server)) == 12 * PING_ANSWERS_MAX
 
 
-def test_keepalive_counts_up_and_times_out():
+def test_keepalive_increments_ping_id_and_times_out():
     client, server = make_pair()
     assert client.next_deadline() == 30.0
     client.tick(30.0)
@@ -356,7 +356,7 @@ def test_unread_bytes_of_all_streams_are_bounded():
     assert server.ended == "too many bytes are waiting to be read"
 
 
-def test_streams_take_turns():
+def test_large_stream_does_not_starve_small_one():
     client, server = make_pair()
     one, two = client.open(bytes(200_000), 0.0), client.open(b"small", 0.0)
     stream_order = [stream for kind, _, stream, _ in frames_of(client.take_output(0.0)) if kind == 0]
@@ -392,7 +392,7 @@ def test_fragmentation_does_not_change_data(messages, cuts):
 
 @settings(max_examples=40, deadline=None)
 @given(sizes=st.lists(st.integers(1, 700_000), min_size=1, max_size=4), number=st.integers(0, 1 << 32))
-def test_everything_arrives_however_slowly_it_is_read(sizes, number):
+def test_slow_reader_receives_all_data(sizes, number):
     seed = random.Random(number)  # hypothesis's own generator would count every byte as drawn
     client, server = make_pair()
     payloads = {client.open(seed.randbytes(size), 0.0): size for size in sizes}
