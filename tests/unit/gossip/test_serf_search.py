@@ -76,7 +76,7 @@ def test_only_new_address_counts_as_change():
 def test_own_address_is_saved_once_no_server_is_missing():
     agent = started(known(1), known(2))
     look(agent, member(1, at=9))
-    assert known(1) in agent.saved_state.servers, "somebody else may be there, and tell where the second is"
+    assert known(1) in agent.saved_state.servers, "another agent at the old address may know server 2's address"
     look(agent, member(1, at=9), member(2))
     assert known(1, at=9) in agent.saved_state.servers
 
