@@ -1,6 +1,6 @@
 """Sends metrics, as they are measured, to statsd and dogstatsd (UDP) and to statsite (TCP).
 
-Values wait in a bounded queue. Overflow is dropped and counted, since metrics must never block anything. UDP gives no
+Values wait in a bounded queue. Overflow is dropped and logged, since metrics must never block anything. UDP gives no
 delivery feedback, so the receiver's name is resolved again periodically.
 """
 
@@ -17,6 +17,8 @@ from pyconsul_agent.errors import NetError
 from pyconsul_agent.telemetry.registry import Key
 
 QUEUE_MAX = 4096
+DROP_WARNING_FACTOR = 2
+"""How much the total of dropped values must grow before it is logged again."""
 DATAGRAM_BYTES_MAX = 1400
 FLUSH_S = 0.1
 RECONNECT_S = 30.0
@@ -77,6 +79,7 @@ class StatsdSink:
         self, address: str, render: Render, net: Net, resolver: Resolver, log: Log, *, stream: bool = False
     ) -> None:
         self.dropped = 0
+        self._logged_drops = 0
         host, _, port = address.rpartition(":")
         self._host, self._port = host.strip("[]"), int(port)
         self._render = render
@@ -149,8 +152,19 @@ class StatsdSink:
             with contextlib.suppress(OSError, NetError):
                 await writer.wait_closed()
 
+    def _log_drops(self) -> None:
+        """Warn about dropped values: at once the first time, then progressively less often."""
+        if self.dropped > self._logged_drops * DROP_WARNING_FACTOR:
+            self._logged_drops = self.dropped
+            self._log.warn(
+                "dropped metrics because the queue was full: check the receiver, or set telemetry.prefix_filter",
+                to=f"{self._host}:{self._port}",
+                total=self.dropped,
+            )
+
     def _packets(self) -> list[bytes]:
         """Drain the queue into packets that fit a datagram, without splitting lines."""
+        self._log_drops()
         packets: list[bytes] = []
         lines: list[bytes] = []
         size = 0

@@ -219,6 +219,16 @@ def test_full_queue_drops_and_counts():
     assert max(map(len, packets)) <= 1400
 
 
+def test_dropped_values_are_logged_progressively_less_often():
+    log = Recorder()
+    sink = StatsdSink("h:1", statsd_line, None, None, log)
+    for excess in (0, 3, 0, 1, 5):
+        for _ in range(QUEUE_MAX + excess):
+            sink.put("c", ("x", ()), 1)
+        sink._packets()
+    assert [(level, pairs["total"]) for level, _, pairs in log.lines] == [("warn", 3), ("warn", 9)]
+
+
 @pytest.mark.parametrize("address", ["nowhere", "h:x", ""])
 def test_address_without_port_is_rejected(address):
     options = Telemetry(statsd_address=address or "h:")
