@@ -29,6 +29,7 @@ from pyconsul_agent.state.keys import peer_key
 from pyconsul_agent.state.peer_catalog import has_imports
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.peering import Peering, PeeringState, PendingTermination
+from pyconsul_agent.telemetry.log_limits import ThrottledLog
 from pyconsul_agent.wire.grpc import GRPCError, Status, encode_message
 from pyconsul_agent.wire.peering import STREAM_MESSAGE, EmptyMessage, Open, StreamMessage
 
@@ -46,6 +47,10 @@ DUPLICATE_DIALER_ERROR = (
     "another cluster is connected with this peering's secret, so one of the two is a restored copy. "
     "To keep this one, establish the peering again with a new token"
 )
+TAKEOVER_WARNING = (
+    "a cluster that was refused as a restored copy has taken over a peering, and its services replace the imported "
+    "ones: if it is the wrong cluster, establish the peering again from the right one"
+)
 TERMINATED_MESSAGE = encode_message(STREAM_MESSAGE.encode(StreamMessage(terminated=EmptyMessage())))
 
 
@@ -57,6 +62,7 @@ class PeeringStreams:
         self._rows = rows
         self._changed = changed
         self._log = core.log.named("peering")
+        self._takeover_log = ThrottledLog(core.env.clock.monotonic)
         self._open_stream = partial(open_peer_stream, core.env, core.log, datacenter=core.config.datacenter)
         self._task_owner = TaskOwner(self._log)
         self._tasks: dict[tuple[str, ...], asyncio.Task[None]] = {}
@@ -99,6 +105,8 @@ class PeeringStreams:
         if not is_new_secret and await self._is_duplicate_dialer(peering, is_standby=opened.is_standby):
             self.link(peering).refused_duplicate()
             raise GRPCError(Status.ALREADY_EXISTS, DUPLICATE_DIALER_ERROR)
+        if opened.is_standby:
+            self._takeover_log.emit(self._log.warn, TAKEOVER_WARNING, peer=peering.name)
         self._stream_secrets[peering.id] = opened.stream_secret
         await self._run_stream(peering, receive, send)
 

@@ -83,6 +83,7 @@ def test_restored_cluster_resumes_peering_of_lost_original(is_refused_first, wit
             west.leader.kill()
         await until(east, "the imported ports", lambda: imported_ports(east, 1), {2}, within_s // 3)
         assert await copy.state("east") == ("ACTIVE", "")
+        assert sum("has taken over a peering" in line for line in east.lab.log) == int(is_refused_first)
 
     simulate(scenario)
 
