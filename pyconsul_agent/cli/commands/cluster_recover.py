@@ -8,7 +8,12 @@ from collections.abc import Sequence
 from datetime import UTC, datetime
 
 from pyconsul_agent.cli.command import Command, Context
-from pyconsul_agent.cli.commands.recover import ask_confirmation, become_directory_owner, warnings_log
+from pyconsul_agent.cli.commands.recover import (
+    UNDONE_REMOVALS_NOTICE,
+    ask_confirmation,
+    become_directory_owner,
+    warnings_log,
+)
 from pyconsul_agent.cli.failures import Failure, check_max_arguments, fail_on_error
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.recovery_token import DEFAULT_DATA_DIRS
@@ -152,6 +157,8 @@ def _show_plan(context: Context, plan: Plan) -> None:
         context.print_line(f"Plan: continue from {plan.source.path} on {name}, which becomes the only voter.")
         context.print_line(f"Kept: all writes up to {_describe_extent(plan.source)}.")
         context.print_line(_describe_loss(plan))
+    if plan.state is ClusterState.UNCONFIRMED or plan.lost_entries or plan.missing:
+        context.print_line(UNDONE_REMOVALS_NOTICE)
     context.print_line(f"The other servers set their data aside and join {name}, and so do the clients.")
     context.print_line("The cluster gets a new CA. Join tokens and the files from `cluster credentials` stop working.")
     if plan.missing:

@@ -16,6 +16,10 @@ from pyconsul_agent.errors import ConsulError, format_os_error
 from pyconsul_agent.recovery.stopped_server import Survivor, have_quorum, inspect_data_dir, request_recovery
 from pyconsul_agent.telemetry.logging import LogStream, parse_level
 
+UNDONE_REMOVALS_NOTICE = (
+    "Any `cluster remove` or `cluster rotate` among the lost writes is undone: repeat it afterwards."
+)
+
 
 @contextlib.contextmanager
 def become_directory_owner(path: str) -> Iterator[None]:
@@ -60,6 +64,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     ]
     context.print_line(f"\nLost servers: {', '.join(lost) or 'none'}. Data stored only on them is lost.")
     if best.is_enrolled:
+        context.print_line(UNDONE_REMOVALS_NOTICE)
         context.print_line("If they come back, start them one at a time: together they could form a second cluster.")
     else:
         context.print_line("They must never start again with their old data.")

@@ -122,6 +122,7 @@ def test_next_steps_are_shown_only_when_enrolled(tmp_path):
     assert "cluster takeover" not in recover("-yes", path)[1]
     (Path(path) / "enrollment.json").write_text("{}")
     assert "run `cluster takeover`. Then run `cluster retire` for each lost server" in recover("-yes", path)[1]
+    assert "among the lost writes is undone" in recover("-yes", path)[1]
 
 
 def test_quorum_is_advised_to_start_normally(tmp_path):

@@ -1,7 +1,11 @@
 """The plan of `cluster recover` for a cluster of the voters a, b and c."""
 
+import io
+
 import pytest
 
+from pyconsul_agent.cli.command import Context
+from pyconsul_agent.cli.commands.cluster_recover import _show_plan
 from pyconsul_agent.recovery.plan import make_plan
 from pyconsul_agent.recovery.states import ClusterState
 from pyconsul_agent.structs.enrollment import MachineProgress
@@ -83,3 +87,18 @@ def test_plan_lists_a_former_server_only_if_it_may_have_later_writes(reports, is
 )
 def test_plan_classifies_non_recoverable_cluster_states(reports, state):
     assert make_plan(reports, {}).state is state
+
+
+@pytest.mark.parametrize(
+    ("reports", "missing", "may_lose_writes"),
+    [
+        ([damaged("a", 90), intact("b", 100), damaged("c", 80)], {}, False),
+        ([damaged("a", 90), damaged("b", 70), damaged("c", 80)], {}, True),
+        ([intact("b", 100)], {"a": "no response", "c": "no response"}, True),
+        ([leader("a", restored=7), intact("b", 100)], {}, True),
+    ],
+)
+def test_plan_warns_of_undone_removals_if_writes_may_be_lost(reports, missing, may_lose_writes):
+    out = io.StringIO()
+    _show_plan(Context(out, out, io.BytesIO(), {}, object), make_plan(reports, missing))
+    assert ("among the lost writes is undone" in out.getvalue()) == may_lose_writes
