@@ -154,10 +154,11 @@ def test_negative_interval_is_rejected(tmp_path):
 
 
 @pytest.mark.parametrize(("backup", "is_enrolled"), [("s1:/old.backup", True), ("s1:/old.snap", False)])
-def test_restore_mentions_join_tokens_only_in_an_enrolled_cluster(tmp_path, backup, is_enrolled):
+def test_restore_mentions_missed_writes_and_if_enrolled_join_tokens(tmp_path, backup, is_enrolled):
     def cluster(method, *request):
         return (200, {"X-Pyconsul-Backup": backup}, b"", False) if method == "PUT" else Cluster()(method, *request)
 
     (tmp_path / archive_name(2)).write_bytes(ARCHIVE)
     code, out, _ = run(cluster, tmp_path, "-restore")
     assert (code, "Join tokens may have been revoked" in out) == (0, is_enrolled)
+    assert "That backup lacks any writes" in out
