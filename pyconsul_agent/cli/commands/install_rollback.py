@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from pyconsul_agent.api import command_calls
 from pyconsul_agent.app.rollback import enrollment_features_in_use
-from pyconsul_agent.capabilities import OLDEST_RELEASE, Capability, Release, is_older_release, release_supports
+from pyconsul_agent.capabilities import OLDEST_RELEASE, Capability, Release, release_supports
 from pyconsul_agent.cli import systemd
 from pyconsul_agent.cli.command import Context
 from pyconsul_agent.cli.commands.install_outcome import operator_client
@@ -34,7 +34,7 @@ def refuse_losing_features(context: Context, options: Options, release: Release)
     version = ".".join(map(str, release))
     if release < OLDEST_RELEASE:
         raise Failure(_refusal_message(f"release {version} cannot share a cluster with this one"))
-    if options.server and is_older_release(release) and not release_supports(release, Capability.PROBLEMS):
+    if options.server and not release_supports(release, Capability.PROBLEMS):
         context.err.write(f"While a {version} server leads, missing services and machines are not reported.\n")
     lacking = {capability for capability in RISK_BY_CAPABILITY if not release_supports(release, capability)}
     if not (options.server and lacking):

@@ -192,6 +192,17 @@ def test_rollback_of_a_stopped_server_reports_what_it_cannot_check(system):
     assert "would make the expiring keys permanent: the service is not running" in err
 
 
+@pytest.mark.parametrize(("release", "warns"), [((0, 4, 0), True), ((0, 5, 0), False)])
+def test_server_rollback_warns_if_missing_services_will_not_be_reported(system, monkeypatch, release, warns):
+    command("upgrade", "2")
+    enroll("server")
+    system.state = "inactive dead"
+    monkeypatch.setattr(releases, "release_of", lambda *_: release)
+    code, _, err = command("upgrade", "-rollback")
+    assert (code, active()) == (0, "1")
+    assert ("missing services and machines are not reported" in err) == warns
+
+
 def test_release_that_cannot_share_a_cluster_is_refused(system, monkeypatch):
     monkeypatch.setattr(releases, "release_of", lambda *_: (0, 1, 0))
     code, _, err = command("upgrade", "2")
