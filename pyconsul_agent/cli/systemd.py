@@ -26,6 +26,7 @@ SYSTEMD_RUN_DIR = Path("/run/systemd/system")
 GENERATED_MARKER = (
     "# Written by `pyconsul install`, which replaces it. `systemctl edit pyconsul` keeps settings of your own.\n"
 )
+"""The first line of a generated unit. Do not reword it: after a rollback, the earlier release must recognize it."""
 LOG_LINES_MAX = 200
 ERROR_LINE_PATTERNS = (
     "^==> (?!Starting|Consul agent|Log data|WARNING|Joining)",
@@ -53,7 +54,7 @@ StateDirectoryMode=0750
 ExecReload=/bin/sh -c "kill -HUP $$MAINPID"
 # This signal stops the agent without leaving its cluster, so its services stay registered during a restart.
 RestartKillSignal=SIGUSR2
-# Exit with 0 on a requested stop. By default a server exits with 1, as in Consul, which looks like a failure.
+# Exit with status 0 on a requested stop. By default a server exits with 1, which systemd reports as a failure.
 Environment=PYCONSUL_CLEAN_STOP=1
 Restart=on-failure
 RestartSec=5
@@ -63,15 +64,19 @@ TimeoutStopSec=20
 LimitNOFILE=65536
 # Allow the agent to serve DNS on port 53.
 AmbientCapabilities=CAP_NET_BIND_SERVICE
-# There is no sandbox: script checks and handlers would inherit it, and would not see the real machine.
+# Sandboxing is disabled, because script checks and watch handlers would inherit its restricted view of the host.
 
 [Install]
 WantedBy=multi-user.target
 """
-_ENROLLMENT_ASSERTION = "# A machine that lost its enrollment must not start as an open agent.\nAssertPathExists={}\n"
+_ENROLLMENT_ASSERTION = (
+    "# Do not start if the enrollment file is missing, because the agent would run without TLS or ACLs.\n"
+    "AssertPathExists={}\n"
+)
 _FIRST_START_TEMPLATE = "[Unit]\nAssertPathExists=\n\n[Service]\nExecStart=\nExecStart={}\nTimeoutStartSec=infinity\n"
-_DOCKER_GROUP_TEMPLATE = "# For Docker's socket.\nSupplementaryGroups={}\n"
+_DOCKER_GROUP_TEMPLATE = "# Allow the agent to access the Docker socket.\nSupplementaryGroups={}\n"
 _PINNED_FLAGS_TEXT = "# This release does not remember these flags, so ExecStart ends with them: "
+"""Do not reword this comment: `parse_unit` matches it, in this release and in earlier ones."""
 
 
 @dataclass(frozen=True)

@@ -14,6 +14,10 @@ from pyconsul_agent.cli.commands import install, install_rollback, install_switc
 from tests.support.processes import ROOT
 from tests.unit.cli.systemd_support import command, enroll, fake_system
 
+RELEASED_MARKER = (
+    "# Written by `pyconsul install`, which replaces it. `systemctl edit pyconsul` keeps settings of your own.\n"
+)
+
 
 def add_package(environment, name, version, *, is_requested=True):
     info = environment / f"lib/python3.11/site-packages/{name}-{version}.dist-info"
@@ -74,6 +78,20 @@ def test_upgrade_keeps_flags_and_restarts_without_leave(system):
     assert command("upgrade", "2")[0] == 0
     assert (active(), systemd.installed_unit().flags, system.signals) == ("2", flags, [signal.SIGUSR2])
     assert releases.COMMAND_PATH.resolve() == releases.RELEASES_DIR / "1/bin/pyconsul"
+
+
+@pytest.mark.parametrize("words", [("install", "-bind=10.0.0.9"), ("upgrade", "2"), ("install", "-remove")])
+def test_commands_accept_a_unit_with_the_comments_of_an_earlier_release(system, words):
+    settings = [line for line in systemd.installed_text().splitlines(keepends=True) if not line.startswith("#")]
+    systemd.UNIT_FILE.write_text("".join([RELEASED_MARKER, *settings, "# DNS on port 53, where it is wanted.\n"]))
+    assert command(*words)[0] == 0
+    assert "where it is wanted" not in systemd.installed_text()
+
+
+def test_unit_keeps_the_comments_that_earlier_releases_match():
+    text = systemd.Unit(("/p",), (), pinned_flags=("-node=n1",)).text()
+    assert text.startswith(RELEASED_MARKER)
+    assert "\n# This release does not remember these flags, so ExecStart ends with them: -node=n1\n" in text
 
 
 def test_upgrade_and_rollback_are_idempotent(system):
