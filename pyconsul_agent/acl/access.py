@@ -51,7 +51,7 @@ _RESOURCES_WITH_NAME = frozenset((*NAMED_RESOURCES, "intention"))
 class Access(Record, eq=False):
     """The permissions that a method or route requires of its caller."""
 
-    says: str
+    permission_text: str
     """The permission as described in Consul's documentation, for use in tests and reference tables."""
     uses_token: bool = True
     """Whether an unknown or expired token is refused."""
@@ -59,15 +59,15 @@ class Access(Record, eq=False):
     """The predicate that authorizes a request. None means that any valid token is enough."""
     refusal: str = DENIED_MESSAGE
     """The error text for denied callers."""
-    hides: bool = False
+    hides_denial: bool = False
     """Whether denied callers get an empty reply instead of an error."""
     filter: Filter | None = None
     """The filter that reduces the reply to what the caller may see."""
     endpoint_check: str = ""
     """The permissions that the endpoint checks itself, because it must look something up first."""
-    views: bool = False
+    uses_view: bool = False
     """Whether the endpoint reads the caller's view of the state."""
-    large_for: tuple[str, ...] = ()
+    large_request_access: tuple[str, ...] = ()
     """The permissions that allow a large request to be decoded, if they differ from the method's own.
 
     See `large_requests`.
@@ -78,7 +78,7 @@ class Access(Record, eq=False):
     @property
     def description(self) -> str:
         """A description of the required permissions."""
-        return self.endpoint_check if self.allows is None and self.endpoint_check else self.says
+        return self.endpoint_check if self.allows is None and self.endpoint_check else self.permission_text
 
     def with_filter(self, by: Filter) -> Access:
         """Return a copy that filters the reply with `by`."""
@@ -86,7 +86,7 @@ class Access(Record, eq=False):
 
     def with_view(self, by: Filter | None = None) -> Access:
         """Return a copy whose endpoint reads only the state visible to the caller's token. `by` filters the reply."""
-        return replace(self, views=True, filter=by)
+        return replace(self, uses_view=True, filter=by)
 
     def with_endpoint_check(self, says: str) -> Access:
         """Return a copy whose endpoint checks the further permissions described by `says`."""
@@ -94,7 +94,7 @@ class Access(Record, eq=False):
 
     def with_large_access(self, *permissions: str, free_bytes: int = CALL_BYTES_FREE) -> Access:
         """Return a copy with different requirements for large requests."""
-        return replace(self, large_for=permissions, free_bytes=free_bytes)
+        return replace(self, large_request_access=permissions, free_bytes=free_bytes)
 
     def with_denial_text(self, text: str) -> Access:
         """Return a copy with a different error text for denied callers."""
@@ -102,7 +102,7 @@ class Access(Record, eq=False):
 
     def with_empty_reply(self) -> Access:
         """Return a copy that gives denied callers an empty reply."""
-        return replace(self, hides=True)
+        return replace(self, hides_denial=True)
 
 
 ANYONE = Access("anyone", uses_token=False)
@@ -145,7 +145,7 @@ def enforce(access: Access, authorizer: Authorizer, request: Any) -> bool:
     """Return True to run the method, or False to send an empty reply. Raises RPCError if access is denied."""
     if access.allows is None or access.allows(authorizer, request):
         return True
-    if access.hides:
+    if access.hides_denial:
         return False
     if not access.refusal.startswith(DENIED_MESSAGE):  # compat: other denial messages do not result in a 403
         raise RPCError(access.refusal)

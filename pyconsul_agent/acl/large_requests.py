@@ -59,7 +59,7 @@ def may_send_call(access: Access, authorizer: Authorizer, size: int) -> bool:
 
 
 def _permissions(access: Access) -> Sequence[str]:
-    return access.large_for or _declared_permissions(f"{access.says} {access.endpoint_check}")
+    return access.large_request_access or _declared_permissions(f"{access.permission_text} {access.endpoint_check}")
 
 
 @cache

@@ -86,7 +86,7 @@ class OwnTokens:
             if secret
         ]
 
-    def for_servers(self) -> dict[str, str]:
+    def secrets_for_servers(self) -> dict[str, str]:
         """Return the non-empty secrets that the servers must recognize, keyed by their names under `acl.tokens`."""
         keys = {kind: kind for kind in ("agent", "default", "dns", "replication")}
         keys["registration"] = "config_file_service_registration"

@@ -47,7 +47,7 @@ def has_effect(text: str) -> bool:
     odd = ParseWarnings()
     rules = parse_rules(text, odd=odd)
     named = {(kind, rule.name) for kind, found in rules.named.items() for rule in found}
-    return bool(named.difference(odd.nameless)) or any(level in LEVELS for level in rules.unnamed.values())
+    return bool(named.difference(odd.nameless_rules)) or any(level in LEVELS for level in rules.unnamed.values())
 
 
 def _ignored_rule_warnings(odd: ParseWarnings) -> Iterator[str]:
@@ -55,7 +55,7 @@ def _ignored_rule_warnings(odd: ParseWarnings) -> Iterator[str]:
         yield f"unknown kind of rule {_quote(kind)} has no effect{_suggestion(kind, odd.known_kinds)}"
     for kind, name, field, known in odd.unknown_fields:
         yield f"unknown attribute {_quote(field)} of {_rule_label(kind, name)} has no effect{_suggestion(field, known)}"
-    for kind, name in odd.nameless:
+    for kind, name in odd.nameless_rules:
         yield f'a {kind} block without a name is a rule for the name {_quote(name)}; write {kind} "NAME" {{ ... }}'
 
 

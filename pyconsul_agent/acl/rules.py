@@ -60,7 +60,7 @@ class ParseWarnings(MutableRecord):
     unknown_kinds: list[str] = field(default_factory=list)
     unknown_fields: list[tuple[str, str, str, Sequence[str]]] = field(default_factory=list)
     """Unknown fields, as (rule kind, rule name, field, valid fields)."""
-    nameless: list[tuple[str, str]] = field(default_factory=list)
+    nameless_rules: list[tuple[str, str]] = field(default_factory=list)
     set_twice: list[tuple[str, str | None, str, str, str]] = field(default_factory=list)
     """Fields that were set twice, as (rule kind, rule name, field, earlier level, later level)."""
 
@@ -158,7 +158,7 @@ class _RuleReader:
 
     def __init__(self, source: str, odd: ParseWarnings) -> None:
         self.source = source
-        self.odd = odd
+        self.warnings = odd
 
     def fail(self, item: Item, reason: str) -> DecodeError:
         return DecodeError(f"At {position(self.source, item.value_offset) if self.source else '-'}: {reason}")
@@ -188,14 +188,14 @@ class _RuleReader:
             raise self.fail(item, f"{path}: not an object type for struct (*ast.ListType)")
         else:
             fields = [item]  # compat: `key { policy = "read" }` is a rule for the key named `policy`
-            self.odd.nameless.append((kind, name))
+            self.warnings.nameless_rules.append((kind, name))
         wanted = ("policy", "intentions") if path.startswith("root.service") else ("policy",)
         given: dict[str, list[Item]] = {field_name: [] for field_name in wanted}
         for field_name in fields:
             if field_name.keys[0].lower() in given:
                 given[field_name.keys[0].lower()].append(field_name)
             else:
-                self.odd.unknown_fields.append((kind, name, field_name.keys[0], wanted))
+                self.warnings.unknown_fields.append((kind, name, field_name.keys[0], wanted))
         return Rule(
             name,
             *(
@@ -217,7 +217,7 @@ class _RuleReader:
                 raise self.fail(item, f"{path}: unknown type for string *ast.LiteralType")
             if found is not None:
                 if result and result.lower() != str(found).lower():
-                    self.odd.set_twice.append((*of, result, str(found)))
+                    self.warnings.set_twice.append((*of, result, str(found)))
                 result = str(found)
         return result
 

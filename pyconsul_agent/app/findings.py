@@ -343,7 +343,7 @@ class Findings:
 
     def _used_tokens(self) -> dict[str, str]:
         """Return the secrets that the servers must know, by configuration key."""
-        used = {f"acl.tokens.{name}": secret for name, secret in self._tokens.for_servers().items()}
+        used = {f"acl.tokens.{name}": secret for name, secret in self._tokens.secrets_for_servers().items()}
         external = self._options.external_checks
         return used | ({"external_checks.token": external.token} if external.enabled and external.token else {})
 

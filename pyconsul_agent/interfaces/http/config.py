@@ -165,7 +165,7 @@ class ConfigEntries(ServerHandlers):
         write = checked_by_servers("service:write, intention:write, mesh:write")
         return [
             Route("/v1/config", (("PUT", self.apply),), write, body_bytes_max=BODY_BYTES_MAX),
-            Route(PREFIX, single, checked_by_servers(f"service:read, {write.says}"), blocking=True),
+            Route(PREFIX, single, checked_by_servers(f"service:read, {write.permission_text}"), blocking=True),
         ]
 
     async def apply(self, request: Request) -> Response:

@@ -74,12 +74,12 @@ class Guard:
         access = self._method_permissions.get(method.name)
         if access is None:
             raise LookupError(f"{method.name} does not declare its required permissions")
-        if endpoint.needs_token != (access.uses_token and (access.views or bool(access.endpoint_check))):
+        if endpoint.needs_token != (access.uses_token and (access.uses_view or bool(access.endpoint_check))):
             raise LookupError(f"{method.name}: the endpoint and the ACL table disagree")
         if not access.uses_token:
             return _as_actor(run, _TOKENLESS_ACTORS[method.name]) if method.name in _TOKENLESS_ACTORS else run
         tokens, judges, hide = self._tokens, endpoint.needs_token, access.filter
-        basis = self._rights_basis if access.views or method.name in _FILTERED_WITHOUT_VIEW else empty_basis
+        basis = self._rights_basis if access.uses_view or method.name in _FILTERED_WITHOUT_VIEW else empty_basis
 
         async def guarded(request: Any) -> Any:
             caller = None
