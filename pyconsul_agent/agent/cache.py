@@ -127,7 +127,7 @@ class _FetchSlot:
         """The permissions that the token had when the entry was created. None if ACLs are disabled."""
         self.task: asyncio.Task[None] | None = None
         self.fetches = Notifier()
-        self.hurry = asyncio.Event()
+        self.retry_now = asyncio.Event()
 
 
 class Cache:
@@ -189,7 +189,7 @@ class Cache:
         for slot in self._slots.values():
             if slot.entry.error is not None:
                 slot.entry.failures = 0
-                slot.hurry.set()
+                slot.retry_now.set()
 
     async def close(self) -> None:
         """Cancel every fetch and wait until they have ended. Idempotent."""
@@ -298,7 +298,7 @@ class Cache:
         if slot.task is None:
             slot.task = asyncio.get_running_loop().create_task(self._fetch_loop(slot, kind, request))
             slot.task.add_done_callback(lambda task: self._on_fetch_done(slot, task))
-        slot.hurry.set()
+        slot.retry_now.set()
         return slot
 
     def _on_fetch_done(self, slot: _FetchSlot, task: asyncio.Task[None]) -> None:
@@ -333,7 +333,7 @@ class Cache:
                 await sleep(pause)
             started_at, index = self._clock.monotonic(), entry.index
             await self._fetch(slot, kind, request)
-            slot.hurry.clear()
+            slot.retry_now.clear()
             if entry.error is not None and (not entry.valid or isinstance(entry.error, UnknownToken)):
                 self._table.drop(entry)
                 self._remove_slots([entry])
@@ -343,7 +343,7 @@ class Cache:
             pause = entry.backoff_s(self._random)
             if entry.index == index and entry.error is None and self._clock.monotonic() - started_at < REFRESH_PAUSE_S:
                 pause = max(pause, REFRESH_PAUSE_S)
-            await _interruptible_sleep(pause, slot.hurry)
+            await _interruptible_sleep(pause, slot.retry_now)
 
     async def _stream_updates(self, slot: _FetchSlot, request: ServiceSpecificRequest) -> None:
         """Keep an entry fresh through a subscription. Return when the caller must fall back to RPCs."""
@@ -397,7 +397,7 @@ class Cache:
                 news = True
                 limit.reschedule(loop.time() + STREAM_IDLE_S)
                 self._remove_slots(self._table.store_value(entry, view.reply(), view.index, self._clock.monotonic()))
-                slot.hurry.clear()
+                slot.retry_now.clear()
                 slot.fetches.notify()
                 if entry.gone:
                     break

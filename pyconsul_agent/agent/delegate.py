@@ -71,7 +71,7 @@ class Delegate(Caller, Snapshotter, Protocol):
     def name_taken_by(self) -> str | None:
         """The `address:port` of another LAN member with this node's name, or None if the last join found none."""
 
-    async def wait_for_twin(self) -> str:
+    async def wait_for_duplicate_id(self) -> str:
         """Wait until another live LAN member is proven to own this node's ID, and return its name and address."""
 
     @property

@@ -38,7 +38,8 @@ class NodeInfo(Record):
 class ServiceEntry(MutableRecord):
     """A local service. `from_config` entries are not persisted.
 
-    With `EnableTagOverride`, it uses the catalog's tags until it is registered with tags that differ from `given_tags`.
+    With `EnableTagOverride`, it uses the catalog's tags until it is registered with tags that differ from
+    `defined_tags`.
     """
 
     service: NodeService
@@ -46,7 +47,7 @@ class ServiceEntry(MutableRecord):
     in_sync: bool = False
     deleted: bool = False
     from_config: bool = False
-    given_tags: tuple[str, ...] = ()
+    defined_tags: tuple[str, ...] = ()
     """The tags in the service's definition."""
     has_new_tags: bool = False
     """Whether the local tags must overwrite those in the catalog."""
@@ -150,9 +151,9 @@ class LocalState:
         """Add or replace a service."""
         before, tags = self.services.get(service.id), tuple(service.tags or ())
         # A service that is present at startup existed before the restart, so the catalog's tags may be newer.
-        is_news = self._has_compared and (before is None or before.deleted or before.given_tags != tags)
+        is_news = self._has_compared and (before is None or before.deleted or before.defined_tags != tags)
         entry = self.services[service.id] = ServiceEntry(
-            service, token, from_config=from_config, given_tags=tags, has_new_tags=is_news
+            service, token, from_config=from_config, defined_tags=tags, has_new_tags=is_news
         )
         # With tag override, the catalog's tags must be read again.
         if before is not None and not service.enable_tag_override:
@@ -239,7 +240,7 @@ class LocalState:
         self._notify(entry.check.service_id)
         return False
 
-    def given_services(self) -> set[str]:
+    def runtime_service_ids(self) -> set[str]:
         """Return the IDs of the services that did not come from the configuration."""
         return {key for key, entry in self.services.items() if not entry.deleted and not entry.from_config}
 
@@ -255,7 +256,7 @@ class LocalState:
             if entry is not None and not entry.deleted:
                 same = entry.token == before.token and same_service(entry.service, before.service)
                 entry.in_sync = before.in_sync and same
-                entry.has_new_tags = before.has_new_tags or before.given_tags != entry.given_tags
+                entry.has_new_tags = before.has_new_tags or before.defined_tags != entry.defined_tags
         for identity, old in checks.items():
             check = self.checks.get(identity)
             if check is None or check.deleted:

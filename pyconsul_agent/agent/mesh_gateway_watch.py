@@ -150,7 +150,7 @@ class MeshGatewayWatch:
 
     def _datacenter_gateways(self) -> Instances:
         request = DatacentersRequest(token=self._base_request.token, max_age=duration(QUERY_POLL_S / 2))
-        names = self._reads.polled("datacenters", DATACENTERS, request).value or ()
+        names = self._reads.poll("datacenters", DATACENTERS, request).value or ()
         is_waiting = not self._reads.follow("start", "start", _wait_out_startup, is_needed=False).value
         others = (name for name in names if name != self._base_request.datacenter)
         return {name: self._remote_reads.gateways(name, is_needed=is_waiting) or () for name in others}
@@ -160,7 +160,7 @@ class MeshGatewayWatch:
         for peer, trust in trusts.items():
             for name in self._service_names(peer) or ():
                 if name.endswith(SIDECAR_SUFFIX):
-                    instances = self._remote_reads.imported(peer, name.removesuffix(SIDECAR_SUFFIX)) or ()
+                    instances = self._remote_reads.imported_instances(peer, name.removesuffix(SIDECAR_SUFFIX)) or ()
                     if (meta := peers.imported_meta(instances, trust)) is not None and meta.sni:
                         found[meta.sni[0]] = instances
         return found

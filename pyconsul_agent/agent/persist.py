@@ -160,7 +160,7 @@ class Persistence:
         self._failures: list[tuple[_PendingWrite, OSError]] = []
         self._waiter_count = 0
         self._write_lock = asyncio.Lock()
-        self.queued = 0
+        self.queued_count = 0
         """The total number of changes queued so far."""
 
     async def wait_persisted(self, since: int) -> None:
@@ -168,7 +168,7 @@ class Persistence:
 
         If `since` is the current value of `queued`, nothing is raised, even for changes that arrive during the wait.
         """
-        until = self.queued
+        until = self.queued_count
         if self._written_count >= until and not self._failures:
             return
         self._waiter_count += 1
@@ -186,7 +186,7 @@ class Persistence:
 
     async def _write_batch(self) -> None:
         """Write all pending changes as one batch."""
-        batch, last = dict(self._pending_writes), self.queued
+        batch, last = dict(self._pending_writes), self.queued_count
         failed = await self._worker(lambda: _write_files(self._files, batch))
         for path, change in batch.items():
             if self._pending_writes.get(path) is change:
@@ -376,10 +376,10 @@ class Persistence:
             self._queue(path, None, sync=False)
 
     def _queue(self, path: str, data: bytes | None, *, sync: bool) -> None:
-        self.queued += 1
+        self.queued_count += 1
         before = self._pending_writes.get(path)
-        first = self.queued if before is None else before.first
-        self._pending_writes[path] = _PendingWrite(data, sync, first, self.queued)
+        first = self.queued_count if before is None else before.first
+        self._pending_writes[path] = _PendingWrite(data, sync, first, self.queued_count)
 
 
 def _write_files(files: Files, batch: Mapping[str, _PendingWrite]) -> dict[str, OSError]:

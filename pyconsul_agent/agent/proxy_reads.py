@@ -175,7 +175,7 @@ class ProxyReads:
     ) -> LatestResult[ReplyT]:
         """Return the latest reply to a request that the cache keeps up to date. `what` names it in the log."""
         if not kind.refreshed:
-            return self.polled(what, kind, asked, is_needed=is_needed)
+            return self.poll(what, kind, asked, is_needed=is_needed)
 
         async def after(last: ReplyT | None) -> ReplyT:
             index = 0 if last is None else max(last.index, 1)
@@ -187,7 +187,7 @@ class ProxyReads:
             cache_key(kind, asked), what, after, is_needed=is_needed, is_local=self._is_local_datacenter(asked)
         )
 
-    def polled(
+    def poll(
         self, what: str, kind: CacheType[RequestT, T], asked: RequestT, *, is_needed: bool = True
     ) -> LatestResult[T]:
         """Return the latest reply to a request that cannot block, and so is repeated at intervals."""

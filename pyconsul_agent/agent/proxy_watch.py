@@ -332,7 +332,7 @@ class ProxyWatch:
         if not upstream.mesh_gateway.mode:
             upstream = replace(upstream, mesh_gateway=self._gateway_mode)
         if upstream.destination_peer:
-            return self._remote_reads.at_peer(upstream)
+            return self._remote_reads.resolve_peer_upstream(upstream)
         if (chain := self._discovery_chain(upstream)) is None:
             return None
         # The second attempt makes the snapshot wait for the targets that are still pending.
@@ -347,7 +347,7 @@ class ProxyWatch:
             key: self._instances_request(target) for key, target in (chain.targets or {}).items() if not target.peer
         }
         known = self._known_instances(requests, is_needed=is_needed)
-        if (resolved := self._remote_reads.resolved(upstream, chain, is_needed=is_needed)) is None:
+        if (resolved := self._remote_reads.resolve_upstream(upstream, chain, is_needed=is_needed)) is None:
             return None
         resolved = replace(resolved, instances={**resolved.instances, **known})
         return resolved if is_ready(resolved, self._datacenter) else None

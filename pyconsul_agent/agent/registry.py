@@ -79,11 +79,11 @@ class CheckSettings(Record):
 
 
 class PreReloadState(Record):
-    """The state before a reload. `said` holds the last output of each TTL check."""
+    """The state before a reload. `ttl_outputs` holds the last output of each TTL check."""
 
     services: Mapping[str, ServiceEntry]
     checks: Mapping[str, CheckEntry]
-    said: Mapping[str, str]
+    ttl_outputs: Mapping[str, str]
 
 
 class Registry:
@@ -121,7 +121,7 @@ class Registry:
         self._stopped = False
         self._rollbacks = Rollbacks()
         self.exposed = exposed.ExposedChecks(state, self._definitions, expose_ports, log)
-        self.kept = SavedStatuses(state, self._definitions, persistence, tools.clock)
+        self.saved_statuses = SavedStatuses(state, self._definitions, persistence, tools.clock)
         state.watch(self._wake_aliases)
 
     # --- life -------------------------------------------------------------------------------------------------
@@ -130,7 +130,7 @@ class Registry:
         """Remove services that have been critical for too long, until cancelled."""
         while True:
             await self._persistence.wait_persisted(
-                self._persistence.queued
+                self._persistence.queued_count
             )  # flush changes that no caller is waiting for
             await sleep(REAP_INTERVAL_S)
             limits = {
@@ -146,7 +146,7 @@ class Registry:
         """Stop all runners and prevent new ones, since HTTP requests are still served during shutdown."""
         was_running, self._stopped = not self._stopped, True
         if was_running:
-            await self.kept.write()
+            await self.saved_statuses.write()
         for identity in list(self._runners):
             self._stop_runner(identity)
         self._detached_probes.cancel()
@@ -154,7 +154,7 @@ class Registry:
             handle.cancel()
         self._deferral_timers.clear()
         await self._tasks.wait_cancelled()
-        await self._persistence.wait_persisted(self._persistence.queued)
+        await self._persistence.wait_persisted(self._persistence.queued_count)
 
     async def run_durably(self, work: Callable[[], T]) -> T:
         """Run `work`, which changes the registry, and wait until its changes are durable.
@@ -162,7 +162,7 @@ class Registry:
         On return, the changes are on disk and, if the servers respond, in the catalog. Raises whatever `work` raises,
         or OSError. After an OSError, the services and checks that it registered are rolled back.
         """
-        since, journal, is_lost = self._persistence.queued, UndoLog(), False
+        since, journal, is_lost = self._persistence.queued_count, UndoLog(), False
         try:
             result = self._rollbacks.record(journal, work)
         finally:
@@ -174,7 +174,7 @@ class Registry:
             finally:
                 self._rollbacks.close(journal, undo=is_lost)
                 if is_lost:
-                    await self._persistence.wait_persisted(self._persistence.queued)
+                    await self._persistence.wait_persisted(self._persistence.queued_count)
         if self.central is not None:
             await self.central.wait_for_defaults()
         if self._wait_synced is not None:
@@ -209,7 +209,7 @@ class Registry:
             row = definitions.catalog_row(check, self.state.node.name, service_id=service.id, of_service=True)
             row = definitions.with_timing(row, check) if self._settings.shows_timing else row
             before = present.get(check.check_id)
-            if before is not None and not self.kept.is_unconfirmed(row.check_id):
+            if before is not None and not self.saved_statuses.is_unconfirmed(row.check_id):
                 row = replace(row, status=before.status, output=before.output)
             self._save_check_undo(row.check_id)
             self._put_check(row, check, token, from_config=from_config, persist=persist)
@@ -252,7 +252,7 @@ class Registry:
         self._rollbacks.make_permanent(("service", identity))
         for check in self.state.checks_of(identity):
             self._rollbacks.make_permanent(("check", check.check_id))
-            self.kept.forget(check.check_id)
+            self.saved_statuses.forget(check.check_id)
             self._stop_runner(check.check_id)
             self._persistence.remove_check(check.check_id)
         self._persistence.remove_service(identity)
@@ -271,7 +271,7 @@ class Registry:
         row = definitions.catalog_row(check, self.state.node.name, service_id=service_id, from_config=from_config)
         before, known = self.state.check(row.check_id), self._definitions.get(row.check_id)
         is_same = before is not None and known is not None and digest(known, before) == digest(check, row)
-        if before is not None and is_same and not self.kept.is_unconfirmed(row.check_id):
+        if before is not None and is_same and not self.saved_statuses.is_unconfirmed(row.check_id):
             row = replace(row, status=before.status, output=before.output)
         self._save_check_undo(row.check_id)
         self._put_check(row, check, token, from_config=from_config, persist=True)
@@ -298,12 +298,12 @@ class Registry:
         saved = None
         if check is not None and check.ttl > 0:
             now_unix = self._dependencies.clock.wall_ns() // 1_000_000_000
-            is_restored = not persist or self.kept.has_status(check, row)
+            is_restored = not persist or self.saved_statuses.has_status(check, row)
             saved = self._persistence.load_state(identity, now_unix) if is_restored else None
             if saved is not None:
                 row = replace(row, status=saved.status, output=saved.output)
         elif check is not None:
-            row = self.kept.restored(check, row)
+            row = self.saved_statuses.with_saved_status(check, row)
         self.state.add_check(row, token, from_config=from_config, now=self._dependencies.clock.boottime())
         if persist and not from_config:
             self._persistence.save_check(row, check, token, source=REMOTE if check is not None else LOCAL)
@@ -320,7 +320,7 @@ class Registry:
     def remove_check(self, identity: str) -> bool:
         """Remove a check. Return False if the check does not exist."""
         self._rollbacks.make_permanent(("check", identity))
-        self.kept.forget(identity)
+        self.saved_statuses.forget(identity)
         self._stop_runner(identity)
         self._persistence.remove_check(identity)
         return self.state.remove_check(identity)
@@ -398,7 +398,9 @@ class Registry:
     def unload(self) -> PreReloadState:
         """Remove all services and checks from memory, but not from disk. Return the state for `carry_over`."""
         services, checks = self.state.entries()
-        checks = {identity: entry for identity, entry in checks.items() if not self.kept.is_unconfirmed(identity)}
+        checks = {
+            identity: entry for identity, entry in checks.items() if not self.saved_statuses.is_unconfirmed(identity)
+        }
         before = PreReloadState(
             services, checks, {identity: timer.last_output for identity, timer in self._ttl_timers.items()}
         )
@@ -414,7 +416,7 @@ class Registry:
         """Restore the status and output of checks that survived a reload. Unchanged entries need no sync."""
         self._detached_probes.cancel()
         self.state.carry_over(before.services, before.checks)
-        for identity, text in before.said.items():
+        for identity, text in before.ttl_outputs.items():
             if (timer := self._ttl_timers.get(identity)) is not None:
                 timer.restore(text)
 
@@ -476,7 +478,7 @@ class Registry:
         if check_kinds(check)[0] is not ALIAS:
             limit = output_limit(check, self._settings.output_bytes_max)
             probe = self.exposed.probe(check, lambda routed: create_probe(routed, self._dependencies, limit))
-            first_s_max = FIRST_RUN_S if self.kept.is_unconfirmed(identity) else math.inf
+            first_s_max = FIRST_RUN_S if self.saved_statuses.is_unconfirmed(identity) else math.inf
             return run_probe(check, probe, self._report_result, self._dependencies.random, first_s_max=first_s_max)
         if check.alias_node:
             return run_remote_alias(
@@ -530,12 +532,12 @@ class Registry:
             task.cancel()
 
     def _report_result(self, identity: str, status: str, output: str) -> None:
-        defer = self._settings.update_interval_s > 0 and not self.kept.is_unconfirmed(identity)
+        defer = self._settings.update_interval_s > 0 and not self.saved_statuses.is_unconfirmed(identity)
         check, row = self._definitions.get(identity), self.state.check(identity)
         is_urgent = row is not None and is_first_reason(status, row.output, output)
         if is_urgent and check and check.interval:  # a crashing task may be gone within seconds
             defer = False
-        self.kept.confirm(identity)
+        self.saved_statuses.confirm(identity)
         now = self._dependencies.clock.boottime()
         if self.state.update_check(identity, status, output, now, defer_output=defer):
             interval = self._settings.update_interval_s

@@ -73,7 +73,7 @@ def load(registry: Registry, definitions: Definitions) -> None:
 
 def validate_definitions(registry: Registry, definitions: Definitions) -> Definitions:
     """Raise ConfigError if `load` would, without changing anything. Return the definitions for `reload_definitions`."""
-    given, live = registry.state.given_services(), registry.state.live_services()
+    given, live = registry.state.runtime_service_ids(), registry.state.live_services()
     definitions = _with_sidecar_ports(registry, definitions, (live[identity] for identity in given))
     for number, service in enumerate(definitions.services):
         with _name_in_errors(f"services[{number}]"):

@@ -73,7 +73,7 @@ class RemoteClusterReads:
         answer = self._reads.cached(f"mesh gateways of {datacenter}", SERVICE_DUMP, request, is_needed=is_needed)
         return None if answer.is_pending else (answer.value.nodes if answer.value else None) or ()
 
-    def imported(self, peer: str, service: str) -> Instances | None:
+    def imported_instances(self, peer: str, service: str) -> Instances | None:
         """Return the instances of a mesh service imported from a peer. There is one for each of the peer's gateways."""
         request = ServiceSpecificRequest(
             datacenter=self._datacenter, token=self._token, service_name=service, peer_name=peer, connect=True
@@ -136,13 +136,13 @@ class RemoteClusterReads:
             intentions=[deny_if_unknown(row) for row in intentions if row.source_peer.lower() in usable],
         )
 
-    def resolved(
+    def resolve_upstream(
         self, upstream: Upstream, chain: CompiledDiscoveryChain, *, is_needed: bool
     ) -> ResolvedUpstream | None:
         """Resolve an upstream, adding the data for its targets in peer clusters and the gateways known so far."""
         targets = dict(chain.targets or {})
         at_peers = [target for target in targets.values() if target.peer]
-        imports = {target.id: self.imported(target.peer, target.service) for target in at_peers}
+        imports = {target.id: self.imported_instances(target.peer, target.service) for target in at_peers}
         gateways = {
             key: self.gateways(datacenter, is_needed=is_needed)
             for key, target in targets.items()
@@ -161,16 +161,16 @@ class RemoteClusterReads:
             trusts=known[0],
         )
 
-    def at_peer(self, upstream: Upstream) -> ResolvedUpstream | None:
+    def resolve_peer_upstream(self, upstream: Upstream) -> ResolvedUpstream | None:
         """Resolve an upstream that sets `DestinationPeer`.
 
         Its discovery chain is applied by the peer. Raises ValueError.
         """
-        instances, known = self.imported(upstream.destination_peer, upstream.destination_name), self.trusts()
+        instances, known = self.imported_instances(upstream.destination_peer, upstream.destination_name), self.trusts()
         trust = known[0].get(upstream.destination_peer.lower()) if known else None
         meta = peers.imported_meta(instances or (), trust)
         chain = peers.peer_chain(upstream, self._datacenter, meta.protocol if meta else "")
-        resolved = self.resolved(upstream, chain, is_needed=True)
+        resolved = self.resolve_upstream(upstream, chain, is_needed=True)
         return resolved if resolved is not None and clusters.is_ready(resolved, self._datacenter) else None
 
     def _with_cluster_name(

@@ -250,9 +250,9 @@ class Agent:
         self._log.info(options.presented.summary)
         with add_error_locations(options.origins):
             watches = parse_watches(options.watches, self._env.environ, log=self._log)
-            self._registry.kept.load()
+            self._registry.saved_statuses.load()
             load(self._registry, Definitions(options.services, options.checks))
-        self._tasks.start(self._registry.kept.run(), "statuses of checks")
+        self._tasks.start(self._registry.saved_statuses.run(), "statuses of checks")
         await self._recover_quorum()
         if options.auto_encrypt.tls:
             await self._run_auto_encrypt()
@@ -386,7 +386,7 @@ class Agent:
             await recover_if_asked(self._env, f"{options.data_dir}/raft", lambda: self._storage_factory(options), log)
 
     async def _stop_if_copy(self) -> None:
-        twin = await self.delegate.wait_for_twin()
+        twin = await self.delegate.wait_for_duplicate_id()
         text = (
             f"Member {twin} has this agent's node ID '{self.node_id}': "
             "is this data directory a copy of another agent's?"

@@ -212,7 +212,7 @@ class Findings:
         )
         self._tracker.evaluate(seen, clock.monotonic())
         node.reports.publish(
-            self._tracker.told,
+            self._tracker.reported_faults,
             leads=seen.server.leads,
             acls=seen.acls,
             notifications=seen.notification_settings,

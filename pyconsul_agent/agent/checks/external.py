@@ -305,7 +305,7 @@ class ExternalChecks:
         """
         if not self._version_gate.own_refusal("Expect"):
             return set()
-        return self._runner_group.expecting() | set(self._own_report().expecting)
+        return self._runner_group.checks_with_expect() | set(self._own_report().expecting)
 
     def _ensure_running(self, row: HealthCheck, expecting: Set[str]) -> bool:
         """Start a check, or update its row if it is already running. Return False if it needs no runner."""
@@ -313,7 +313,7 @@ class ExternalChecks:
         shared = self._running_checks.get(key)
         if (
             shared is not None
-            and shared.written_during == self._list_generation
+            and shared.written_during_query == self._list_generation
             and row.modify_index < shared.row.modify_index
         ):
             return True
@@ -442,7 +442,7 @@ class ExternalChecks:
         for row in (result.check for result in reply.results or () if result.check is not None):
             running = self._running_checks.get((row.node, row.check_id))
             if running and running.is_same(row) and row.modify_index >= running.row.modify_index:
-                running.row, running.written_during, running.is_refused = row, self._list_generation, False
+                running.row, running.written_during_query, running.is_refused = row, self._list_generation, False
                 running.output_due = self._dependencies.clock.monotonic() + self._settings.update_interval_s
         for _, operation in batch:
             if (gone := operation.service) is not None:

@@ -71,7 +71,7 @@ class SharedCheck:
         "ran_unix_s",
         "result",
         "row",
-        "written_during",
+        "written_during_query",
     )
 
     def __init__(self, row: HealthCheck, address: str = "", problem: str = "") -> None:
@@ -87,7 +87,7 @@ class SharedCheck:
         self.critical_since: float | None = None
         self.output_due = 0.0
         """The earliest time at which a result is written if only its output has changed."""
-        self.written_during = -1
+        self.written_during_query = -1
         """The number of the list query that was in flight during the last write. Its reply may predate that write."""
 
     def is_same(self, row: HealthCheck) -> bool:

@@ -52,7 +52,7 @@ class CheckRunnerGroup:
         request = KVSRequest(datacenter=self._datacenter, op="set", dir_ent=entry, token=self._token())
         await self._caller.call(methods.KVS_APPLY, request)
 
-    def expecting(self) -> set[str]:
+    def checks_with_expect(self) -> set[str]:
         """Return the checks that any agent has reported as having `Expect`, as of the last renewal."""
         found: set[str] = set()
         for entry in self._entries:

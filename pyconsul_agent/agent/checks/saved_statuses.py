@@ -78,7 +78,7 @@ class SavedStatuses:
         """Return whether the file has a status for a check with this definition."""
         return bool(self._loaded_statuses) and digest(check, row) in self._loaded_statuses
 
-    def restored(self, check: CheckType, row: HealthCheck) -> HealthCheck:
+    def with_saved_status(self, check: CheckType, row: HealthCheck) -> HealthCheck:
         """Return the row of a check that the agent runs, with its saved status applied if there is one."""
         kept = self._unconfirmed_statuses.pop(row.check_id, None)
         if kept is None and not self._loaded_statuses:

@@ -53,10 +53,10 @@ UNESCAPED_COMMA = patterns.pattern(r"(?<!\\),")
 class Port(Record):
     """One port of a container, and where it can be reached. An empty `address` means the node's address."""
 
-    inside: int
+    container_port: int
     protocol: str
     address: str
-    outside: int
+    host_port: int
 
 
 class ContainerService(Record):
@@ -161,8 +161,8 @@ def _port_settings(given: Mapping[str, str], port: Port, *, several: bool) -> di
     for name, text in given.items():
         match = PORT_KEY_PATTERN.fullmatch(name)
         if match is None:
-            shared[name] = f"{text}-{port.inside}" if several and name == "NAME" else text
-        elif int(match[1]) == port.inside:
+            shared[name] = f"{text}-{port.container_port}" if several and name == "NAME" else text
+        elif int(match[1]) == port.container_port:
             own[match[2]] = text
     return {**shared, **own}
 
@@ -177,11 +177,11 @@ def _describe_service(
     meta = {key.lower(): text for key, text in words.items() if key not in KNOWN_KEYS and not key.startswith("CHECK_")}
     tags = tuple(tag.replace("\\,", ",") for tag in UNESCAPED_COMMA.split(words.get("TAGS", "")) if tag)
     service = NodeService(
-        id=words.get("ID") or f"{node}:{name}:{port.inside}{udp}",
-        service=words.get("NAME") or (f"{image}-{port.inside}" if several else image),
+        id=words.get("ID") or f"{node}:{name}:{port.container_port}{udp}",
+        service=words.get("NAME") or (f"{image}-{port.container_port}" if several else image),
         tags=(*tags, "udp") if udp and "udp" not in tags else tags,
         address=port.address,
-        port=port.outside,
+        port=port.host_port,
         meta={**meta, **SOURCE_META, "container": name},
     )
     if problem := meta_problem({key: "*" * len(text.encode(errors="replace")) for key, text in meta.items()}):
@@ -196,7 +196,7 @@ def _describe_service(
             f"{ignored[0]} does not define a supported check: use one of "
             f"{', '.join(LABEL_PREFIX + kind for kind in CHECKS)}"
         )
-    check = _build_check(words, kind, port.address or address, port.outside)
+    check = _build_check(words, kind, port.address or address, port.host_port)
     return ContainerService(service, (check,) if check else (), ignored)
 
 

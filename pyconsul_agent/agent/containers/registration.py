@@ -65,7 +65,7 @@ class _ChangedContainers:
     """The containers named in events since the last scan. Events continue to be read during a scan."""
 
     def __init__(self) -> None:
-        self.news = asyncio.Event()
+        self.changed = asyncio.Event()
         self._changed_containers: set[str] | None = set()
 
     async def read(self, events: AsyncIterator[Any]) -> None:
@@ -83,14 +83,14 @@ class _ChangedContainers:
                     self._changed_containers.add(identity)
                 else:
                     self._changed_containers = None
-                self.news.set()
+                self.changed.set()
         finally:
-            self.news.set()
+            self.changed.set()
 
     def take(self) -> set[str] | None:
         """Return and reset the IDs of the changed containers. None means that any container may have changed."""
         named, self._changed_containers = self._changed_containers, set()
-        self.news.clear()
+        self.changed.clear()
         return named
 
 
@@ -162,7 +162,7 @@ class ContainerRegistrar:
                 )
                 with suppress(TimeoutError):
                     async with timeout_at(min(loop.time() + pause_s, whole_at)):
-                        await changes.news.wait()
+                        await changes.changed.wait()
                 await sleep(DEBOUNCE_S)
                 if reading.done():
                     return reading.result()

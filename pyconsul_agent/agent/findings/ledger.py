@@ -37,7 +37,7 @@ class FindingTracker:
         self._shown_since: dict[FaultKey, float] = {}
         self._observations = Observations(node="")
         self.findings: tuple[Finding, ...] = ()
-        self.told: tuple[ReportedFault, ...] = ()
+        self.reported_faults: tuple[ReportedFault, ...] = ()
         """The faults to report to other agents, most severe first."""
 
     def evaluate(self, seen: Observations, now: float) -> None:
@@ -46,7 +46,7 @@ class FindingTracker:
         self._own_faults_since = since = _update_start_times(self._own_faults_since, faults, now)
         aged = [replace(fault, age_s=now - since[_key(fault)]) for fault in faults]
         own = sorted((fault for fault in aged if fault.age_s >= KINDS[fault.kind].hold_s), key=_rank)
-        self.told = _shareable_faults(own, seen)
+        self.reported_faults = _shareable_faults(own, seen)
         merged = _merge_faults(own, seen)
         self._shown_since = since = _update_start_times(self._shown_since, merged, now)
         merged = sorted((_escalated(fault, now - since[_key(fault)]) for fault in merged), key=_rank)
@@ -55,7 +55,7 @@ class FindingTracker:
     @property
     def is_settling(self) -> bool:
         """Whether a fault that is reported to other agents is likely to clear within seconds."""
-        return any(fault.kind in SETTLING_KINDS and fault.age_s < SETTLING_S for fault in self.told)
+        return any(fault.kind in SETTLING_KINDS and fault.age_s < SETTLING_S for fault in self.reported_faults)
 
     def visible(self, may_read: Callable[[str], bool]) -> tuple[Finding, ...]:
         """Return the findings for a caller who may read this agent and the nodes that `may_read` accepts.

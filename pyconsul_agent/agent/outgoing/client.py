@@ -157,7 +157,7 @@ class Client:
 
 async def _read_head(answer: ResponseParser, reader: asyncio.StreamReader) -> None:
     """Read until the status and headers are complete. Raises ConnectionLost, DecodeError or OSError."""
-    while not answer.begun:
+    while not answer.has_started:
         data = await reader.read(READ_BYTES)
         if not data:
             raise ConnectionLost("EOF")
@@ -168,7 +168,7 @@ async def _read_body(answer: ResponseParser, reader: asyncio.StreamReader, end: 
     """Read the body. Return why it ended early, or None if it did not."""
     try:
         async with timeout_at(end):
-            while not answer.over:
+            while not answer.is_complete:
                 data = await reader.read(READ_BYTES)
                 if not data:
                     return "unexpected EOF" if answer.has_length else None

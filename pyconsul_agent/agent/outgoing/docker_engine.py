@@ -101,11 +101,11 @@ class DockerEngine:
                     piece, unread[:] = bytes(unread), b""
                     yield piece
                     with self._translate_errors():
-                        data = b"" if answer.over else await reader.read(READ_BYTES)
+                        data = b"" if answer.is_complete else await reader.read(READ_BYTES)
                     if not data:
                         break
                     answer.feed(data)
-                if answer.problem or (answer.has_length and not answer.over):
+                if answer.problem or (answer.has_length and not answer.is_complete):
                     raise self._engine_error("the response is not HTTP")
 
             if answer.status != 200:

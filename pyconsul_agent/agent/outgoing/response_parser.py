@@ -81,7 +81,10 @@ class HeadBuffer:
 
 
 class ResponseParser:
-    """Parses one response. `begun` is set once the headers are complete, and `over` when no more data is needed."""
+    """Parses one response.
+
+    `has_started` is set once the headers are complete, and `is_complete` when no more data is needed.
+    """
 
     def __init__(self, body: BodySink, *, method: str, follows: bool, takes_gzip: bool) -> None:
         """Create a reader. `accepts_gzip` means that this client requested gzip, so it must decompress the body."""
@@ -100,8 +103,8 @@ class ResponseParser:
         """The headers by lowercase name. For a repeated header, the first value is kept."""
         self.has_length = False
         """Whether the body has explicit framing, rather than ending when the connection closes."""
-        self.begun = False
-        self.over = False
+        self.has_started = False
+        self.is_complete = False
         self.problem = ""
         """The reason why the body ended early, if it did."""
 
@@ -112,24 +115,24 @@ class ResponseParser:
 
     def feed(self, data: bytes) -> None:
         """Parse more data. Raises DecodeError for a malformed head. A malformed body just ends the response."""
-        if self.over:
+        if self.is_complete:
             return
         self._unread += data
         try:
             next(self._parse_steps)
         except StopIteration:
-            self.over = True
+            self.is_complete = True
         except (DecodeError, zlib.error) as error:
-            if not self.begun:
+            if not self.has_started:
                 raise
-            self.problem, self.over = str(error), True
+            self.problem, self.is_complete = str(error), True
 
     def _read_response(self) -> ParseSteps[None]:
         version = yield from self._read_head()
         while 100 <= self.status < 200 and self.status != SWITCHING_PROTOCOLS:  # skip interim 1xx responses
             version = yield from self._read_head()
         is_chunked, length = self._is_chunked(version), self._content_length()
-        self.begun, self.has_length = True, is_chunked or length is not None
+        self.has_started, self.has_length = True, is_chunked or length is not None
         if not self._has_body or self.status in BODYLESS_STATUSES or self.location:
             return
         if self._accepts_gzip and self.headers.get("content-encoding", "").lower() == "gzip":
@@ -203,18 +206,18 @@ class ResponseParser:
 
     def _read_chunks(self) -> ParseSteps[None]:
         """Read a chunked body up to its last chunk. Trailers are not read."""
-        while not self.over:
+        while not self.is_complete:
             line = yield from self._read_line(CHUNK_LINE_BYTES_MAX, "header line too long")
             if not (match := _CHUNK_SIZE.fullmatch(line)):
                 raise DecodeError("invalid byte in chunk length")
             if not (size := int(match[1], 16)):
                 return
             yield from self._read_bytes(size)
-            if not self.over and (yield from self._read_line(2, "malformed chunked encoding")):
+            if not self.is_complete and (yield from self._read_line(2, "malformed chunked encoding")):
                 raise DecodeError("malformed chunked encoding")
 
     def _read_bytes(self, count: int) -> ParseSteps[None]:
-        while count and not self.over:
+        while count and not self.is_complete:
             while not self._unread:
                 yield
             data = bytes(self._unread[:count])
@@ -227,7 +230,7 @@ class ResponseParser:
         if self._decompressor is None:
             self._add_body_data(data)
             return
-        while data and not self.over:
+        while data and not self.is_complete:
             if self._decompressor.eof:  # another gzip member follows
                 self._decompressor = zlib.decompressobj(zlib.MAX_WBITS | 16)
             self._add_body_data(self._decompressor.decompress(data, DECOMPRESS_CHUNK_BYTES))
@@ -236,7 +239,7 @@ class ResponseParser:
     def _add_body_data(self, data: bytes) -> None:
         self._body_sink.feed(data)
         self._body_bytes += len(data)
-        self.over = self._body_bytes >= BODY_BYTES_MAX
+        self.is_complete = self._body_bytes >= BODY_BYTES_MAX
 
 
 def _quote_line(line: bytes) -> str:

@@ -130,8 +130,8 @@ class LanMember:
     def name_taken_by(self) -> str | None:
         return self._lan.name_taken_by
 
-    async def wait_for_twin(self) -> str:
-        return await self._lan.wait_for_twin()
+    async def wait_for_duplicate_id(self) -> str:
+        return await self._lan.wait_for_duplicate_id()
 
     def lan_coordinate(self) -> VivaldiCoordinate:
         return self._lan.coordinate()

@@ -453,10 +453,13 @@ class GossipPool:
         return self._driver.twins.is_contested
 
     async def wait_until_id_is_uncontested(self) -> None:
-        """Wait until no other live member may own this node's ID. Another task must be running `wait_for_twin`."""
+        """Wait until no other live member may own this node's ID.
+
+        Another task must be running `wait_for_duplicate_id`.
+        """
         await self._driver.twins.wait_uncontested()
 
-    async def wait_for_twin(self) -> str:
+    async def wait_for_duplicate_id(self) -> str:
         """Wait until another live member is proven to own this node's ID, and return its name and address."""
         twin = await self._driver.twins.wait()
         return f"'{twin.name}' at {endpoint(*twin.endpoint)}"

@@ -123,7 +123,7 @@ def test_shared_findings_omit_service_check_and_external_node_names():
     state = ServerObservations(divergence=("check secret",), unattended={"secret": "nobody"})
     ledger = judged(refusals={'service "secret"': "denied"}, server=state)
     assert ["secret" in repr(each) for each in ledger.findings] == [True] * 3
-    assert ["secret" in repr(each) for each in ledger.told] == [False] * 3
+    assert ["secret" in repr(each) for each in ledger.reported_faults] == [False] * 3
 
 
 def test_peer_findings_are_sanitized():
@@ -179,4 +179,7 @@ def test_findings_about_peerings_do_not_reveal_service_names_to_other_agents(sta
     peering = Peering(name="west", state=state, stream_status=StreamStatus(cause='cannot store "payroll"'))
     ledger = judged(**leading(A, peerings=(peering,), unknown_peers={"north": "The export of payroll"}))
     assert [each.kind for each in ledger.findings if "payroll" in each.summary] == ["peering-failing", "peer-unknown"]
-    assert [each.kind for each in ledger.told if "payroll" not in each.summary] == ["peering-failing", "peer-unknown"]
+    assert [each.kind for each in ledger.reported_faults if "payroll" not in each.summary] == [
+        "peering-failing",
+        "peer-unknown",
+    ]

@@ -83,7 +83,11 @@ def test_responses_valid_for_consul_parse_in_any_fragments(case):
         reader = answers.ResponseParser(body, method="GET", follows=True, takes_gzip=True)
         for start in range(0, len(reply), size):
             reader.feed(reply[start : start + size])
-        assert (reader.begun, reader.status // 100, body.data) == (True, 2, b"" if case in WITHOUT_BODY else b"hi")
+        assert (reader.has_started, reader.status // 100, body.data) == (
+            True,
+            2,
+            b"" if case in WITHOUT_BODY else b"hi",
+        )
 
 
 @pytest.mark.parametrize("case", REFUSED)

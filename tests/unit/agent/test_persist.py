@@ -46,7 +46,7 @@ def test_unchanged_check_state_is_rewritten_only_after_removal(folder):
     persistence, state = kept(folder), TTLState("c", "passing", "", 100)
     persistence.save_state(state)
     persistence.save_state(TTLState("c", "passing", "", 100))
-    assert persistence.queued == 1
+    assert persistence.queued_count == 1
     persistence.remove_check("c")
     persistence.save_state(state)
     assert persistence.load_state("c", 0) == state
@@ -169,7 +169,7 @@ def test_writes_are_batched_and_acknowledged_when_durable(folder):
         waiting = [asyncio.create_task(persistence.wait_persisted(0))]
         await turns()
         for name in ("a", "b", "c"):
-            since = persistence.queued
+            since = persistence.queued_count
             save(persistence, name)
             waiting.append(asyncio.create_task(persistence.wait_persisted(since)))
         await turns()
@@ -235,7 +235,7 @@ def test_full_disk_fails_affected_writers(folder):
         persistence = kept(folder, log, worker, FullFor("bad"))
         outcomes = []
         for name in ("good", "bad", "fine"):
-            since = persistence.queued
+            since = persistence.queued_count
             save(persistence, name)
             outcomes.append(asyncio.create_task(persistence.wait_persisted(since)))
             await turns()
@@ -243,7 +243,7 @@ def test_full_disk_fails_affected_writers(folder):
         good, bad, fine = await asyncio.gather(*outcomes, return_exceptions=True)
         assert (good, type(bad), fine) == (None, OSError, None)
         assert [line[1] for line in log.lines] == ["Cannot save a definition to disk"]
-        await persistence.wait_persisted(persistence.queued)
+        await persistence.wait_persisted(persistence.queued_count)
 
     asyncio.run(scenario())
     assert sorted(saved.service.id for saved in kept(folder).services()) == ["fine", "good"]
@@ -259,7 +259,7 @@ def test_full_disk_does_not_fail_noop_writers(folder):
         changer = asyncio.create_task(persistence.wait_persisted(0))
         await turns()
         save(persistence, "bad")
-        bystander = asyncio.create_task(persistence.wait_persisted(persistence.queued))
+        bystander = asyncio.create_task(persistence.wait_persisted(persistence.queued_count))
         await turns()
         save(persistence, "bad")  # the same file again, so its change began before the bystander came and ends after
         worker.go.set()
