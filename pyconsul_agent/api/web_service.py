@@ -139,7 +139,7 @@ class WebService(Generic[C, R]):
     def _blocking_client(self) -> blocking.Consul:
         """Return a blocking client that uses the running lifespan's connection settings, or else the environment's."""
         running, known = self._lifespan_state, self._fallback_client
-        connection = self._connection() if running is None else running[0]._connection
+        connection = self._connection_settings() if running is None else running[0]._connection
         if known is None or connection_key(known[0]) != connection_key(connection):
             with _CLIENT_SWAP_LOCK:
                 if self._fallback_client is known:
@@ -155,7 +155,7 @@ class WebService(Generic[C, R]):
             known[1]._directory.shared_prefix = running[0]._directory.shared_prefix
         return known[1]
 
-    def _connection(self) -> Connection:
+    def _connection_settings(self) -> Connection:
         return with_fallbacks(os.environ, self._url, self._token, self._tls)
 
     @asynccontextmanager
@@ -168,7 +168,7 @@ class WebService(Generic[C, R]):
 
         if self._lifespan_state is not None:
             raise ConsulError(f"{self.name} has already been started")
-        connection = self._connection()
+        connection = self._connection_settings()
         async with Consul.of(connection, timeout=self._timeout, limits=self._limits) as consul:
             registration = consul.registered(self.name, **self._definition)
             workers = Workers(connection.url, registration.id)
@@ -267,7 +267,7 @@ class WebService(Generic[C, R]):
 
     @contextmanager
     def _registered(self) -> Iterator[tuple[blocking.Consul, BlockingRegistration, StopSignals]]:
-        connection = self._connection()
+        connection = self._connection_settings()
         with blocking.Consul.of(connection, timeout=self._timeout, limits=self._limits) as consul:
             registration = consul.registered(self.name, **self._definition)
             workers = Workers(connection.url, registration.id)
