@@ -140,7 +140,7 @@ class Agent:
             certificates=self._certificates,
             tokens=self._own_tokens,
             sync=self._sync,
-            strain=self._metrics.strain,
+            overload=self._metrics.overload,
             http=lambda: self._http,
             failing_recursors=self._failing_recursors,
             failing_receivers=lambda: self._notifications.failing_receivers() if self._notifications else {},
@@ -371,10 +371,10 @@ class Agent:
             self._env.files, rpc, https, grpc_tls_settings(self.options)
         )
 
-    async def restored(self) -> None:
+    async def wait_restored(self) -> None:
         """Wait until the state on disk has been loaded."""
         if not isinstance(self.delegate, ClientNode):
-            await self.delegate.restored()
+            await self.delegate.wait_restored()
 
     async def _recover_quorum(self) -> None:
         """Perform a quorum recovery if an operator has requested one. This must happen before Raft starts."""

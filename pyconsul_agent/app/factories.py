@@ -117,7 +117,7 @@ def make_node(
             log.named("server"),
             listeners,
             fatal=fatal,
-            meters=metrics.parts,
+            meters=metrics.instruments,
             tls=tls,
             tokens=tokens,
             web=providers,
@@ -130,7 +130,7 @@ def make_node(
         env,
         log.named("client"),
         listeners,
-        meters=metrics.parts,
+        meters=metrics.instruments,
         tls=tls,
         tokens=tokens,
     )
@@ -336,7 +336,7 @@ def make_cache(options: Options, env: Env, node: Node, log: Log) -> Cache:
 
 def make_denial_log(env: Env, metrics: Metrics, log: Log) -> DenialRecorder:
     """Create the counter and logger for requests that this agent denies itself."""
-    return DenialRecorder(log.named("acl"), metrics.parts.refused, env.clock)
+    return DenialRecorder(log.named("acl"), metrics.instruments.refused, env.clock)
 
 
 def make_pipeline(
@@ -411,7 +411,7 @@ def make_dns(
         token_bytes=env.token_bytes,
         local=None if isinstance(node, ClientNode) else node,
         cache=cache,
-        meter=metrics.parts.dns,
+        meter=metrics.instruments.dns,
         reads=node.reads if has_shortcuts(env.environ) else None,
         rows=None if isinstance(node, ClientNode) else node.rows,
     )

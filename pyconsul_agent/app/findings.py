@@ -89,7 +89,7 @@ class FindingSources(Record, kw_only=True):
     certificates: CertificateInspector
     tokens: OwnTokens
     sync: AntiEntropy
-    strain: OverloadTracker
+    overload: OverloadTracker
     http: Callable[[], HTTPServer]
     failing_recursors: Callable[[], dict[str, str]]
     failing_receivers: Callable[[], dict[str, str]]
@@ -350,16 +350,16 @@ class Findings:
     def _with_overload(self, seen: Observations) -> Observations:
         sources, now = self._sources, self._env.clock.monotonic()
         http = sources.http()
-        limits = sources.strain.limits_reached({**http.limit_log.refused, **self._node.refusal_totals()}, now)
+        limits = sources.overload.limits_reached({**http.limit_log.refused, **self._node.refusal_totals()}, now)
         if http.is_refusing:
             limits = tuple(dict.fromkeys((*http.limit_log.refused, *limits)))
         return replace(
             seen,
-            lacks_descriptors=sources.strain.lacks_descriptors(now),
+            lacks_descriptors=sources.overload.lacks_descriptors(now),
             limits_reached=limits,
             failing_recursors=sources.failing_recursors(),
             proxy_faults=sources.proxy_faults(),
-            loop_late_s=sources.strain.loop_late_s(now),
+            loop_late_s=sources.overload.loop_late_s(now),
             reload_error=sources.reload_error(),
             config_error=sources.config_error(),
             renewal_error=(sources.enrollment and sources.enrollment.renewal_error()) or "",

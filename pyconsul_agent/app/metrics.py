@@ -47,8 +47,8 @@ class Metrics:
             emit=self._emit if self._outlets else None,
         )
         self.http = HTTPMeter(self.registry, node=node, names_of_1_9=not options.disable_compat_1_9)
-        self.parts = Instruments(self.registry, node=node)
-        self.strain = OverloadTracker()
+        self.instruments = Instruments(self.registry, node=node)
+        self.overload = OverloadTracker()
         self._log = log
         self._loop_lag_s = 0.0
         self._was_full = False
@@ -80,21 +80,21 @@ class Metrics:
                 late_s, has_descriptors = now() - wanted, self._env.host.can_accept_clients()
                 self._loop_lag_s = max(self._loop_lag_s, late_s)
                 self._was_full = self._was_full or not has_descriptors
-                self.strain.sample(now(), late_s=late_s, has_descriptors=has_descriptors)
+                self.overload.sample(now(), late_s=late_s, has_descriptors=has_descriptors)
                 self.http.flush_cache_hits()
-                self.parts.dns.flush_cache_hits()
+                self.instruments.dns.flush_cache_hits()
                 self.registry.roll()
             self._record_interval(diagnosis())
 
     def _record_interval(self, known: Diagnosis) -> None:
-        self.parts.recorder.note_lag(self._loop_lag_s * 1000)
+        self.instruments.recorder.note_lag(self._loop_lag_s * 1000)
         name = next((server.name for server in known.servers if server.address == known.leader), "")
         for interval in self.registry.completed(0)[-1:]:
-            self.parts.recorder.add(interval, name or known.leader, known.term)
+            self.instruments.recorder.add(interval, name or known.leader, known.term)
 
     def history(self) -> MetricsHistory:
         """Return the last hour of the metrics that the web interface plots."""
-        return self.parts.recorder.history()
+        return self.instruments.recorder.history()
 
     def _read(self, gauges: Gauges) -> None:
         registry, facts = self.registry, self._env.host.process()

@@ -144,7 +144,7 @@ async def _run(options: Options, env: Env, scratch: str, reread: Reread | None) 
             logs.release()
         if await _start(agent, signals, logs):
             tasks = TaskOwner(log)
-            opened.callback(tasks.start_task(HeapTuner().run(agent.restored), "heap").cancel)
+            opened.callback(tasks.start_task(HeapTuner().run(agent.wait_restored), "heap").cancel)
             if env.environ.get(preload.PRELOAD_ENV_VAR) != "0":
                 opened.callback(tasks.start_task(preload.preload(options, log), "preload").cancel)
             opened.enter_context(pid_file(options.pid_file, log))

@@ -363,9 +363,9 @@ class ServerNode(ServerDelegate):
             return False
         return len(voters(self._raft.configuration()[0])) == 1
 
-    async def restored(self) -> None:
+    async def wait_restored(self) -> None:
         """Wait until the state from disk has been restored."""
-        await self._raft.restored()
+        await self._raft.wait_restored()
 
     async def shutdown(self) -> None:
         """Stop everything without leaving the cluster. Idempotent."""

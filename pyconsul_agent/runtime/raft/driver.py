@@ -255,7 +255,7 @@ class RaftNode(RaftStatus):
         finally:
             task.cancel()
 
-    async def restored(self) -> None:
+    async def wait_restored(self) -> None:
         """Wait until the snapshot found at startup, if any, has been restored."""
         await self._disk.restored.wait()
 

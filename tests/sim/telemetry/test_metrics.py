@@ -61,7 +61,7 @@ class Measured:
         """How often each series of an agent was added to, by name without prefix."""
         metrics = self.run.nodes[node].agent._metrics
         metrics.http.flush_cache_hits()
-        metrics.parts.dns.flush_cache_hits()
+        metrics.instruments.dns.flush_cache_hits()
         counts = {}
         for rows in metrics.registry._series.values():
             for (name, _), series in rows.items():
@@ -328,7 +328,7 @@ async def whole(world):
         run.nodes[leader].server.set_request_rates(RequestRates())
     reaper = run.nodes[leader].server
     async with m.feeding(leader, "leader.reapTombstones"):
-        meter = run.nodes[leader].agent._metrics.parts.duties
+        meter = run.nodes[leader].agent._metrics.instruments.duties
         await TombstoneReaper(reaper._store, reaper._raft, lambda: 0.0, Recorder(), meter)._reap(1)
     gauges = {name.removeprefix("consul.") for name, _ in run.nodes[leader].agent._metrics.registry._gauges}
     assert gauges >= EVERYWHERE, EVERYWHERE - gauges

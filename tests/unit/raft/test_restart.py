@@ -54,7 +54,7 @@ def test_follower_acknowledges_entries_while_it_restores():
             await cluster.write(b"meanwhile")
         assert not follower.node.settled
         assert (follower.node.applied_index, follower.machine.items) == (0, [])
-        await follower.do(lambda node: node.restored())
+        await follower.do(lambda node: node.wait_restored())
         await until(lambda: follower.machine.items == written(5, b"\x07meanwhile"))
         assert follower.node.settled
 
@@ -86,7 +86,7 @@ def test_leadership_is_announced_only_after_restore():
         assert (member.node.is_leader, member.node.leader_address, member.node.leader_id) == (False, "", "")
         assert not member.node.lease_valid
         assert (member.events, changes) == ([], [])
-        await member.do(lambda node: node.restored())
+        await member.do(lambda node: node.wait_restored())
         assert member.node.is_leader and member.node.leader_id == member.id
         assert member.events == [(True, member.node.term)]
         assert changes == ["10.0.0.1:8300"]
@@ -111,7 +111,7 @@ def test_concurrent_restore_is_rejected():
         await until(lambda: member.node.role is Role.LEADER, RESTORE_S / 2)
         with pytest.raises(RaftError, match="still being restored"):
             await member.do(lambda node: node.restore([b"other"], SnapshotMeta(index=9, term=1)))
-        await member.do(lambda node: node.restored())
+        await member.do(lambda node: node.wait_restored())
         assert member.machine.items == written(5)
 
     simulate(scenario, count=1)
