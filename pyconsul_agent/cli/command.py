@@ -100,7 +100,7 @@ class Context:
     program: str = "consul"
     """The name that the program was invoked with."""
     usage: str = ""
-    about_flag: Callable[[str], str] = str
+    flag_hint: Callable[[str], str] = str
     """A callable that returns the text to print after an error about the named flag."""
     contact: LastRequestState = field(default_factory=LastRequestState)
 

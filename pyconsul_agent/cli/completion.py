@@ -77,7 +77,7 @@ class _FileChanges:
     """The changes made to the user's files, and the problems found."""
 
     def __init__(self) -> None:
-        self.made: list[str] = []
+        self.changes: list[str] = []
         self.problems: list[str] = []
 
 
@@ -100,9 +100,9 @@ def update_shell_setup(
         (_install if install else _uninstall)(Path(home), environ, program, changes)
     except OSError as error:
         changes.problems.append(f"{error.filename}: {(error.strerror or '').lower()}")
-    for made in changes.made:
+    for made in changes.changes:
         out.write(f"{made}\n")
-    if changes.made and install:
+    if changes.changes and install:
         out.write("Tab completion for commands and flags will be available in new shells.\n")
     for problem in changes.problems:
         err.write(f"Error: {problem}\n")
@@ -137,15 +137,15 @@ def _install(home: Path, environ: Mapping[str, str], program: str, changes: _Fil
             continue
         before = "" if not text or text.endswith("\n") else "\n"
         _write(path, text + before + "".join(f"{line}\n" for line in missing))
-        changes.made.append(f"Added to {path}: {len(missing)} lines")
+        changes.changes.append(f"Added to {path}: {len(missing)} lines")
     for name, path in _fish_files(home, environ):
         if path.exists() and _read(path) == _fish_script(program, name):
             changes.problems.append(f"already installed in {path}")
             continue
         path.parent.mkdir(exist_ok=True)
         _write(path, _fish_script(program, name))
-        changes.made.append(f"Written: {path}")
-    if not changes.made and not changes.problems:
+        changes.changes.append(f"Written: {path}")
+    if not changes.changes and not changes.problems:
         changes.problems.append("did not find any shells to install")
 
 
@@ -159,10 +159,10 @@ def _uninstall(home: Path, environ: Mapping[str, str], program: str, changes: _F
         kept = [line for line in text if line.rstrip("\r\n") not in ours]
         if len(kept) != len(text):
             _write(path, "".join(kept))
-            changes.made.append(f"Removed from {path}: {len(text) - len(kept)} lines")
+            changes.changes.append(f"Removed from {path}: {len(text) - len(kept)} lines")
     for _, path in _fish_files(home, environ):
         if path.exists():
             path.unlink()
-            changes.made.append(f"Removed: {path}")
-    if not changes.made:
+            changes.changes.append(f"Removed: {path}")
+    if not changes.changes:
         changes.problems.append("did not find any shells to uninstall")

@@ -173,7 +173,7 @@ class API:
         with self._open_response(call) as answer:
             yield from answer
 
-    def counted_reply(self, call: Call[Any], count: Callable[[int], None]) -> Reply:
+    def reply_with_progress(self, call: Call[Any], count: Callable[[int], None]) -> Reply:
         """Return a long response like `reply`, calling `count` with the size of each chunk as it arrives."""
         with self._exchange(call) as answer:
             if answer.status != 200:

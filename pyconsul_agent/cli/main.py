@@ -450,7 +450,7 @@ def load(entry: Entry) -> Command:
 def _run(context: Context, command: Command, arguments: Sequence[str], program: str, name: str) -> int:
     context.program = program
     context.usage = command.usage_text(program, f"{name} {EXAMPLES[name]}".strip() if name in EXAMPLES else "")
-    context.about_flag = lambda flag: command.usage_hint(f"{program} {name}", flag)
+    context.flag_hint = lambda flag: command.usage_hint(f"{program} {name}", flag)
     flags = command.all_flags()
     try:
         context.given, rest = parse(flags, arguments)
@@ -465,7 +465,7 @@ def _run(context: Context, command: Command, arguments: Sequence[str], program: 
         context.out.write(context.usage)
         return 0
     except UsageError as error:
-        context.err.write(f"{without_join_tokens(str(error))}\n{context.about_flag(error.flag)}")
+        context.err.write(f"{without_join_tokens(str(error))}\n{context.flag_hint(error.flag)}")
         return 1
     context.values = with_defaults(flags, context.given)
     try:

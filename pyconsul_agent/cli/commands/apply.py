@@ -114,7 +114,7 @@ def _build_plan(context: Context, directory: Directory) -> tuple[Plan, Scope]:
     contents = Contents.from_directory(directory, plan.errors)
     scope = directory.manifest or contents.inferred_scope()
     if is_stated and not plan.errors:
-        plan.errors += (f"{file.shown}: {OUT_OF_SCOPE_ERROR}" for file in contents.files_out_of_scope(scope))
+        plan.errors += (f"{file.display_path}: {OUT_OF_SCOPE_ERROR}" for file in contents.files_out_of_scope(scope))
         plan.notes += contents.exclusion_notes(scope)
     if plan.errors:  # the invalid files' settings are missing, so a comparison would report spurious errors
         return plan, scope

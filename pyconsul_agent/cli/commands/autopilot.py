@@ -80,7 +80,7 @@ def run_set(context: Context, arguments: Sequence[str]) -> int:
                 changes[key] = read(context.text(flag))
             except ValueError as error:
                 context.err.write(f'invalid value "{context.text(flag)}" for flag -{flag}: {error}\n')
-                context.err.write(context.about_flag(flag))
+                context.err.write(context.flag_hint(flag))
                 return 1
     api = context.api()
     current = api.read("Error querying Autopilot configuration", call(Operator.autopilot))

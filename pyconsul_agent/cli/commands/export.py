@@ -53,7 +53,7 @@ class Export:
     files: dict[str, bytes] = field(default_factory=dict)
     notes: list[str] = field(default_factory=list)
     skipped: int = 0
-    spared: set[str] = field(default_factory=set)
+    skipped_paths: set[str] = field(default_factory=set)
     """The paths of settings that exist, but are skipped for now. Their files are neither written nor removed."""
     superseded: set[str] = field(default_factory=set)
     """The paths of existing files whose setting is in the cluster, but may be exported under another file name."""
@@ -90,9 +90,9 @@ def _export(context: Context, root: Path) -> int:
     manifest = _scope_with_flags(context, directory.manifest)
     api, export, scope = context.api(), Export(), manifest or FULL_SCOPE
     for file in contents.files_out_of_scope(scope):
-        export.notes.append(f"Warning: {file.shown}: {OUT_OF_SCOPE_ERROR}")
+        export.notes.append(f"Warning: {file.display_path}: {OUT_OF_SCOPE_ERROR}")
     export.notes += contents.exclusion_notes(scope)
-    export.spared |= contents.paths_outside(scope)
+    export.skipped_paths |= contents.paths_outside(scope)
     with reading_cluster(api):
         hidden = _unreadable_parts(api, scope)
         gaps = [f"The token may not read all {what}" for what in hidden]
@@ -148,13 +148,13 @@ def _add_keys(api: API, directory: Directory, manifest: Scope | None, export: Ex
     stored, expiring = read_with_expiries(api, scope.roots, scope)
     programs = ProgramStateFilter(api, stored, directory, manifest)
     owned_files = (file.name for file in directory.files[KV] if scope.owns_key(file.name))
-    export.spared.update(f"{KV}/{key}" for key in owned_files if programs.is_excluded(key))
+    export.skipped_paths.update(f"{KV}/{key}" for key in owned_files if programs.is_excluded(key))
     for key, pair in stored.items():
         if programs.is_excluded(key):
             export.skipped += 1
         elif reason := cluster.runtime_state_reason(pair, expiring):
             export.skip(f"key {key}", reason)
-            export.spared.add(f"{KV}/{key}")
+            export.skipped_paths.add(f"{KV}/{key}")
         else:
             values[key] = value_of(pair)
             if pair["Flags"]:
@@ -177,7 +177,7 @@ def _add_entries(api: API, existing: entries.ParsedEntries, scope: Scope, export
         elif entries.has_hidden_key(stored):
             export.skip(f"config entry {stored['Kind']}/{stored['Name']}", "the token may not read its private key")
             if file is not None:
-                export.spared.add(f"{CONFIG}/{file.name}")
+                export.skipped_paths.add(f"{CONFIG}/{file.name}")
         else:
             name = f"{stored['Kind']}/{quote(stored['Name'], safe='', errors='replace')}.json"
             files[name] = encode_json_file(entries.to_exported_form(stored))
@@ -216,7 +216,7 @@ def _add_policies_and_roles(api: API, existing: access.AccessFiles, scope: Scope
 def _outdated_files(context: Context, contents: Contents, export: Export, *, is_partial: bool) -> list[str]:
     """Return the files of settings that the cluster does not have. Raises Failure if it is unsafe to remove them."""
     root = contents.directory.root
-    present = contents.directory.paths().keys() - export.spared
+    present = contents.directory.paths().keys() - export.skipped_paths
     outdated = sorted(present - export.files.keys())
     if is_partial and outdated:
         raise Failure(

@@ -270,7 +270,7 @@ def run_export(context: Context, arguments: Sequence[str]) -> int:
         fail_on_error("Error querying Consul agent", APIError),
         Progress(context.err, "Exporting", shown=not context.out.isatty()) as progress,
     ):
-        reply = api.counted_reply(call(read_tree, key, {}), progress.add)
+        reply = api.reply_with_progress(call(read_tree, key, {}), progress.add)
         pairs = _rows(reply)
     _print_export(context, pairs)
     _warn_of_hidden_keys(context, api, key, reply, always_ask=bool(reply.default_policy))

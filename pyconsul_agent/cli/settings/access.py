@@ -76,7 +76,7 @@ def _read_each(files: list[File], parse: Callable[[File, str], Document], into: 
         name = file.name.rpartition(".")[0]
         try:
             if name.lower() in into:
-                raise ValueError(f"{name} is also defined in {into[name.lower()][0].shown}")
+                raise ValueError(f"{name} is also defined in {into[name.lower()][0].display_path}")
             into[name.lower()] = file, parse(file, name)
         except PARSE_ERRORS as error:
             errors.append(file.error(error))
@@ -251,9 +251,9 @@ class _Planner:
         policies = [policy for policy in policies if not cluster.is_builtin(policy)]
         other_roles = [role for role in roles if not scope.owns_role(role["Name"])]
         if not is_stated:
-            self._plan.leave_alone("roles", (role["Name"] for role in other_roles))
+            self._plan.record_unpruned("roles", (role["Name"] for role in other_roles))
             names = (policy["Name"] for policy in policies)
-            self._plan.leave_alone("policies", (name for name in names if not scope.owns_policy(name)))
+            self._plan.record_unpruned("policies", (name for name in names if not scope.owns_policy(name)))
         for role in roles:
             if scope.owns_role(role["Name"]):
                 self._plan_deletion(Change(DELETE, "role", role["Name"], encode_json_file(stored_role(role))), role)

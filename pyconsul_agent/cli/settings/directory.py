@@ -27,10 +27,10 @@ PLACEHOLDER_FILES = frozenset({".gitkeep", ".keep", ".gitignore"})
 
 @dataclass(frozen=True)
 class File:
-    """One file. `name` is its path inside the section, and `shown` is its path as the user would type it."""
+    """One file. `name` is its path inside the section, and `display_path` is its path as the user would type it."""
 
     name: str
-    shown: str
+    display_path: str
     data: bytes
 
     def text(self) -> str:
@@ -41,8 +41,8 @@ class File:
         """Return an error message that starts with the relevant file name and line number."""
         text = " ".join(str(reason).split())
         if place := re.search(r"(?:At (\d+):\d+|\bline (\d+)): ", text):
-            return f"{self.shown}:{place[1] or place[2]}: {text.replace(place[0], '', 1)}"
-        return f"{self.shown}:{self._guess_error_line(text)}: {text}"
+            return f"{self.display_path}:{place[1] or place[2]}: {text.replace(place[0], '', 1)}"
+        return f"{self.display_path}:{self._guess_error_line(text)}: {text}"
 
     def _guess_error_line(self, reason: str) -> int:
         """Guess which line an error refers to.

@@ -112,7 +112,9 @@ def read_files(directory: Directory, errors: list[str]) -> ParsedEntries:
         if not document["Name"] or not isinstance(document["Name"], str):
             errors.append(file.error('the entry needs a "Name"'))
         elif (other := found.get(identity(document))) is not None:
-            errors.append(file.error(f'{document["Kind"]} "{document["Name"]}" is also defined in {other[0].shown}'))
+            errors.append(
+                file.error(f'{document["Kind"]} "{document["Name"]}" is also defined in {other[0].display_path}')
+            )
         else:
             found[identity(document)] = file, document
     return found
@@ -163,7 +165,7 @@ def plan_entries(api: API, written: ParsedEntries, scope: Scope, plan: Plan, *, 
         surplus = [document for key, document in stored.items() if key not in written]
         writes += _plan_deletions(api, scope, surplus, plan)
         if not is_stated:
-            plan.leave_alone(
+            plan.record_unpruned(
                 "config entries", (_entry_label(entry) for entry in surplus if not scope.owns_kind(entry["Kind"]))
             )
     if not writes or len(plan.errors) > errors_before:

@@ -83,7 +83,9 @@ def plan_keys(api: API, directory: Directory, scope: Scope, plan: Plan, *, prune
     stored, expiring = _read_stored(api, directory, scope)
     programs = ProgramStateFilter(api, stored, directory, directory.manifest)
     files = {key: file for key, file in files.items() if not programs.is_excluded(key)}
-    problems = [f"{file.shown}: not a valid key: {why}" for file in files.values() if (why := name_problem(file.name))]
+    problems = [
+        f"{file.display_path}: not a valid key: {why}" for file in files.values() if (why := name_problem(file.name))
+    ]
     plan.errors += problems
     if problems:
         return
@@ -94,16 +96,16 @@ def plan_keys(api: API, directory: Directory, scope: Scope, plan: Plan, *, prune
         _require_readable(api, scope, plan)
         deletions += _plan_deletions(scope, Tree(files), surplus, expiring, plan)
         if directory.manifest is None:
-            plan.leave_alone("keys", _keys_outside_scope(api, directory, scope, surplus))
+            plan.record_unpruned("keys", _keys_outside_scope(api, directory, scope, surplus))
     plan.notes += programs.notes
     if writes:
         sizes = [(change.name, len(change.new)) for change in writes]
-        plan.errors += (f"{files[key].shown}: {reason}" for key, reason in oversized_keys(api, sizes, ()))
+        plan.errors += (f"{files[key].display_path}: {reason}" for key, reason in oversized_keys(api, sizes, ()))
     forbidden = _forbidden_keys(api, scope.roots, [change.name for change in writes + deletions])
     for key, is_readable in zip(
         forbidden, check_permissions(api, [("key", key, "read") for key in forbidden]), strict=True
     ):
-        where = files[key].shown if key in files else f"key {printable(key)}"
+        where = files[key].display_path if key in files else f"key {printable(key)}"
         lacking = "key:write" if is_readable else "key:write and key:read"
         # A key that the token cannot read may exist, so not even the diff is reliable.
         plan.deny(f"{where}: the token lacks {lacking} on this key", blocks_dry_run=not is_readable)
@@ -178,11 +180,11 @@ def _write(file: File, stored: StoredKeys, expiring: set[str], plan: Plan) -> Ch
         plan.unchanged += 1
         return None
     if file.data.startswith(tuple(BYTE_ORDER_MARKS)):
-        plan.notes.append(f"{file.shown} starts with a byte order mark, which becomes part of the value")
+        plan.notes.append(f"{file.display_path} starts with a byte order mark, which becomes part of the value")
     if pair is None:
         return Change(CREATE, KEY, file.name, new=file.data)
     if pair.get("Session"):
-        plan.errors.append(f"{file.shown}: the key is locked by session {pair['Session']}")
+        plan.errors.append(f"{file.display_path}: the key is locked by session {pair['Session']}")
     note = "The key will no longer expire" if file.name in expiring else ""
     return Change(UPDATE, KEY, file.name, value_of(pair), file.data, note)
 

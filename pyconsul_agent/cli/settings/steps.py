@@ -62,7 +62,7 @@ class Plan:
         self.lacks_permission = True
         (self.errors if blocks_dry_run else self.denials).append(message)
 
-    def leave_alone(self, what: str, names: Iterable[str]) -> None:
+    def record_unpruned(self, what: str, names: Iterable[str]) -> None:
         """Record the settings that `-prune` does not reach in a directory without a manifest."""
         if shown := format_names(sorted(set(names))):
             self.notes.append(

@@ -23,7 +23,7 @@ class Layout(Record):
 
     fields: str
     text: Callable[[Row, bool], str]
-    between: str = ""
+    separator: str = ""
 
     def show(self, context: Context, row: Row) -> None:
         """Print one object."""
@@ -35,7 +35,7 @@ class Layout(Record):
         if context.text("format") == "json":
             context.print_line(json_text([self._json_fields(row) for row in rows]))
         elif rows:
-            context.print_line(self.between.join(self._format_text(context, row) for row in rows))
+            context.print_line(self.separator.join(self._format_text(context, row) for row in rows))
 
     def _format_text(self, context: Context, row: Row) -> str:
         return self.lines(row, context.values.get("meta") is True)

@@ -75,7 +75,7 @@ EXPANDED_LAYOUT = Layout(
     f"{DETAIL_LAYOUT.fields}",
     _expanded_text,
 )
-LIST_LAYOUT = Layout(f"{_FIELDS} Hash Legacy", _format_token, between="\n")
+LIST_LAYOUT = Layout(f"{_FIELDS} Hash Legacy", _format_token, separator="\n")
 
 
 def _bootstrap(context: Context, arguments: Sequence[str]) -> None:
