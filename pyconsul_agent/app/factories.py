@@ -403,7 +403,7 @@ def make_dns(
     """Create the DNS server. Raises ConfigError for an invalid recursor address."""
     return DNSServer(
         env.user_net,
-        node.unheld,
+        node.fail_fast,
         dns_config(options, tokens),
         env.clock,
         env.random,

@@ -111,7 +111,7 @@ class ClientNode(LanMember):
         self._blocking_queries = SharedBlockingQueries(self._router.call, env.random)
         self.reads = ClientReads(self._pool, self._router, self._bucket, meters.rpc, log, config.datacenter)
         self.writes = ClientWrites(self._pool, self._router, self._bucket, meters.rpc, log, config.datacenter)
-        self.unheld = FailFastCalls(self._router, self._meter, config.datacenter)
+        self.fail_fast = FailFastCalls(self._router, self._meter, config.datacenter)
         self._token_resolver = self._make_token_resolver(env, tokens or OwnTokens())
         self.tokens: TokenResolver = self._token_resolver or UnrestrictedResolver()
         self._streaming_client = StreamingClient(

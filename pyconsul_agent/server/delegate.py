@@ -71,7 +71,7 @@ class ServerDelegate(LanMember):
         self.reads = ServerReads(core, dispatcher, service.limiter, tokens)
         self.rows = CatalogRows(core, dispatcher, service.limiter, tokens)
         self.writes = ServerWrites(core, dispatcher, service.limiter, tokens, quota, self.reads.serve)
-        self.unheld = FailFastCalls(dispatcher, service)
+        self.fail_fast = FailFastCalls(dispatcher, service)
         self._config = core.config
         self._store = core.store
         self._raft = core.raft
