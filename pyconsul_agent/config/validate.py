@@ -177,7 +177,7 @@ class _AddressExpander:
         except ConfigError as error:
             raise ConfigError(multi_error([f"{key}: {error}"])) from None
 
-    def each(self, key: str, given: Sequence[str]) -> tuple[str, ...]:
+    def expand_each(self, key: str, given: Sequence[str]) -> tuple[str, ...]:
         """Expand each element of a list. Cloud auto-join strings and elements without templates are unchanged."""
         parts = (self.texts(key, text) if "{{" in text and not is_cloud(text) else (text,) for text in given)
         return tuple(part for group in parts for part in group)
@@ -193,7 +193,7 @@ class _AddressExpander:
                 raise ConfigError(multi_error([f"{key}: invalid ip address: {part}"]))
         return found or fallback
 
-    def single(self, key: str, text: str, fallback: str) -> str:
+    def single_address(self, key: str, text: str, fallback: str) -> str:
         """Return a single address, or `fallback` if none is given or found."""
         found = self.listeners(key, text, (), unix=True)
         if len(found) > 1:
@@ -235,7 +235,7 @@ def _choose_default_address(
 
 def _resolve_addresses(options: Options, interfaces: Sequence[InterfaceAddress]) -> Options:
     expander = _AddressExpander(interfaces)
-    single, listeners = expander.single, expander.listeners
+    single, listeners = expander.single_address, expander.listeners
     bind = expander.bind(options.bind_addr)
     family = "ipv6" if ":" in bind else "ipv4"
     own_lan = options.advertise_addr_ipv6 if family == "ipv6" else options.advertise_addr_ipv4
@@ -270,7 +270,7 @@ def _resolve_addresses(options: Options, interfaces: Sequence[InterfaceAddress])
         grpc_tls=listeners("addresses.grpc_tls", given.grpc_tls, client),
         rpc=listeners("addresses.rpc", given.rpc, client),
     )
-    recursors = expander.each("recursors", options.recursors)
+    recursors = expander.expand_each("recursors", options.recursors)
     for address in recursors:
         if address.partition("%")[0] in ANY_ADDRESSES:
             raise ConfigError("DNS recursor address cannot be 0.0.0.0, :: or [::]")
@@ -278,10 +278,10 @@ def _resolve_addresses(options: Options, interfaces: Sequence[InterfaceAddress])
         options,
         resolved=resolved,
         recursors=tuple(dict.fromkeys(recursors)),
-        start_join=expander.each("start_join", options.start_join),
-        start_join_wan=expander.each("start_join_wan", options.start_join_wan),
-        retry_join=expander.each("retry_join", options.retry_join),
-        retry_join_wan=expander.each("retry_join_wan", options.retry_join_wan),
+        start_join=expander.expand_each("start_join", options.start_join),
+        start_join_wan=expander.expand_each("start_join_wan", options.start_join_wan),
+        retry_join=expander.expand_each("retry_join", options.retry_join),
+        retry_join_wan=expander.expand_each("retry_join_wan", options.retry_join_wan),
         warnings=(*options.warnings, *expander.warnings),
     )
 
