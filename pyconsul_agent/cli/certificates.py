@@ -39,7 +39,7 @@ def make_authority(
         validity=_validity(days),
         ca=True,
         names=[x509.UniformResourceIdentifier(f"spiffe://{cluster_id}.{domain}")] if cluster_id else [],
-        permitted=permitted,
+        permitted_domains=permitted,
     )
     return issuing.issue(template, key).encode(), issuing.key_pem(key).encode()
 

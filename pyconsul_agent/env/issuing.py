@@ -47,7 +47,7 @@ class CertificateTemplate(Record, kw_only=True):
     path_length: int | None = None
     names: Sequence[x509.GeneralName] = ()
     purposes: Sequence[x509.ObjectIdentifier] = ()
-    permitted: Sequence[str] = ()
+    permitted_domains: Sequence[str] = ()
     """The domains that a CA may sign for. Empty means all domains."""
     key_agreement: bool = False
     """Adds key agreement and data encipherment to the key usage."""
@@ -85,8 +85,8 @@ def issue(template: CertificateTemplate, signer: Key, parent: x509.Certificate |
         builder = builder.add_extension(x509.SubjectAlternativeName(template.names), critical=False)
     if template.purposes:
         builder = builder.add_extension(x509.ExtendedKeyUsage(template.purposes), critical=False)
-    if template.permitted:
-        domains = [x509.DNSName(name) for name in template.permitted]
+    if template.permitted_domains:
+        domains = [x509.DNSName(name) for name in template.permitted_domains]
         builder = builder.add_extension(x509.NameConstraints(domains, None), critical=True)
     return certificate_pem(builder.sign(signer, hashes.SHA256()))
 

@@ -218,7 +218,7 @@ class Network:
     """A set of named hosts (parties), their listening addresses, and the links between them."""
 
     def __init__(self) -> None:
-        self.listening: dict[Address, str] = {}
+        self.listener_names: dict[Address, str] = {}
         self.links: dict[frozenset[str], Link] = {}
 
     def link(self, one: str, other: str) -> Link:
@@ -238,12 +238,12 @@ class PartyNet:
         self.questions, self.group = net.questions, net.group
 
     def _link(self, address: Address) -> Link | None:
-        other = self._network.listening.get(address, self._name)
+        other = self._network.listener_names.get(address, self._name)
         return None if other == self._name else self._network.link(self._name, other)
 
     async def listen(self, factory: ProtocolFactory, host: str, port: int, **options: Any) -> Listener:
         """Accept TCP connections, and assign the address and port to this party for both TCP and UDP."""
-        self._network.listening[host, port] = self._name
+        self._network.listener_names[host, port] = self._name
         return await self._net.listen(factory, host, port, **options)
 
     async def connect(

@@ -49,7 +49,7 @@ class _SkippingSelector(selectors.DefaultSelector):
         self.ahead_s = 0.0
         self.targets: list[float] = []
         """The target time of each caller that is fast-forwarding the clock."""
-        self.outside: list[tuple[Callable[[], bool], float]] = []
+        self.external_waits: list[tuple[Callable[[], bool], float]] = []
         forks.release_after_fork(self)
 
     def close(self) -> None:
@@ -67,14 +67,14 @@ class _SkippingSelector(selectors.DefaultSelector):
         if events or timeout == 0:
             return events
         self.forget()
-        if self.outside:
+        if self.external_waits:
             return super().select(POLL_INTERVAL_S if timeout is None else min(timeout, POLL_INTERVAL_S))
         self.ahead_s += min(left, STEP_S_MAX if timeout is None else timeout, STEP_S_MAX)
         return events
 
     def forget(self) -> None:
         now = _real_monotonic()
-        self.outside = [(is_over, end) for is_over, end in self.outside if now < end and not is_over()]
+        self.external_waits = [(is_over, end) for is_over, end in self.external_waits if now < end and not is_over()]
 
 
 class FastForwardLoop(asyncio.SelectorEventLoop):
@@ -99,9 +99,9 @@ class FastForwardLoop(asyncio.SelectorEventLoop):
 
     def wait_for(self, is_over: Callable[[], bool]) -> None:
         """Suspend fast-forwarding until `is_over()` is true, because an external operation runs in real time."""
-        if len(self._skipping_selector.outside) >= EXTERNAL_WORK_PRUNE_AT:
+        if len(self._skipping_selector.external_waits) >= EXTERNAL_WORK_PRUNE_AT:
             self._skipping_selector.forget()
-        self._skipping_selector.outside.append((is_over, _real_monotonic() + WAIT_S_MAX))
+        self._skipping_selector.external_waits.append((is_over, _real_monotonic() + WAIT_S_MAX))
 
     async def fast_forward(self, seconds: float) -> None:
         """Fast-forward the clock by `seconds`, and return when everything that became due has run."""

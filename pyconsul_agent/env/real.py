@@ -21,8 +21,8 @@ from typing import TypeVar
 from pyconsul_agent.env import boot_clock
 from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.durable import fsync
-from pyconsul_agent.env.host import RealHost
 from pyconsul_agent.env.interfaces import RealInterfaces
+from pyconsul_agent.env.process_stats import RealHost
 from pyconsul_agent.env.real_net import RealNet
 from pyconsul_agent.env.real_process import RealProcess
 from pyconsul_agent.env.real_worker import RealWorker

@@ -161,7 +161,7 @@ class _StderrCapture:
 
     def __init__(self) -> None:
         self.text = b""
-        self._pipe, self.theirs = os.pipe()
+        self._pipe, self.write_fd = os.pipe()
         os.set_blocking(self._pipe, False)
         self._timer = asyncio.get_running_loop().call_later(POLL_S, self._poll)
 
@@ -178,7 +178,7 @@ class _StderrCapture:
         self._timer.cancel()
         self._read()
         os.close(self._pipe)
-        os.close(self.theirs)
+        os.close(self.write_fd)
 
 
 class RealProcess:
@@ -204,7 +204,7 @@ class RealProcess:
             return await self._run(arguments, timeout_s, output_bytes_max, environment, stdin, on_output)
         with contextlib.closing(_StderrCapture()) as errors:
             result = await self._run(
-                arguments, timeout_s, output_bytes_max, environment, stdin, on_output, stderr=errors.theirs
+                arguments, timeout_s, output_bytes_max, environment, stdin, on_output, stderr=errors.write_fd
             )
         return replace(result, errors=errors.text)
 

@@ -13,7 +13,7 @@ import pytest
 from pyconsul_agent.env import real_net
 from pyconsul_agent.env.base import open_stream, serve_streams
 from pyconsul_agent.env.descriptors import FREE_FRACTION_TO_ACCEPT, WANTED_LIMIT, has_room
-from pyconsul_agent.env.host import RealHost
+from pyconsul_agent.env.process_stats import RealHost
 from pyconsul_agent.env.real_net import RealNet
 from pyconsul_agent.env.real_process import RealProcess
 from pyconsul_agent.errors import NetError
