@@ -40,13 +40,13 @@ MeasureCommand = Callable[[int, str, str, float], None]
 class Observer(Recorder, Protocol):
     """An observer that is notified of applied entries and snapshots, in order to record the change journal."""
 
-    def applying(self, entry: LogEntry, actor: str, forgets: bytes) -> None:
+    def on_apply(self, entry: LogEntry, actor: str, forgets: bytes) -> None:
         """Attribute the following commits to this entry.
 
         `actor` and `forgets` come from `wire.raft.encode_journal_note`.
         """
 
-    def snapshotting(self) -> None:
+    def on_snapshot(self) -> None:
         """Called when a snapshot of the current state is about to be taken."""
 
 
@@ -109,7 +109,7 @@ class StateMachine:
         except DecodeError as error:
             return error
         if self._observer is not None:
-            self._observer.applying(entry, actor, forgets)
+            self._observer.on_apply(entry, actor, forgets)
         return self._apply_command(entry.index, data)
 
     def _apply_command(self, index: int, data: bytes) -> object:
@@ -157,7 +157,7 @@ class StateMachine:
     def snapshot(self) -> Callable[[], Iterable[bytes]]:
         """Freeze the state, and return a function that serializes it record by record on any thread."""
         if self._observer is not None:
-            self._observer.snapshotting()
+            self._observer.on_snapshot()
         image = self.store.snapshot()
         chunks = self._chunk_assembler.to_snapshot_record()
         return lambda: stream.write(image, chunks)

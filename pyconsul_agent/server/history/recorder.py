@@ -74,7 +74,7 @@ class JournalRecorder:
         """The prefixes whose values are kept for the current entry."""
         self._is_entry_expired = self._lacks_term = False
 
-    def applying(self, entry: LogEntry, actor: str, forgets: bytes) -> None:
+    def on_apply(self, entry: LogEntry, actor: str, forgets: bytes) -> None:
         """Note the entry that the following commits belong to, and carry out its request to forget values, if any."""
         self._entry, self._actor = entry, actor
         if self._is_replaying:
@@ -162,7 +162,7 @@ class JournalRecorder:
             if rows:
                 self._journal.add(rows, commit.size, self._entry.index)
 
-    def snapshotting(self) -> None:
+    def on_snapshot(self) -> None:
         """Sync the journal, because raft may soon discard the log that could recreate its rows."""
         self._journal.write_now(sync=True)
 
