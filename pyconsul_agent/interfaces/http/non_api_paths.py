@@ -72,7 +72,7 @@ class NonAPIPaths:
         if path.startswith(base):
             return ui.answer(request)
         if path == "/robots.txt":
-            return Response(200, ROBOTS, TEXT, {"Accept-Ranges": "bytes", **ui.dated})
+            return Response(200, ROBOTS, TEXT, {"Accept-Ranges": "bytes", **ui.date_headers})
         return None
 
     async def _serve_debug(self, request: Request) -> Response:

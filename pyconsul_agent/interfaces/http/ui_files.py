@@ -59,7 +59,7 @@ class UIFiles:
         self, content_path: str = "/ui/", *, since: str, settings: Mapping[str, object] | None = None, folder: str = ""
     ) -> None:
         self.content_path = f"/{content_path.strip('/')}/".replace("//", "/")
-        self.dated = {"Last-Modified": since} if since else {}
+        self.date_headers = {"Last-Modified": since} if since else {}
         self._folder = _resolve_path(folder) if folder else None
         self._settings = json.dumps(settings or {}, separators=(",", ":"))
         self._index_html = b""
@@ -113,8 +113,10 @@ class UIFiles:
         return _PLACEHOLDER.sub(address, page).replace("{{settings}}", settings).encode("utf-8", "surrogateescape")
 
     def _response(self, body: bytes, content_type: str, kept: str) -> Response:
-        headers = {"Accept-Ranges": "bytes", **self.dated}
-        if self.dated or kept == CACHE_FOREVER:  # browsers only cache heuristically if there is a Last-Modified date
+        headers = {"Accept-Ranges": "bytes", **self.date_headers}
+        if (
+            self.date_headers or kept == CACHE_FOREVER
+        ):  # browsers only cache heuristically if there is a Last-Modified date
             headers["Cache-Control"] = kept
         return Response(200, body, content_type, headers)
 

@@ -28,7 +28,7 @@ Instance = tuple[str, NodeService, tuple[HealthCheck, ...]]
 class _ServiceSummary:
     """The data collected for one service name."""
 
-    __slots__ = ("alone", "count", "destination", "kind", "nodes", "tags", "upstreams")
+    __slots__ = ("count", "destination", "has_orphan_proxy", "kind", "nodes", "tags", "upstreams")
 
     def __init__(self, kind: str) -> None:
         self.kind = kind
@@ -37,7 +37,7 @@ class _ServiceSummary:
         self.tags: set[str] = set()
         self.upstreams: set[tuple[str, str, str]] = set()
         self.destination = ""
-        self.alone = False
+        self.has_orphan_proxy = False
         """For a proxy service, True if one of its proxies has no service instance on the same node."""
 
 
@@ -72,7 +72,7 @@ class _SummaryBuilder:
         proxy, own = service.proxy, self.services[service.service]
         own.destination = proxy.destination_service_name
         place = (node, own.destination, proxy.destination_service_id)
-        own.alone = own.alone or place not in self._instance_keys
+        own.has_orphan_proxy = own.has_orphan_proxy or place not in self._instance_keys
         self._sidecar_checks.setdefault(place, []).extend(check for check in failing if check.service_id)
         self.services.get(own.destination, own).upstreams.update(
             (upstream.destination_name, upstream.datacenter, _upstream_type(upstream))
@@ -80,7 +80,7 @@ class _SummaryBuilder:
             if upstream.destination_name != "*"
         )
 
-    def judge(self, instance: Instance) -> None:
+    def evaluate_health(self, instance: Instance) -> None:
         node, service, checks = instance
         name, sidecars = service.service, self._sidecar_checks
         of_sidecar = sidecars.get((node, name, service.id)) or sidecars.get((node, name, "")) or ()
@@ -94,7 +94,7 @@ def service_health(rows: Sequence[CheckServiceNode]) -> Steps[Ordered]:
     catalog = _SummaryBuilder()
     yield from map_in_slices(rows, catalog.gather)
     yield from map_in_slices(catalog.proxies, catalog.attach)
-    yield from map_in_slices(catalog.instances, catalog.judge)
+    yield from map_in_slices(catalog.instances, catalog.evaluate_health)
     services = yield from map_in_slices(
         sorted(catalog.services), lambda name: _summary_row(name, catalog.services[name])
     )
@@ -138,7 +138,7 @@ def _summary_row(name: str, service: _ServiceSummary) -> Ordered:
     row: dict[str, Any] = {
         "Kind": service.kind,
         "Tags": sorted(service.tags),
-        "SidecarOf": "" if service.alone else service.destination,
+        "SidecarOf": "" if service.has_orphan_proxy else service.destination,
         "Upstreams": [Ordered(Name=to, Datacenter=dc, Type=kind) for to, dc, kind in sorted(service.upstreams)],
     }
     shown = Ordered(Name=name, Instances=service.count, Nodes=sorted(service.nodes))

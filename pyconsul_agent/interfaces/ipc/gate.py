@@ -45,7 +45,7 @@ class CommandGate:
             raise PermissionDenied
         return peer
 
-    async def while_admitted(self, peer: Peer, access: Access, wait: Awaitable[object]) -> None:
+    async def run_while_authorized(self, peer: Peer, access: Access, wait: Awaitable[object]) -> None:
         """Wait on behalf of an authorized peer. Raises PermissionRevoked if the peer loses its permission."""
         await self._tokens.run_while_authorized(
             peer.secret, lambda caller: is_allowed(access, caller.authorizer, peer), wait

@@ -322,7 +322,7 @@ class Session:
         reported = 0
         try:
             while True:
-                await (wake.wait() if gate is None else gate.while_admitted(peer, AGENT_READ, wake.wait()))
+                await (wake.wait() if gate is None else gate.run_while_authorized(peer, AGENT_READ, wake.wait()))
                 wake.clear()
                 for line in monitor.take():
                     self._writer.write(header + encode(LogRecord(log=line)))

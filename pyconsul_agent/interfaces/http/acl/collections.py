@@ -32,18 +32,18 @@ ACL_READ_WRITE = checked_by_servers("acl:read, acl:write")
 class Collection(Record, kw_only=True):
     """Describes the routes and RPCs for one kind of ACL object."""
 
-    many: str
+    list_path: str
     """The path for listing all objects of this kind."""
-    one: str
+    item_path: str
     """The path for accessing a single object."""
-    said: str
+    noun: str
     """The kind's name as it appears in the middle of an error message."""
     title: str
     """The kind's name as it appears at the start of an error message."""
     form: type[Any]
     key: str = "id"
     """The attribute that identifies an object."""
-    key_said: str = "ID"
+    key_noun: str = "ID"
     row: str
     """The request and reply field that holds an object."""
     rows: str
@@ -51,23 +51,23 @@ class Collection(Record, kw_only=True):
     read: Method[Any, Any]
     set: Method[Any, Any]
     delete: Method[Any, Any]
-    by: str = ""
-    """The query parameter that filters the list. `by_field` is the corresponding request field."""
-    by_field: str = ""
-    asked: str
+    filter_param: str = ""
+    """The query parameter that filters the list. `filter_field` is the corresponding request field."""
+    filter_field: str = ""
+    id_field: str
     """The request field that identifies the object to read or delete."""
     by_name: str = ""
     """The request field for looking up an object by name, or empty if the kind does not support that."""
     missing_is_denied: bool = False
     """Whether a missing object is reported with the same error as an unknown token, for compatibility with Consul."""
-    new_ones_have_no_key: bool = False
+    create_forbids_key: bool = False
 
 
 COLLECTIONS = (
     Collection(
-        many="policies",
-        one="policy",
-        said="policy",
+        list_path="policies",
+        item_path="policy",
+        noun="policy",
         title="Policy",
         form=ACLPolicy,
         row="policy",
@@ -76,15 +76,15 @@ COLLECTIONS = (
         read=methods.POLICY_READ,
         set=methods.POLICY_SET,
         delete=methods.POLICY_DELETE,
-        asked="policy_id",
+        id_field="policy_id",
         by_name="policy_name",
         missing_is_denied=True,
-        new_ones_have_no_key=True,
+        create_forbids_key=True,
     ),
     Collection(
-        many="roles",
-        one="role",
-        said="role",
+        list_path="roles",
+        item_path="role",
+        noun="role",
         title="Role",
         form=ACLRole,
         row="role",
@@ -93,15 +93,15 @@ COLLECTIONS = (
         read=methods.ROLE_READ,
         set=methods.ROLE_SET,
         delete=methods.ROLE_DELETE,
-        asked="role_id",
+        id_field="role_id",
         by_name="role_name",
-        by="policy",
-        by_field="policy",
+        filter_param="policy",
+        filter_field="policy",
     ),
     Collection(
-        many="binding-rules",
-        one="binding-rule",
-        said="binding rule",
+        list_path="binding-rules",
+        item_path="binding-rule",
+        noun="binding rule",
         title="BindingRule",
         form=ACLBindingRule,
         row="binding_rule",
@@ -110,25 +110,25 @@ COLLECTIONS = (
         read=methods.BINDING_RULE_READ,
         set=methods.BINDING_RULE_SET,
         delete=methods.BINDING_RULE_DELETE,
-        asked="binding_rule_id",
-        by="authmethod",
-        by_field="auth_method",
+        id_field="binding_rule_id",
+        filter_param="authmethod",
+        filter_field="auth_method",
     ),
     Collection(
-        many="auth-methods",
-        one="auth-method",
-        said="auth method",
+        list_path="auth-methods",
+        item_path="auth-method",
+        noun="auth method",
         title="AuthMethod",
         form=ACLAuthMethod,
         key="name",
-        key_said="Name",
+        key_noun="Name",
         row="auth_method",
         rows="auth_methods",
         list=methods.AUTH_METHOD_LIST,
         read=methods.AUTH_METHOD_READ,
         set=methods.AUTH_METHOD_SET,
         delete=methods.AUTH_METHOD_DELETE,
-        asked="auth_method_name",
+        id_field="auth_method_name",
     ),
 )
 
@@ -150,14 +150,14 @@ class CollectionHandlers(ServerHandlers):
     def __init__(self, kind: Collection, caller: Caller, defaults: Defaults) -> None:
         super().__init__(caller, defaults)
         self._collection = kind
-        self._item_path = f"/v1/acl/{kind.one}/"
+        self._item_path = f"/v1/acl/{kind.item_path}/"
 
     def routes(self) -> list[Route]:
         kind = self._collection
         single = (("GET", self.get), ("PUT", self.put), ("DELETE", self.delete))
         found = [
-            Route(f"/v1/acl/{kind.many}", (("GET", self.all),), READ, blocking=True),
-            Route(f"/v1/acl/{kind.one}", (("PUT", self.create),), WRITE),
+            Route(f"/v1/acl/{kind.list_path}", (("GET", self.all),), READ, blocking=True),
+            Route(f"/v1/acl/{kind.item_path}", (("PUT", self.create),), WRITE),
             Route(self._item_path, single, ACL_READ_WRITE, blocking=True),
         ]
         if kind.by_name:
@@ -167,13 +167,13 @@ class CollectionHandlers(ServerHandlers):
     async def all(self, request: Request) -> Response:
         """List all objects of this kind."""
         kind = self._collection
-        narrowed = {kind.by_field: request.query.get(kind.by)} if kind.by else {}
+        narrowed = {kind.filter_field: request.query.get(kind.filter_param)} if kind.filter_param else {}
         reply = await read(self._caller, kind.list, self._build_request(kind.list, request, narrowed))
         return self._json(getattr(reply, kind.rows) or (), request, meta_headers(reply))
 
     async def get(self, request: Request) -> Response:
         """Read one object."""
-        return await self._read(request, self._collection.asked, self._key(request))
+        return await self._read(request, self._collection.id_field, self._key(request))
 
     async def get_by_name(self, request: Request) -> Response:
         """Read one object by name.
@@ -182,7 +182,7 @@ class CollectionHandlers(ServerHandlers):
         """
         name = request.path.removeprefix(f"{self._item_path}name/").replace("%2F", "/")
         if not name:
-            raise bad_request(f"Missing {self._collection.said} Name")
+            raise bad_request(f"Missing {self._collection.noun} Name")
         return await self._read(request, self._collection.by_name, name)
 
     async def _read(self, request: Request, field: str, key: str) -> Response:
@@ -191,7 +191,7 @@ class CollectionHandlers(ServerHandlers):
         row = getattr(reply, kind.row)
         if row is None:
             if self._defaults.presented.missing_policy_404:
-                raise HTTPError(404, f"Requested {kind.said} does not exist: {TokenNotFound()}")
+                raise HTTPError(404, f"Requested {kind.noun} does not exist: {TokenNotFound()}")
             if not kind.missing_is_denied:
                 return Response(404)
             raise HTTPError(403, str(TokenNotFound()), headers=meta_headers(reply))
@@ -211,24 +211,24 @@ class CollectionHandlers(ServerHandlers):
         kind = self._collection
         row = decode_acl_body(request, kind.form, kind.title)
         given = getattr(row, kind.key)
-        if given and not key and kind.new_ones_have_no_key:
-            raise bad_request(f"Cannot specify the {kind.key_said} when creating a new {kind.said}")
+        if given and not key and kind.create_forbids_key:
+            raise bad_request(f"Cannot specify the {kind.key_noun} when creating a new {kind.noun}")
         if given and given != key and (key or kind.key == "id"):
-            raise bad_request(f"{kind.title} {kind.key_said} in URL and payload do not match")
+            raise bad_request(f"{kind.title} {kind.key_noun} in URL and payload do not match")
         row = replace(row, **{kind.key: given or key})
         return self._json(await self._call(kind.set, request, {kind.row: row}), request)
 
     async def delete(self, request: Request) -> Response:
         """Delete an object."""
-        with translate_delete_errors(self._collection.said):
-            await self._call(self._collection.delete, request, {self._collection.asked: self._key(request)})
+        with translate_delete_errors(self._collection.noun):
+            await self._call(self._collection.delete, request, {self._collection.id_field: self._key(request)})
         return self._json(True, request)
 
     def _key(self, request: Request) -> str:
         key = request.path.removeprefix(self._item_path)
         if not key:
             kind = self._collection
-            raise bad_request(f"Missing {kind.said} {kind.key_said if kind.key == 'id' else kind.key}")
+            raise bad_request(f"Missing {kind.noun} {kind.key_noun if kind.key == 'id' else kind.key}")
         return key
 
     def _build_request(self, method: Method[Any, Any], request: Request, more: dict[str, Any]) -> Any:
