@@ -95,7 +95,9 @@ class Raft:
         snapshotting.load(s, initial)
         s.timer_at = now + s.random_timeout(config.heartbeat_timeout_s)
         if s.term:
-            s.bound_until = now + config.read_lease_s  # we do not know which leader we followed before the restart
+            s.lease_bound_until = (
+                now + config.read_lease_s
+            )  # we do not know which leader we followed before the restart
         election.on_start(s, now)
         s.event("raft_follower", address=me.address, leader="")
         self._s = s
@@ -230,10 +232,10 @@ class Raft:
         ticket = s.new_ticket()
         if s.role is not Role.LEADER:
             s.answer(ticket, 0, NotLeader())
-        elif len(s.verifies) >= VERIFIES_MAX:
+        elif len(s.pending_verifications) >= VERIFIES_MAX:
             s.answer(ticket, 0, EnqueueTimeout())
         else:
-            s.verifies.append((ticket, s.sequence))
+            s.pending_verifications.append((ticket, s.sequence))
         return ticket
 
     def snapshot_taken(self, meta: SnapshotMeta, now: float, keep_after: int = 0) -> None:
@@ -288,13 +290,13 @@ class Raft:
         entries, install, revert = () if waits else log.unstable(), None, False
         if not (entries or log.truncate_from or log.compact_to or s.settle):
             if s.installing:
-                s.installing.given = True
+                s.installing.dispatched = True
                 install = s.installing.effect
             elif s.reverting:
-                revert = s.revert_given = True
+                revert = s.revert_dispatched = True
         # Do this first, because a committed entry may set the log ID.
         committed = () if install or revert or not room else self._take_committed()
-        hard = self._hard_state() if s.hard_dirty or s.standing_dirty else None
+        hard = self._hard_state() if s.hard_dirty or s.log_identity_dirty else None
         trims = log.truncate_from is not None or log.compact_to is not None or s.settle
         stores = bool(entries) or hard is not None or install is not None or revert or trims
         if not stores:
@@ -307,7 +309,7 @@ class Raft:
         log.truncate_from = log.compact_to = None
         s.settle = False
         s.storing, s.hard_storing, s.hard_dirty = True, s.hard_dirty, False
-        s.storing_since, s.standing_dirty = now, False
+        s.storing_since, s.log_identity_dirty = now, False
         return self._emit(
             flushed=True,
             before_sync=tuple(s.before),
@@ -352,9 +354,9 @@ class Raft:
         assert s.storing, "advance was called without a pending Ready that has data to store"
         s.storing = s.hard_storing = False
         s.log.mark_stable(done.stable_index)
-        if s.installing is not None and s.installing.given:
+        if s.installing is not None and s.installing.dispatched:
             follower.finish_snapshot_install(s, done, now)
-        elif s.revert_given:
+        elif s.revert_dispatched:
             assert done.reverted is not None
             snapshotting.on_restore_reverted(s, done.reverted)
         election.count_own_vote(s, now)

@@ -107,7 +107,7 @@ def _quick_retry_deadline(s: State, now: float) -> float:
 def expire_leader(s: State, due: float) -> None:
     """Discard the last leader contact, and set the election timer to `due`."""
     s.trusted_contact = s.forget_at = None
-    s.bound_until = float("-inf")
+    s.lease_bound_until = float("-inf")
     s.timer_at = due
 
 
@@ -133,12 +133,14 @@ def _is_removal_uncommitted(s: State) -> bool:
     if len(s.configurations) < 2 or s.latest_index <= s.commit_index:
         return False
     index, configuration = s.configurations[-2]
-    return (0 < index <= s.commit_index or s.lacked == s.latest_index) and is_voter(configuration, s.me.id)
+    return (0 < index <= s.commit_index or s.missed_configuration_index == s.latest_index) and is_voter(
+        configuration, s.me.id
+    )
 
 
 def _record_missing_configuration(s: State, request: RequestVoteRequest | RequestPreVoteRequest) -> None:
     if request.last_log_index < s.latest_index:
-        s.lacked = s.latest_index
+        s.missed_configuration_index = s.latest_index
 
 
 def _campaign(s: State, now: float, *, last_leader: str = "", from_transfer: bool = False) -> None:
@@ -209,7 +211,7 @@ def handle_pre_vote_reply(
     voter, asked = pre_vote.requests.pop(sequence), s.term + 1
     if isinstance(reply, RequestPreVoteResponse):
         if reply.weak_vote:
-            pre_vote.weak[voter] = reply.weak_vote
+            pre_vote.weak_votes[voter] = reply.weak_vote
             s.refusals[voter] = VoteRejection(asked, reply.term, is_weak=True)
         elif not reply.granted:
             s.refusals[voter] = VoteRejection(asked, reply.term)
@@ -219,7 +221,7 @@ def handle_pre_vote_reply(
     elif not (isinstance(reply, RequestVoteResponse) or (isinstance(reply, str) and UNEXPECTED_COMMAND in reply)):
         return
     pre_vote.granted.add(voter)
-    if _is_quorum(s, pre_vote.granted, pre_vote.weak) and can_campaign(s):
+    if _is_quorum(s, pre_vote.granted, pre_vote.weak_votes) and can_campaign(s):
         s.timer_at = max(s.timer_at, _quick_retry_deadline(s, now))
         _become_candidate(s)
 
@@ -370,7 +372,7 @@ def has_recent_leader(s: State, candidate: str, now: float) -> bool:
 
 def is_bound_by_lease(s: State, candidate: str, now: float) -> bool:
     """Return whether another leader's read lease may still depend on us, even from before a restart."""
-    return now < s.bound_until and s.leader_address != candidate
+    return now < s.lease_bound_until and s.leader_address != candidate
 
 
 def _log_is_up_to_date(s: State, term: int, index: int) -> bool:
@@ -408,7 +410,7 @@ def _avoid_split_vote(s: State, request: RequestPreVoteRequest, rival: str, now:
         if s.pre_vote is not None and (theirs > ours or rival < s.me.id):
             s.pre_vote.requests.clear()
     elif theirs < ours and s.role is Role.FOLLOWER:
-        s.timer_at = min(s.timer_at, max(now, s.bound_until))
+        s.timer_at = min(s.timer_at, max(now, s.lease_bound_until))
 
 
 def handle_timeout_now(s: State, token: int, request: TimeoutNowRequest, now: float) -> None:
@@ -438,12 +440,12 @@ def on_peer_refused(s: State, server_id: str, now: float) -> None:
         return
     if s.forget_at is not None:
         return
-    safe = max(now, s.bound_until)
+    safe = max(now, s.lease_bound_until)
     s.forget_at = safe
     s.quick_tries = QUICK_TRIES  # several followers may split the vote, so retry quickly
     # The other followers must also wait for the lease. Their last contact was before the failure, and at most one
     # heartbeat after ours.
-    all_free = max(safe, min(now + s.config.read_lease_s, s.bound_until + 2 * replication.HEARTBEAT_S))
+    all_free = max(safe, min(now + s.config.read_lease_s, s.lease_bound_until + 2 * replication.HEARTBEAT_S))
     turn = sum(server.id < s.me.id for server in s.current_voters() if server.id != server_id)
     s.timer_at = all_free + EVIDENCE_DELAY_S + turn * CAMPAIGN_STAGGER_S
     if safe <= now:
@@ -461,7 +463,7 @@ def on_peer_reachable(s: State, server_id: str, now: float) -> None:
 def on_start(s: State, now: float) -> None:
     """Schedule a sole voter's campaign for the moment when any lease from before its restart has expired."""
     if s.config.fast_bootstrap and [server.id for server in voters(s.latest)] == [s.me.id]:
-        s.timer_at = max(now, s.bound_until)
+        s.timer_at = max(now, s.lease_bound_until)
 
 
 def on_bootstrap(s: State, now: float) -> None:

@@ -75,7 +75,7 @@ def adopt_log_id(s: State, log_id: bytes | None) -> None:
     """Adopt the ID of a log that matches ours, unless we already have one."""
     if log_id and not s.log_id:
         s.log_id = log_id
-        s.standing_dirty = True
+        s.log_identity_dirty = True
 
 
 # -- refusing others --------------------------------------------------------------------------------------------
@@ -193,7 +193,7 @@ def _resolve_cluster_conflict(s: State, request: RaftRequest, claim: Claim, now:
     s.event("raft_stray", address=(request.addr or b"").decode("utf-8", "replace"))
     s.outranked = True
     if is_sole_voter:
-        s.yielded = s.standing_dirty = True
+        s.yielded = s.log_identity_dirty = True
         become_follower(s, now)
 
 

@@ -57,14 +57,14 @@ def _expires_at(s: State, now: float) -> float:
 
 def step(s: State) -> None:
     """Resolve the `verify` tickets for which a quorum has confirmed our leadership."""
-    if not s.verifies or not own_entry_committed(s):
+    if not s.pending_verifications or not own_entry_committed(s):
         return
     top = s.sequence
     proved = quorum_value(
         [top if server.id == s.me.id else s.peers[server.id].acknowledged for server in s.current_voters()]
     )
-    while s.verifies and (s.verifies[0][1] < proved or _is_only_voter(s)):
-        ticket, _ = s.verifies.popleft()
+    while s.pending_verifications and (s.pending_verifications[0][1] < proved or _is_only_voter(s)):
+        ticket, _ = s.pending_verifications.popleft()
         s.answer(ticket, s.commit_index)
 
 

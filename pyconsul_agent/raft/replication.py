@@ -123,15 +123,15 @@ def release_entries(s: State) -> None:
 
 def flush(s: State, now: float) -> None:
     """Send each peer the heartbeats and entries that are due."""
-    wanted = s.verifies[-1][1] if s.verifies else -1
+    wanted = s.pending_verifications[-1][1] if s.pending_verifications else -1
     _choose_batched_voters(s, now)
     for peer in list(s.peers.values()):
         if peer.leaving_index and (_knows_removal(peer) or now >= peer.leaving_until):
             _remove_peer(s, peer)
             continue
         if not peer.leaving_index:
-            _flush_heartbeat(s, peer, -1 if peer.rests_until else wanted, now)
-        if not peer.rests_until:
+            _flush_heartbeat(s, peer, -1 if peer.idle_until else wanted, now)
+        if not peer.idle_until:
             _flush_entries(s, peer, now)
 
 
@@ -141,10 +141,10 @@ def _choose_batched_voters(s: State, now: float) -> None:
     The most up-to-date voters form the quorum. If one of them slows down, another overtakes it after one pause.
     """
     config = s.config
-    if s.log.last - s.commit_index >= config.group_after or len(s.verifies) > 1:
+    if s.log.last - s.commit_index >= config.group_after or len(s.pending_verifications) > 1:
         s.busy_at = now
     for peer in s.peers.values():
-        peer.rests_until = 0.0
+        peer.idle_until = 0.0
     if now >= s.busy_at + config.spare_pause_s or s.transfer is not None:
         return
     voting = s.current_voters()
@@ -153,7 +153,7 @@ def _choose_batched_voters(s: State, now: float) -> None:
     for peer in others[: len(voting) - quorum_size(len(voting))]:
         until = peer.served_at + config.spare_pause_s
         if peer.pipelining and now < until and s.released - peer.next + 1 < config.append_entries_max:
-            peer.rests_until = until
+            peer.idle_until = until
 
 
 def _knows_removal(peer: Peer) -> bool:
@@ -431,8 +431,8 @@ def deadline(s: State) -> float:
             due = min(due, peer.heartbeat_at)
         if peer.snapshot_sequence:
             continue
-        if peer.rests_until:
-            due = min(due, peer.rests_until)
+        if peer.idle_until:
+            due = min(due, peer.idle_until)
         elif not peer.pipelining and not peer.appends and peer.retry_at > 0 and peer.next <= s.released:
             due = min(due, peer.retry_at)
         elif peer.commit_at is not None:

@@ -37,7 +37,7 @@ def set_leader(s: State, address: bytes, server_id: bytes) -> None:
 def record_leader_contact(s: State, now: float) -> None:
     """Record that we accepted a request from the leader, which renews its lease and cancels our campaign."""
     s.last_contact = s.trusted_contact = now
-    s.bound_until = now + s.config.read_lease_s
+    s.lease_bound_until = now + s.config.read_lease_s
     s.forget_at = None
     s.quick_tries = 0
     s.deferred = s.outranked = False
@@ -81,9 +81,9 @@ def _end_leadership(s: State) -> None:
     for ticket, *_ in s.changes:
         s.answer(ticket, 0, NotLeader())
     s.changes.clear()
-    for ticket, _ in s.verifies:
+    for ticket, _ in s.pending_verifications:
         s.answer(ticket, 0, NotLeader())
-    s.verifies.clear()
+    s.pending_verifications.clear()
     if s.transfer is not None:
         s.answer(s.transfer.ticket, 0, None if s.transfer.sequence else LeadershipLost())
         s.transfer = None

@@ -90,7 +90,7 @@ def load(s: State, initial: InitialState) -> None:
 
 def on_restore_reverted(s: State, initial: InitialState) -> None:
     """Reload the state from `initial`, after storage has discarded the restored snapshot."""
-    s.reverting = s.revert_given = s.settle = False
+    s.reverting = s.revert_dispatched = s.settle = False
     lost = s.unproven
     s.log = Log(s.config, initial, s.log.reader)
     load(s, initial)

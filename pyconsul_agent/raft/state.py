@@ -110,7 +110,10 @@ class Peer(MutableRecord):
     retry_at: float = 0.0
     """When the backoff ends. While probing, no entries or snapshot are sent before this time."""
     heartbeat_failures: int = 0
-    """Heartbeats lost since the last sign of life. While it is not 0, no extra heartbeat is sent for `verifies`."""
+    """Heartbeats lost since the last sign of life.
+
+    While it is not 0, no extra heartbeat is sent for `pending_verifications`.
+    """
     commit_known: int = 0
     """The highest commit index that the peer has confirmed.
 
@@ -131,11 +134,11 @@ class Peer(MutableRecord):
     acknowledged: int = 0
     """The highest sequence number that the peer accepted as our follower.
 
-    It never decreases, and is used to resolve `verifies`.
+    It never decreases, and is used to resolve `pending_verifications`.
     """
     served_at: float = float("-inf")
     """When the peer was last sent entries, or a heartbeat to confirm leadership."""
-    rests_until: float = 0.0
+    idle_until: float = 0.0
     """The time until which the peer receives only regular heartbeats, or 0 if its requests are not delayed."""
     leaving_index: int = 0
     """The index of the entry that removed this peer, or 0 if the peer is in the latest configuration.
@@ -190,7 +193,7 @@ class PreVote(MutableRecord):
     """IDs of the servers that would vote for us, including our own."""
     requests: dict[int, str]
     """The voter IDs of the outstanding pre-vote requests, by sequence number."""
-    weak: dict[str, int] = field(default_factory=dict)
+    weak_votes: dict[str, int] = field(default_factory=dict)
     """The LogState of each voter in `granted` that may have lost entries, by voter ID."""
 
 
@@ -214,7 +217,7 @@ class PendingSnapshot(MutableRecord):
 
     effect: InstallSnapshot
     request: InstallSnapshotRequest
-    given: bool = False
+    dispatched: bool = False
     """Whether a Ready has passed `effect` to the driver. The next `advance` reports the outcome."""
 
 
@@ -267,7 +270,7 @@ class State(MutableRecord):
 
     If so, it never campaigns again until an operator recovers it.
     """
-    standing_dirty: bool = False
+    log_identity_dirty: bool = False
     """Whether `log_id`, `log_state` or `yielded` has changed since it was last included in a Ready."""
     snapshot: SnapshotMeta | None = None
     """The newest stored snapshot. Its index is `log.snapshot_index`."""
@@ -292,7 +295,7 @@ class State(MutableRecord):
     """When we last accepted a leader's request, granted a vote or stepped down. Used only for reporting."""
     trusted_contact: float | None = None
     """The election rules' copy of `last_contact`. It is reset to None when they give up on the leader early."""
-    bound_until: float = float("-inf")
+    lease_bound_until: float = float("-inf")
     """The time until which a leader's read lease may depend on us.
 
     Until then, we keep that leader and vote for no other.
@@ -318,7 +321,7 @@ class State(MutableRecord):
     timer_at: float = 0.0
     """When the election timer fires. A leader ignores it."""
     forget_at: float | None = None
-    """When to forget a leader whose process is known to be gone; never before `bound_until`. None without such
+    """When to forget a leader whose process is known to be gone; never before `lease_bound_until`. None without such
     evidence."""
     logged_no_peers: bool = False
     """Whether `raft_no_peers` has been logged since the last configuration entry was appended."""
@@ -327,7 +330,7 @@ class State(MutableRecord):
 
     Reset to 0 when we hear from a leader or become the leader.
     """
-    lacked: int = 0
+    missed_configuration_index: int = 0
     """The index of our latest configuration when we last saw a candidate whose log lacked it."""
     leaving: bool = False
     """Whether `Raft.leave` was called.
@@ -407,7 +410,7 @@ class State(MutableRecord):
 
     Each is (ticket, change, deadline for a quorum of the remaining voters to respond).
     """
-    verifies: deque[tuple[int, int]] = field(default_factory=deque)
+    pending_verifications: deque[tuple[int, int]] = field(default_factory=deque)
     """The pending leadership checks, as (ticket, `sequence` at request time) pairs, oldest first.
 
     Only a leader has any, up to `VERIFIES_MAX`. A check succeeds when a quorum has acknowledged a higher sequence
@@ -437,7 +440,7 @@ class State(MutableRecord):
     """Whether the restored snapshot has been committed, and the next Ready must report that to storage."""
     reverting: bool = False
     """Whether we are reverting to the pre-restore state because a leader without the restored snapshot was elected."""
-    revert_given: bool = False
+    revert_dispatched: bool = False
     """Whether a Ready has passed the revert to the driver. Implies `reverting`."""
     # output, and caches
     sequence: int = 0
@@ -493,7 +496,7 @@ class State(MutableRecord):
         """Record that our log holds every committed entry that we may ever have acknowledged."""
         if self.log_state != LogState.COMPLETE:
             self.log_state = LogState.COMPLETE
-            self.standing_dirty = True
+            self.log_identity_dirty = True
 
     def current_voters(self) -> list[Server]:
         """Return the voters of the latest configuration. The list is cached and must not be modified."""

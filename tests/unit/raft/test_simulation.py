@@ -69,7 +69,7 @@ def test_checker_detects_broken_lease_promise(monkeypatch):
     original = election.on_peer_refused
 
     def credulous(s, server_id, now):
-        s.bound_until = float("-inf")
+        s.lease_bound_until = float("-inf")
         original(s, server_id, now)
 
     monkeypatch.setattr(election, "on_peer_refused", credulous)
