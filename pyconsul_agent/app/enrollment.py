@@ -136,7 +136,7 @@ class Enrollment:
         if self._restore_rejoin is not None and self._service is not None:
             status = self._restore_rejoin.status(self._service.is_client_name)
             status = replace(status, machines_ahead=self._service.confirmation.machines_ahead())
-        return replace(status, waits_for=self._survivor.waits_for if self._survivor else "")
+        return replace(status, waits_for=self._survivor.awaited_server if self._survivor else "")
 
     def renewal_error(self) -> str | None:
         """Return why this client cannot renew its enrollment with any server, or None if it can."""

@@ -44,7 +44,7 @@ class RecoveryOperation:
         self._trust = trust = identity.grant.trust
         self._now = env.clock.monotonic
         key = load_machine_key(env.files, data_dir, make=False)
-        self._exchange = EnrollmentClient(env.net, env.clock, key, f"server.{trust.datacenter}.{trust.domain}")
+        self._enrollment_client = EnrollmentClient(env.net, env.clock, key, f"server.{trust.datacenter}.{trust.domain}")
 
     async def survey(self, stopped: ServerReport | None = None) -> Plan:
         """Ask every known server, and return the plan. `stopped` describes the local server if it is not running.
@@ -128,6 +128,8 @@ class RecoveryOperation:
 
     async def _call_server(self, address: str, request: RecoveryRequest | None = None) -> ServerReport | ConsulError:
         try:
-            return await self._exchange.recover(*parse_address(address), request or RecoveryRequest(), self._trust)
+            return await self._enrollment_client.recover(
+                *parse_address(address), request or RecoveryRequest(), self._trust
+            )
         except ConsulError as error:
             return error

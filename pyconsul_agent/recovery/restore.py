@@ -96,7 +96,7 @@ async def restore_from_archive(
         if name in saved.nodes and saved.nodes[name].id:
             env.files.write_atomic(f"{options.data_dir}/node-id", saved.nodes[name].id.encode())
         own_id = node_id(env, options.data_dir, options.node_id, of_host=not options.disable_host_node_id)
-        await saved.put_into(storage(options), raft_server(own_id), now_ms)
+        await saved.write_to_storage(storage(options), raft_server(own_id), now_ms)
     except (OSError, StorageError, DecodeError) as error:
         reason = format_os_error(error) if isinstance(error, OSError) else error
         raise ConfigError(f"-restore: cannot store the state: {reason}; fix this and start again") from None
@@ -108,7 +108,7 @@ async def restore_from_archive(
         log.warn("Surviving servers may have newer writes, and will set their data aside", servers=" ".join(survivors))
     if saved.lacks_connect_ca:
         log.warn("The Connect CA is encrypted in the archive: run `snapshot restore -ca-key-file` to restore it")
-    trust = saved.trust_after(name, certificates.fingerprint(public), now, found_down=found_down)
+    trust = saved.restored_trust(name, certificates.fingerprint(public), now, found_down=found_down)
     servers = tuple(server.address for server in saved.meta.configuration.servers or ())
     if asked.is_trial:
         trust, servers = rules.trial_trust(trust, env.token_bytes(grants.SECRET_BYTES)), ()

@@ -112,17 +112,17 @@ class SavedCluster(Archive):
             return None
         try:
             key = sealed_ca.parse_key(self._files.read(key_path, bytes_max=sealed_ca.KEY_FILE_BYTES_MAX), key_path)
-            archived.opened_state(key)
+            archived.decrypted_state(key)
         except ValueError as error:
             raise DecodeError(f"{error}: replace {key_path}, or move it away to get a new Connect CA") from None
-        return partial(archived.opened_state, key)
+        return partial(archived.decrypted_state, key)
 
     @property
     def authorities(self) -> list[str]:
         """The fingerprints of the CAs that the cluster has had, the newest last."""
         return ca_fingerprints(self.trust.succession)
 
-    def trust_after(self, name: str, fingerprint: str, now: int, *, found_down: bool) -> Trust:
+    def restored_trust(self, name: str, fingerprint: str, now: int, *, found_down: bool) -> Trust:
         """Return the trust record for the restored cluster. Its first server replaces any server of the same name."""
         old = self.trust
         replaced = [machine.fingerprint for key, machine in self.machines.items() if key == name.lower()]
@@ -130,7 +130,7 @@ class SavedCluster(Archive):
         trust = replace(old, servers=servers, removed=(*old.removed, *replaced))
         return rules.restored_trust(trust, fingerprint, now, found_down=found_down)
 
-    async def put_into(self, storage: RaftStorage, server: Server, now_ms: int) -> None:
+    async def write_to_storage(self, storage: RaftStorage, server: Server, now_ms: int) -> None:
         """Write the state into an empty `storage`, with `server` as the only voter. May also raise StorageError.
 
         The log continues after any index that the lost cluster can have reached, because watchers may still hold such

@@ -63,7 +63,7 @@ class ArchivedCA:
         self.has_clear_key = any(row.private_key and row.id != SEALED_CA_STATE_ID for row in rows)
         self.is_sealed = bool(self._sealed_key) and not self._record_values(CommandType.CONNECT_CA)
 
-    def sealed(self, key: bytes) -> Iterator[bytes]:
+    def encrypted_archive(self, key: bytes) -> Iterator[bytes]:
         """Return the archive with the CA's records encrypted.
 
         A copy of the CA configuration, without the key or root, stays unencrypted to preserve the trust domain.
@@ -77,11 +77,11 @@ class ArchivedCA:
         records += [bytes([CommandType.CONNECT_CA_CONFIG]) + encode(_without_key(config)) for config in self._configs]
         return self._archive_with_records(b"".join(records))
 
-    def opened(self, key: bytes) -> Iterator[bytes]:
+    def decrypted_archive(self, key: bytes) -> Iterator[bytes]:
         """Return the decrypted archive, as the server sent it."""
         return self._archive_with_records(self._decrypted(key))
 
-    def opened_state(self, key: bytes) -> Iterator[bytes]:
+    def decrypted_state(self, key: bytes) -> Iterator[bytes]:
         """Return the state inside the decrypted archive."""
         return self._state_with_records(self._decrypted(key))
 

@@ -68,7 +68,7 @@ class SurvivingNode:
         self._env = env
         self._log = log
         self._identity_store = identity_store
-        self._exchange = exchange
+        self._enrollment_client = exchange
         self._prober = census
         self._lan = lan
         self._leader_record = record
@@ -78,7 +78,7 @@ class SurvivingNode:
         self._waits_for, self._waits_until = "", 0.0
 
     @property
-    def waits_for(self) -> str:
+    def awaited_server(self) -> str:
         """The restored server that this machine would join if its own servers were known to be lost, or ""."""
         is_waiting = self._env.clock.monotonic() < self._waits_until and not self._leader_record.has_leader
         return self._waits_for if is_waiting else ""
@@ -236,7 +236,7 @@ class SurvivingNode:
 
     async def _send_request(self, server: str, greeted: ServerGreeting, request: GrantRequest) -> GrantReply:
         """Send a request to the same server, in the same cluster, that sent this greeting."""
-        return await self._exchange.ask(
+        return await self._enrollment_client.ask(
             *parse_address(server),
             request,
             authorities=[],

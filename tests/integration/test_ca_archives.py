@@ -89,8 +89,8 @@ def test_sealed_archive_round_trips(agent, tmp_path, monkeypatch, piece_bytes):
     monkeypatch.setattr(sealed_ca, "PIECE_BYTES", piece_bytes)
     assert run(agent, "snapshot save -ca-in-clear clear.snap") == (0, "")
     with open("clear.snap", "rb") as clear, open("sealed.snap", "w+b") as sealed:
-        sealed.writelines(sealed_ca.ArchivedCA(clear).sealed(bytes(32)))
-        opened = state(b"".join(sealed_ca.ArchivedCA(sealed).opened(bytes(32))))
+        sealed.writelines(sealed_ca.ArchivedCA(clear).encrypted_archive(bytes(32)))
+        opened = state(b"".join(sealed_ca.ArchivedCA(sealed).decrypted_archive(bytes(32))))
     assert opened == state((tmp_path / "clear.snap").read_bytes())
     assert b"PRIVATE KEY" in opened
 

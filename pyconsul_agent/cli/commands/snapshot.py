@@ -231,7 +231,7 @@ def _encrypt_ca(context: Context, path: str, *, hints: bool) -> None:
             )
         os.remove(path)
         with Progress(context.err, "Encrypting", 0) as progress:
-            _write(path, found.sealed(read_key(key_path)), progress)
+            _write(path, found.encrypted_archive(read_key(key_path)), progress)
     read_archive_meta(path)
 
 
@@ -260,7 +260,7 @@ def _open_for_upload(context: Context, file: IO[bytes], path: str, temporary: Ex
         key_path = _ca_key_path(context, path)
         if context.text("ca-key-file") or os.path.exists(key_path):
             file = temporary.enter_context(tempfile.TemporaryFile())  # noqa: SIM115
-            file.writelines(found.opened(read_key(key_path)))
+            file.writelines(found.decrypted_archive(read_key(key_path)))
         else:
             context.err.write(
                 f"Warning: {key_path} is missing, so the Connect CA gets a new root (in a secondary datacenter: a new "

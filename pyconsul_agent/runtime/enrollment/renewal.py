@@ -119,7 +119,7 @@ class Renewal:
         removed: Callable[[ConsulError], None],
     ) -> None:
         self._identity_store = identity_store
-        self._exchange = exchange
+        self._enrollment_client = exchange
         self._seeds = seeds
         self._lan = lan
         self._random = env.random
@@ -225,7 +225,7 @@ class Renewal:
                 trust, failed = identity_store.trust, partial(self._record_failure, endpoint(host, port))
                 request = replace(identity_store.request(), wait_ms=int(wait_s * 1000))
                 try:
-                    reply = await self._exchange.ask(
+                    reply = await self._enrollment_client.ask(
                         host,
                         port,
                         request,

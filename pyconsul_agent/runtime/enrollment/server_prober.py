@@ -34,7 +34,7 @@ class ServerProber:
     """Probes servers to find out which are running. `seeds` are the servers listed in the configuration."""
 
     def __init__(self, exchange: EnrollmentClient, seeds: Seeds) -> None:
-        self._exchange = exchange
+        self._enrollment_client = exchange
         self._seeds = seeds
 
     async def probe_servers(
@@ -58,7 +58,7 @@ class ServerProber:
 
         async def greet(address: Address) -> tuple[str, ServerGreeting | ConsulError]:
             try:
-                return endpoint(*address), await self._exchange.greet(*address, authorities, pinned)
+                return endpoint(*address), await self._enrollment_client.greet(*address, authorities, pinned)
             except ConsulError as error:
                 return endpoint(*address), error
 

@@ -318,7 +318,7 @@ def test_recovery_requires_leaderless_cluster_and_server_key():
         assert plan.state is ClusterState.HAS_LEADER
         with pytest.raises(RecoveryFailed, match="has a leader"):
             await operation.begin(plan)
-        operation._exchange._key = load_machine_key(site.files(client), DATA_DIR, make=False)
+        operation._enrollment_client._key = load_machine_key(site.files(client), DATA_DIR, make=False)
         with pytest.raises(RecoveryFailed, match="only an enrolled server's key"):
             await operation.begin(plan)
 

@@ -25,7 +25,7 @@ def run(line):
 def sealed(archive, tmp_path):
     (tmp_path / "clear.snap").write_bytes(archive)
     with open(tmp_path / "clear.snap", "rb") as file:
-        return b"".join(sealed_ca.ArchivedCA(file).sealed(sealed_ca.parse_key(CA_KEY, "")))
+        return b"".join(sealed_ca.ArchivedCA(file).encrypted_archive(sealed_ca.parse_key(CA_KEY, "")))
 
 
 @pytest.mark.heavy
