@@ -180,7 +180,7 @@ class Agent:
         self._operation_worker = NodeOperationWorker(
             self._registry, node, lambda: tokens.agent, self._sync.on_server_joined, log
         )
-        node.reports.on_orders = self._operation_worker.announce
+        node.reports.on_operations = self._operation_worker.announce
 
     def _make_interfaces(self) -> None:
         """Create the HTTP, DNS and legacy RPC interfaces on top of the existing parts."""

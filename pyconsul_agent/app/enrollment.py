@@ -90,7 +90,7 @@ class Enrollment:
         self._identity_store = IdentityStore(identity, key, path, env.files, env.blocking, env.clock, self._apply_grant)
         self.is_founding = identity.founding
         if options.server:
-            self._identity_store.sign_own(trust, self._lifetime_s, options.enrollment.https_names)
+            self._identity_store.renew_own_certificate(trust, self._lifetime_s, options.enrollment.https_names)
         else:
             self._apply_grant(identity.grant)
 

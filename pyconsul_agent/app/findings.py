@@ -234,7 +234,7 @@ class Findings:
         await asyncio.gather(*map(self._node.reports.responds, late))
 
     def _recent_report(self, member: Member) -> ReceivedReport | None:
-        heard = self._node.reports.heard.get(member.name)
+        heard = self._node.reports.received.get(member.name)
         if (
             heard
             and self._env.clock.monotonic() - heard.report.stamp

@@ -208,7 +208,7 @@ async def _founded_as_prepared(
         raise ConfigError(f"{path} was prepared for -datacenter={prepared.datacenter} -domain={prepared.domain}")
     for server in (
         await census.probe_servers([certificates.ca_fingerprint(prepared.authority)], with_seeds=True)
-    ).greeted:
+    ).greetings:
         raise ConfigError(cluster_exists_message(server, options.node_name))
     await check_no_running_servers(census, options.node_name)
     if prepared.ends <= env.clock.wall_ns() // 10**9:

@@ -36,7 +36,7 @@ async def yield_to_older_cluster(
     while len(identity_store.trust.servers) == 1 and any(
         identity_store.now < token.ends for token in identity.join_tokens
     ):
-        for server, greeted in (await census.probe_servers(voucher, with_seeds=True)).greeted.items():
+        for server, greeted in (await census.probe_servers(voucher, with_seeds=True)).greetings.items():
             if greeted.greeting.begins < identity_store.trust.begins:
                 fatal(ConsulError(cluster_exists_message(server, identity.name)))
                 return

@@ -67,7 +67,9 @@ async def _prepare(
         certificates.ca_fingerprints(trust.succession), identity.servers, with_seeds=True
     )
     running = {
-        server: greeted.greeting for server, greeted in count.greeted.items() if greeted.greeting.begins == trust.begins
+        server: greeted.greeting
+        for server, greeted in count.greetings.items()
+        if greeted.greeting.begins == trust.begins
     }
     given_up = [running[server].lacks_log for server in running.keys() - {survivor.address for survivor in survivors}]
     # Running servers whose logs are damaged are no reason to cancel, unless they can elect a leader with this one.

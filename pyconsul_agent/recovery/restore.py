@@ -161,7 +161,7 @@ async def _probe_survivors(saved: SavedCluster, census: ServerProber) -> tuple[l
     await sleep(SETTLE_S)
     servers = saved.meta.configuration.servers or ()
     count = await census.probe_servers(saved.authorities, [server.address for server in servers], with_seeds=True)
-    greetings = {server: greeted.greeting for server, greeted in count.greeted.items()}
+    greetings = {server: greeted.greeting for server, greeted in count.greetings.items()}
     found = {server: greeting for server, greeting in greetings.items() if greeting.begins == saved.trust.begins}
     voters = [server.address for server in servers if server.suffrage == Suffrage.VOTER]
     running = [found[voter].lacks_log for voter in voters if voter in found]

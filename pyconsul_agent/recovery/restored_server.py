@@ -183,7 +183,9 @@ class RestoreRejoin:
             hosts = {*self._lan.wrong_keys(0.0), *(parse_address(server)[0] for server in self._rival_addresses)}
             servers = [endpoint(host, self._options.ports.server) for host in hosts]
             count = await self._prober.probe_servers([], servers, pinned=trust.removed)
-            self._rival_addresses = [server for server, greeted in count.greeted.items() if greeted.greeting.has_leader]
+            self._rival_addresses = [
+                server for server, greeted in count.greetings.items() if greeted.greeting.has_leader
+            ]
             await run_all(
                 [self._prompt_machine(parse_address(server)[0], merges=False) for server in self._rival_addresses]
             )
@@ -321,7 +323,7 @@ class RestoreRejoin:
             if now() >= self._reused_until:
                 authorities = ca_fingerprints(own.trust.succession)
                 count = await self._prober.probe_servers(authorities, own.identity.servers, with_seeds=True)
-                rivals = (server for server, greeted in count.greeted.items() if self._is_rival(greeted))
+                rivals = (server for server, greeted in count.greetings.items() if self._is_rival(greeted))
                 self._rival, self._reused_until = next(rivals, ""), now() + PROBE_CACHE_S
             return self._rival
 

@@ -149,7 +149,7 @@ class SurvivingNode:
         count = await self._prober.probe_servers(
             self._trusted_cas(), servers, pinned=trust.servers, with_seeds=with_seeds
         )
-        for server, greeted in count.greeted.items():
+        for server, greeted in count.greetings.items():
             if self._identity_store.trust != trust or not accepts_server(trust, greeted.fingerprint):
                 continue
             try:
@@ -219,7 +219,7 @@ class SurvivingNode:
         count = await self._prober.probe_servers(self._trusted_cas(), servers, pinned=trust.servers)
         running = [
             greeted
-            for greeted in count.greeted.values()
+            for greeted in count.greetings.values()
             if not greeted.was_restored_after(trust) and accepts_server(trust, greeted.fingerprint)
         ]
         return Evidence(

@@ -29,7 +29,7 @@ def server_clock_offsets(lan: GossipPool) -> list[float | None]:
     """Return how many seconds ahead each other live server's clock is, or None for one that has not reported yet."""
     if not lan.has_started:  # there may be other servers
         return [None]
-    own, heard = lan.local_member().name, lan.reports.heard
+    own, heard = lan.local_member().name, lan.reports.received
     servers = (member for member in lan.members() if member.tags.get("role") == ROLE_SERVER and member.name != own)
     names = [
         server.name

@@ -136,6 +136,6 @@ class PoolWatcher:
         fields = {"pool": "wan", "name": info.name, "address": rpc_address(info), "datacenter": info.datacenter}
         if event.kind is MemberEventKind.JOIN:
             self._log.event("server_added", **fields)
-            self._listeners.wan_server_appeared(info.datacenter)
+            self._listeners.on_wan_server_joined(info.datacenter)
         elif event.kind is not MemberEventKind.UPDATE:
             self._log.event("server_removed", **fields)

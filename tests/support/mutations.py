@@ -218,7 +218,7 @@ MUTANTS = (
     Mutant("plain_write_frees_a_lock", "state/kv.py", "session=old.session, ", "", "writes"),
     # --- the driver and the disk --------------------------------------------------------------------------------
     Mutant("acknowledged_before_the_commit_returned", "runtime/raft/driver.py", "            done = await self._disk.store(", "            self._send(ready.after_sync)\n            done = await self._disk.store(", "driver"),
-    Mutant("failed_fsync_survived", "runtime/raft/driver.py", "        except Exception as error:\n            self.stop_for(error)\n", "        except Exception as error:\n            if self._unstored_count:\n                return await self._storage_loop()\n            self.stop_for(error)\n", "driver"),
+    Mutant("failed_fsync_survived", "runtime/raft/driver.py", "        except Exception as error:\n            self.stop_with_error(error)\n", "        except Exception as error:\n            if self._unstored_count:\n                return await self._storage_loop()\n            self.stop_with_error(error)\n", "driver"),
     Mutant("writers_stay_two_groups", "raft/core.py", "if not s.applying_index < s.log.stable < s.log.last:", "if True:", "driver"),
     Mutant("log_without_fsync", "runtime/raft/log_file.py", "synchronous = FULL", "synchronous = OFF", "driver"),
     Mutant("cancelled_commit_left_running", "runtime/raft/storage.py", "await self._blocking(lambda: None)", "pass", "storage"),

@@ -108,7 +108,7 @@ class IdentityStore:
             self._use(grant)
             self.set_identity(replace(self.identity, grant=grant))
 
-    def sign_own(self, trust: Trust, lifetime_s: int, https_names: Sequence[str] = ()) -> None:
+    def renew_own_certificate(self, trust: Trust, lifetime_s: int, https_names: Sequence[str] = ()) -> None:
         """Renew a server's certificate with its own copy of the CA key."""
         self.accept_grant(grants.make_grant(trust, SERVER, self.key.public_key(), self.now, lifetime_s, https_names))
 

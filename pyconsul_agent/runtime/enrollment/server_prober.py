@@ -21,7 +21,7 @@ LOOKUP_S_MAX = 5.0
 class ProbeResult(Record):
     """The result of probing the known servers. Each field is a sorted tuple of `host:port` addresses."""
 
-    greeted: Mapping[str, ServerGreeting]
+    greetings: Mapping[str, ServerGreeting]
     foreign: tuple[str, ...]
     """The addresses at which a server from another cluster responded."""
     down: tuple[str, ...]
@@ -64,7 +64,7 @@ class ServerProber:
 
         results = dict(await asyncio.gather(*map(greet, sorted(addresses))))
         return ProbeResult(
-            greeted={server: result for server, result in results.items() if isinstance(result, ServerGreeting)},
+            greetings={server: result for server, result in results.items() if isinstance(result, ServerGreeting)},
             foreign=tuple(server for server, result in results.items() if isinstance(result, Unfit)),
             down=tuple(server for server, result in results.items() if isinstance(result, DialRefused)),
             unreachable=tuple(

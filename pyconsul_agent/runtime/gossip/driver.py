@@ -100,7 +100,7 @@ class GossipDriver:
             answer=self._answer_stream,
             meter=meter,
         )
-        self.twins = DuplicateWatch(
+        self.duplicate_watch = DuplicateWatch(
             options.tags.get("id", ""),
             own_endpoint=lambda: self.swim.endpoint,
             members_at=self._fetch_members,
@@ -124,7 +124,7 @@ class GossipDriver:
         self._is_performing_effects = False
         self._ended = False  # once set, no more input is read and no timer is started
 
-    def silence(self) -> None:
+    def halt(self) -> None:
         """Stop all input and timers, and release every waiter."""
         self._ended = True
         if self._timer is not None:
@@ -172,7 +172,7 @@ class GossipDriver:
     def _answer_stream(self, message: StreamMessage, peer: Address) -> bytes | None:
         now = self._env.clock.monotonic()
         if isinstance(message, PushPull):
-            self.twins.inspect(message.states, we_asked=False)
+            self.duplicate_watch.inspect(message.states, we_asked=False)
         answer = self.swim.stream_requested(message, peer, now)
         self.perform(now)
         return answer
@@ -189,7 +189,7 @@ class GossipDriver:
             if order.purpose is StreamPurpose.PUSH_PULL:
                 self._meter.push_pull(now - started_at)
             if isinstance(message, PushPull):
-                self.twins.inspect(message.states, we_asked=True)
+                self.duplicate_watch.inspect(message.states, we_asked=True)
             self.swim.stream_answered(order.id, message, now)
         self.perform(now)
 

@@ -18,5 +18,5 @@ class Listeners(Record):
 
     user_event: Callable[[UserEvent], None]
     on_server_joined: Callable[[], None]
-    wan_server_appeared: Callable[[str], None]
+    on_wan_server_joined: Callable[[str], None]
     """Called with the datacenter of a server that has appeared in the WAN pool."""

@@ -154,7 +154,7 @@ class GossipPool:
                 self._snapshot_file.finish()
         finally:
             self._task_group = None
-            self._driver.silence()
+            self._driver.halt()
 
     async def stop(self) -> None:
         """Stop without leaving (call `leave` first for that). Safe to call twice."""
@@ -165,7 +165,7 @@ class GossipPool:
         self._driver.serf.flush_snapshot()
         self._driver.perform(self._now())
         self._stopping.set()
-        self._driver.silence()
+        self._driver.halt()
         if self._listener is not None:
             await self._listener.close()
         owner, self._owner_task = self._owner_task, None
@@ -450,18 +450,18 @@ class GossipPool:
     @property
     def is_id_contested(self) -> bool:
         """Whether another live member may have this node's ID."""
-        return self._driver.twins.is_contested
+        return self._driver.duplicate_watch.is_contested
 
     async def wait_until_id_is_uncontested(self) -> None:
         """Wait until no other live member may own this node's ID.
 
         Another task must be running `wait_for_duplicate_id`.
         """
-        await self._driver.twins.wait_uncontested()
+        await self._driver.duplicate_watch.wait_uncontested()
 
     async def wait_for_duplicate_id(self) -> str:
         """Wait until another live member is proven to own this node's ID, and return its name and address."""
-        twin = await self._driver.twins.wait()
+        twin = await self._driver.duplicate_watch.wait()
         return f"'{twin.name}' at {endpoint(*twin.endpoint)}"
 
     def coordinate(self) -> VivaldiCoordinate:

@@ -67,8 +67,8 @@ class Reports:
         self._all_reported = asyncio.Event()
         self._probes: dict[asyncio.Event, tuple[str, float]] = {}
         """The member name and request timestamp that each pending `responds` call is waiting for."""
-        self.heard: dict[str, ReceivedReport] = {}
-        self.on_orders: Callable[[], None] | None = None
+        self.received: dict[str, ReceivedReport] = {}
+        self.on_operations: Callable[[], None] | None = None
         """Called when a member signals that maintenance or deregistration requests are waiting for this agent."""
 
     def announce_operations(self, member: Member) -> None:
@@ -119,7 +119,7 @@ class Reports:
         for answered in self._request_outcomes.values():
             answered.put(stamp, False)
         self._awaited_members = set(self._request_outcomes)
-        self.heard = {name: heard for name, heard in self.heard.items() if name in self._request_outcomes}
+        self.received = {name: heard for name, heard in self.received.items() if name in self._request_outcomes}
         if not members:
             return
         self._all_reported.clear()
@@ -146,7 +146,7 @@ class Reports:
 
     def certificate_expiries(self) -> dict[str, int]:
         """Return each member's certificate expiry, from this agent's report and the last ones received."""
-        reports = [self._own_report, *(received.report for received in self.heard.values())]
+        reports = [self._own_report, *(received.report for received in self.received.values())]
         return {report.sender: report.certificate_ends for report in reports if report and report.certificate_ends}
 
     def lapses(self, name: str) -> int:
@@ -164,8 +164,8 @@ class Reports:
             self._log.debug("report ignored", error=error.reason)
             return
         if report.has_orders:
-            if self.on_orders is not None:
-                self.on_orders()
+            if self.on_operations is not None:
+                self.on_operations()
         elif report.is_answer:
             self._store_report(report)
         elif self._own_report is None or self._clock.monotonic() >= self._own_report_expires_at:
@@ -182,7 +182,7 @@ class Reports:
         round_trip_s = self._clock.monotonic() - report.stamp
         if report.sender not in self._request_outcomes or not 0 <= round_trip_s <= ROUND_TRIP_S_MAX:
             return
-        self.heard[report.sender] = ReceivedReport(
+        self.received[report.sender] = ReceivedReport(
             report, (report.wall_ns - self._clock.wall_ns()) / 1e9 + round_trip_s / 2
         )
         if report.stamp in (answered := self._request_outcomes[report.sender]):

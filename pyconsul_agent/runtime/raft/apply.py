@@ -73,7 +73,7 @@ class AppliedBytes:
     def __init__(self) -> None:
         self.total = 0
         self.next_mark = SIZE_CHECKPOINT_BYTES
-        self.grown = asyncio.Event()
+        self.mark_reached = asyncio.Event()
         """Set at each mark."""
         self._size_checkpoints: deque[tuple[int, int]] = deque(maxlen=SIZE_CHECKPOINTS_MAX)
 
@@ -81,7 +81,7 @@ class AppliedBytes:
         """Record the total at `index`, which has reached `next_mark`."""
         self._size_checkpoints.append((index, self.total))
         self.next_mark = self.total + SIZE_CHECKPOINT_BYTES
-        self.grown.set()
+        self.mark_reached.set()
 
     def forget_marks(self) -> None:
         """Forget the indexes, because a snapshot has replaced the log."""

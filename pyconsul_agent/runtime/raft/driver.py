@@ -225,9 +225,9 @@ class RaftNode(RaftStatus):
         try:
             await work()
         except Exception as error:
-            self.stop_for(error)
+            self.stop_with_error(error)
 
-    def stop_for(self, error: Exception) -> None:
+    def stop_with_error(self, error: Exception) -> None:
         """Stop Raft because of a fatal error, so that nothing more is acknowledged."""
         if self.running:
             self.running = False

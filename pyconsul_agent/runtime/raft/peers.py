@@ -115,7 +115,7 @@ class Peers:
         self._dialed_addresses: dict[str, tuple[str, int]] = {}
         self._mismatched_peers: set[str] = set()
         """IDs of peers at whose address a different server responds."""
-        self.answered = answered
+        self.on_reply = answered
         self._dialer = dialer
         self._resolve = resolve
         self._open_snapshot = open_snapshot
@@ -299,7 +299,7 @@ class Peers:
                 steps = source.meta.size // SNAPSHOT_BYTES_PER_TIMEOUT
                 async with timeout(max(1, steps) * SNAPSHOT_TIMEOUT_MIN_S):
                     reply = await self._stream_snapshot(request.to, replace(message, size=source.meta.size), source)
-                self.answered(request.to.id, "installSnapshot", 0, asyncio.get_running_loop().time() - started_at)
+                self.on_reply(request.to.id, "installSnapshot", 0, asyncio.get_running_loop().time() - started_at)
             finally:
                 await source.close()
         except (*CONNECTION_ERRORS, StorageError) as error:
@@ -480,7 +480,7 @@ class Lane(MutableRecord, eq=False):
         if isinstance(message, AppendEntriesRequest):
             kind = "heartbeat" if item.request.heartbeat else "appendEntries.rpc"
             seconds = asyncio.get_running_loop().time() - item.sent_at
-            self.peers.answered(self.server_id, kind, len(message.entries or ()), seconds)
+            self.peers.on_reply(self.server_id, kind, len(message.entries or ()), seconds)
 
     def _set_reply_timeout(self) -> None:
         """Set the timeout for the oldest request in flight. An idle connection has no timeout."""

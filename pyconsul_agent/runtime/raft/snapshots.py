@@ -61,7 +61,7 @@ class Driver(Protocol):
     async def noop(self) -> int:
         """Commit a no-op entry and return its index. Raises RaftError."""
 
-    def stop_for(self, error: Exception) -> None:
+    def stop_with_error(self, error: Exception) -> None:
         """Stop Raft after a disk failure, so that nothing more is acknowledged."""
 
 
@@ -131,7 +131,7 @@ class Snapshotter:
 
     async def run_by_size(self) -> None:
         """Take a snapshot as soon as the new entries are too large, until cancelled."""
-        grown = self._applier.bytes.grown
+        grown = self._applier.bytes.mark_reached
         while True:
             await grown.wait()
             grown.clear()
@@ -246,5 +246,5 @@ class Snapshotter:
             await self._disk.storage.commit(restored=sink.meta)
             await sink.publish()
         except StorageError as error:
-            self._driver.stop_for(error)
+            self._driver.stop_with_error(error)
             raise

@@ -245,9 +245,9 @@ class EnrollmentService:
             # An unsettled state may come from a restore that is later undone. A generation that was adopted from it
             # would stay in this server's file, although the cluster never committed it.
             if _supersedes(stated, own.trust) and self._core.raft.settled:
-                own.sign_own(stated, self._lifetime_s, self._https_names)
+                own.renew_own_certificate(stated, self._lifetime_s, self._https_names)
             elif own.renewal_in_s == 0:
-                own.sign_own(own.trust, self._lifetime_s, self._https_names)
+                own.renew_own_certificate(own.trust, self._lifetime_s, self._https_names)
             if stated.generation and own.identity.founding:
                 own.set_identity(replace(own.identity, founding=False))
             if own.identity.is_recovering and stated.generation >= own.trust.generation:

@@ -87,7 +87,7 @@ def test_failed_operation_changes_nothing_and_reports_reason():
             status, text = await site.said(ORDERS + line)
             assert (status, expected[1] in text) == (expected[0], True), text
 
-        announce, client.agent.delegate.reports.on_orders = client.agent.delegate.reports.on_orders, None
+        announce, client.agent.delegate.reports.on_operations = client.agent.delegate.reports.on_operations, None
         status, text = await site.said(f"{ORDERS}maintenance?node=n2&service=web&enable=true&reason=a+b")
         assert (status, text.partition("machine: ")[2]) == (409, "pyconsul maint -enable -service=web '-reason=a b'")
         announce()

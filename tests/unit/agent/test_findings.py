@@ -171,7 +171,7 @@ def test_invalid_report_is_ignored(body):
     reports, sent = exchange()
     reports.publish([], leads=False)
     reports.receive(REPORT_TYPE + body)
-    assert (sent, reports.heard) == ([], {})
+    assert (sent, reports.received) == ([], {})
 
 
 @pytest.mark.parametrize("state", [PeeringState.ACTIVE, PeeringState.FAILING])
