@@ -77,7 +77,7 @@ class Broadcasts:
             del self._ticket_deadlines[ticket]
         return [IntentSent(ticket, timed_out=True) for ticket in late]
 
-    def give_up(self) -> list[IntentSent]:
+    def complete_all_tickets(self) -> list[IntentSent]:
         """Complete all tickets, because no member is left to receive the messages."""
         tickets = list(self._ticket_deadlines)
         self._ticket_deadlines.clear()

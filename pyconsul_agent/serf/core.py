@@ -110,7 +110,7 @@ class Serf:
             config.user_coalesce_period_s,
             config.user_quiescent_period_s,
         )
-        self.twin: tuple[str, Address] | None = None
+        self.duplicate_member: tuple[str, Address] | None = None
         """The name and address of another member with this node's ID, or None if the last join found none."""
         self._now = 0.0
         self._joins_ignoring_old = 0
@@ -329,7 +329,7 @@ class Serf:
         """Start a join. Until `finish_join`, user events older than the peer's clock are ignored."""
         self._joins_ignoring_old += 1
         self.name_is_free()
-        self.twin = None
+        self.duplicate_member = None
 
     def name_is_free(self) -> None:
         """Record that no other node is using this node's name."""
@@ -434,7 +434,7 @@ class Serf:
         """Return why a whole remote member list must be rejected, or None to accept it."""
         for node in nodes:
             if node.name != self.name and not node.is_gone and same_identity(self._meta, node.meta):
-                self.twin = (node.name, node.endpoint)
+                self.duplicate_member = (node.name, node.endpoint)
         return self._admission.merge_veto(nodes)
 
     def address_allowed(self, address: str) -> bool:

@@ -60,7 +60,7 @@ class IntentHandler:
                 self._deny_leave(now)
         for name in sorted(status_ltimes.keys() - left.keys()):
             known = JoinIntent(ltime=status_ltimes[name], node=name)
-            deny = self.state is SerfState.ALIVE and self._table.is_foreign_word(known)
+            deny = self.state is SerfState.ALIVE and self._table.is_unannounced_own_status(known)
             self._table.join_intent(known, now)
             if deny:
                 self._deny_leave(now)
@@ -113,7 +113,7 @@ class IntentHandler:
     def drop_unsendable(self) -> None:
         """Stop waiting for broadcasts if no recipient is left, so that two nodes leaving at once need not time out."""
         if self._broadcasts.is_awaited and not self._any_peer_has_status(MemberStatus.ALIVE, MemberStatus.LEAVING):
-            for effect in self._broadcasts.give_up():
+            for effect in self._broadcasts.complete_all_tickets():
                 self._emit(effect)
 
     def _any_peer_has_status(self, *statuses: MemberStatus) -> bool:

@@ -157,7 +157,7 @@ class MemberTable(MutableRecord):
 
     # --- intents ----------------------------------------------------------------------------------------------
 
-    def is_foreign_word(self, message: JoinIntent) -> bool:
+    def is_unannounced_own_status(self, message: JoinIntent) -> bool:
         """Return whether a peer holds a status for this node that this node never announced.
 
         Only this node announces its joins, so a newer time must come from a leave intent. A peer that still shows this

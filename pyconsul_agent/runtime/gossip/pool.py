@@ -217,7 +217,7 @@ class GossipPool:
             self._driver.serf.finish_join(count, now)
             self._driver.perform(now)
         if not count and errors:
-            twin = self._driver.serf.twin
+            twin = self._driver.serf.duplicate_member
             is_copy = twin is not None and await self._driver.name_responds_at(*twin)
             raise (IDTaken if is_copy else NetError)(errors_text(errors))
         owner = self._driver.serf.name_taken_by
