@@ -52,7 +52,7 @@ class IndexThreshold(MutableRecord):
     index: int
     _absent: bool = False
 
-    def passed(self, index: int, found: bool) -> bool:
+    def is_exceeded_by(self, index: int, found: bool) -> bool:
         """Return whether a reply with this index ends the wait.
 
         Writes to other rows raise the index of a missing row, and would wake its watcher needlessly. So if the row was
@@ -153,7 +153,7 @@ class BlockingQueries:
             # The token may have changed while this read was blocked. The query still uses the old permissions, so
             # return to the guard, which authorizes the caller again.
             if (
-                threshold.passed(max(1, reply.index), found(reply))
+                threshold.is_exceeded_by(max(1, reply.index), found(reply))
                 or not waits
                 or self._rights_basis(options.token) != basis
             ):

@@ -54,7 +54,7 @@ class LeaderWait:
         """Wake the calls that wait for a leader, because a new one is known or this one has become ready."""
         self.notifier.notify()
 
-    def leader_is(self, address: str) -> None:
+    def set_leader(self, address: str) -> None:
         """Wake the calls waiting for a leader, and interrupt blocking queries forwarded to any other server.
 
         A replaced leader may be frozen or partitioned. Its queries would hang until their timeout, and miss the new

@@ -61,7 +61,7 @@ class Forwarder:
         self._servers = servers
         self._last_leader = ""
 
-    def leader_is(self, address: str) -> None:
+    def set_leader(self, address: str) -> None:
         """Record the current raft leader. If the previous leader is unresponsive, fail the calls waiting on it.
 
         compat: in Consul they wait until a keepalive fails, and their HTTP connections count in the meantime.

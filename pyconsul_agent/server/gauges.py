@@ -63,7 +63,7 @@ class ServerGauges:
         if (journal := self._journal) is not None:
             row_bytes, value_bytes = journal.sizes
             yield "history.reach", journal.coverage_s, {}
-            yield "history.failing", float(bool(journal.trouble)), {}
+            yield "history.failing", float(bool(journal.write_error)), {}
             yield "history.bytes", row_bytes, {}
             yield "history.value_bytes", value_bytes, {}
         yield from self._service_gauges.read()

@@ -138,7 +138,7 @@ class ServerNode(ServerDelegate):
         )
         self._query_cache = methods.blocking.cache
         dispatcher: Dispatcher = Dispatcher(
-            meter_endpoints([*map(quota.guarded, methods.endpoints)], core.meters.rpc, env.clock),
+            meter_endpoints([*map(quota.with_quota_check, methods.endpoints)], core.meters.rpc, env.clock),
             consistency,
             forwarder,
             self._leader_wait,
@@ -244,7 +244,7 @@ class ServerNode(ServerDelegate):
             reassert=self._leader.reassert,
             admit=lambda secret: admit("snapshot", SNAPSHOT_ACCESS, secret),
             log=log,
-            restored_behind=core.history.restored_behind,
+            restored_behind=core.history.index_after_restore,
             around_restore=RestoreRecord(
                 core, self._access_control.tokens, self._enrolling, consistency.prove, self.problems
             ).wrap_restore,
@@ -414,8 +414,8 @@ class ServerNode(ServerDelegate):
 
     def _on_leader_changed(self, address: str, id_: str) -> None:
         self._leader_watch.leader_changed(address)
-        self._leader_wait.leader_is(address)
-        self._forwarder.leader_is(address)
+        self._leader_wait.set_leader(address)
+        self._forwarder.set_leader(address)
 
     def _on_server_moved(self, info: ServerInfo) -> None:
         """Handle a server's (new) gossip address: drop sessions to its old addresses, and let raft retry

@@ -68,7 +68,8 @@ class ServerObserver:
         return ServerObservations(
             leads=leads,
             judged=tuple(
-                EvaluatedServer(_display_name(state), state.has_vote, state.silence, state.lag) for state in states
+                EvaluatedServer(_display_name(state), state.has_vote, state.no_response_reason, state.lag)
+                for state in states
             ),
             expected_servers=core.config.expect,
             enrolled_servers=self._enrolled_servers() if leads else (),
@@ -82,7 +83,7 @@ class ServerObserver:
             foreign_servers=tuple(self._foreign_servers()),
             divergence=self._cached_divergence,
             quota=self._quota_status() if leads else None,
-            journal_fails=bool(core.history.trouble),
+            journal_fails=bool(core.history.write_error),
             lacks_connect_ca=leads and self._lacks_connect_ca(),
             lifetimes=self._certificate_lifetimes,
             unattended=self._unattended_nodes,

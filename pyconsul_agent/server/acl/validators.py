@@ -32,7 +32,7 @@ class Validator(Protocol):
     """Validates the credentials of one auth method."""
 
     @property
-    def blank(self) -> Identity:
+    def empty_identity(self) -> Identity:
         """An identity with the field names that every login provides, but without values."""
 
     async def check_provider(self) -> None:
@@ -85,7 +85,7 @@ class JWTValidator:
             except ValueError as error:
                 raise ValueError(f"error parsing public key JWTValidationPubKeys[{position}]: {error}") from None
         self._published_keys = None if self._keys else PublishedKeys(config, web, clock)
-        self.blank = jwt.empty_identity(config)
+        self.empty_identity = jwt.empty_identity(config)
 
     async def check_provider(self) -> None:
         """Verify that the provider's published keys, if any, can be fetched. Raises ValueError or NetError."""
@@ -202,7 +202,7 @@ class KubernetesValidator:
         kubernetes.check_config(config)
         self._config = config
         self._web = web
-        self.blank = kubernetes.identity(KubernetesFields().service_account)
+        self.empty_identity = kubernetes.identity(KubernetesFields().service_account)
 
     async def check_provider(self) -> None:
         """Do nothing. As in Consul, the API server is not contacted until the first login."""

@@ -116,13 +116,13 @@ class History(RPCService):
             return (
                 merge_pages(request, pages)
                 if pages
-                else replace(reply, gone=explain_missing_changes(reply.gone, responses.silent))
+                else replace(reply, gone=explain_missing_changes(reply.gone, responses.unresponsive))
             )
         reply = merge_pages(request, [reply, *pages])
         # The server that returned the first part of a commit may have failed since. An empty reply would make that part
         # look like the whole commit.
-        if request.rest and not reply.changes and responses.silent:
-            return replace(reply, gone=explain_missing_changes(REASON_REPLACED, responses.silent))
+        if request.rest and not reply.changes and responses.unresponsive:
+            return replace(reply, gone=explain_missing_changes(REASON_REPLACED, responses.unresponsive))
         return reply
 
     def _others_may_know_more(self, request: ChangesRequest, reply: IndexedChanges) -> bool:

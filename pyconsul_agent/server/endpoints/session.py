@@ -154,7 +154,7 @@ class Sessions(StoreService):
             _authorize_write(caller, row)
         # The TTL may have just expired, with the destroy proposed but not applied. The row still exists, but
         # acknowledging the renewal would let the client rely on locks that are about to be released.
-        if row is None or row.id in self._timers.ending:
+        if row is None or row.id in self._timers.expiring:
             return IndexedSessions(index=index, sessions=None)
         self._timers.touch(row, self._now())
         return IndexedSessions(index=index, sessions=(row,))

@@ -45,20 +45,20 @@ class _ValidatedOps(Record):
     """The validated operations with their positions in the request, and the errors of those that were rejected."""
 
     ops: Sequence[TxnOp]
-    places: Sequence[int]
+    positions: Sequence[int]
     errors: tuple[TxnError, ...]
 
-    def placed(self, outcome: transactions.Outcome) -> tuple[TxnError, ...]:
+    def errors_by_position(self, outcome: transactions.Outcome) -> tuple[TxnError, ...]:
         """Return the errors from running `ops`, indexed by their positions in the request."""
         return tuple(
-            replace(error, op_index=self.places[error.op_index], what=truncate_message(error.what))
+            replace(error, op_index=self.positions[error.op_index], what=truncate_message(error.what))
             for error in outcome.errors
         )
 
     async def reply(self, form: type[ReplyT], outcome: transactions.Outcome) -> ReplyT:
         """Build the reply from the outcome of running `ops`."""
         if outcome.errors:
-            return form(results=None, errors=self.placed(outcome))
+            return form(results=None, errors=self.errors_by_position(outcome))
         return form(results=tuple(await run_paced(outcome.results())), errors=None)
 
 
@@ -103,7 +103,9 @@ class Txn(RPCService):
         if not errors and self._needs_dry_run(asked):
             await self._proposer.barrier()
             asked = self._validate_ops(request.ops or (), caller)
-            errors = asked.errors or (asked.placed(self._dry_run(asked)) if self._needs_dry_run(asked) else ())
+            errors = asked.errors or (
+                asked.errors_by_position(self._dry_run(asked)) if self._needs_dry_run(asked) else ()
+            )
         if errors:
             return TxnResponse(results=None, errors=errors)
         body = replace(request, ops=tuple(asked.ops))

@@ -132,7 +132,7 @@ class BackupCopies:
         """Upload a series' missing backups, newest first. Return the sizes of the new copies."""
         folder, copied = series.folder, {}
         expired = self._expired_names(series, list({**stored, **local}), now)
-        times = oldest_first(folder.times_in(local), now)
+        times = oldest_first(folder.parse_timestamps(local), now)
         for time in reversed(times):
             name, path = folder.name_at(time), folder.path_at(time)
             is_newest = series is self._regular_series and time == times[-1]
@@ -157,7 +157,7 @@ class BackupCopies:
         if not self._deletes_expired:
             return []
         folder = series.folder
-        return [folder.name_at(time) for time in series.retention.expired(folder.times_in(names), now)]
+        return [folder.name_at(time) for time in series.retention.expired(folder.parse_timestamps(names), now)]
 
     def _local_sizes(self, folder: BackupFolder, now: int) -> dict[str, int]:
         sizes = {}

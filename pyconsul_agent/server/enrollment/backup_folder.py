@@ -42,7 +42,7 @@ class BackupFolder:
         """Return the path for a backup taken at `time`."""
         return f"{self._path}/{self.name_at(time)}"
 
-    def times_in(self, names: Iterable[str]) -> list[int]:
+    def parse_timestamps(self, names: Iterable[str]) -> list[int]:
         """Return the timestamps in the file names that belong to this backup series."""
         found = []
         for name in names:
@@ -57,7 +57,7 @@ class BackupFolder:
     def times(self, now: int) -> list[int]:
         """Return the timestamps of the existing backups, oldest first."""
         names = self._files.list_dir(self._path) if self._files.is_dir(self._path) else []
-        return oldest_first(self.times_in(names), now)
+        return oldest_first(self.parse_timestamps(names), now)
 
     def prepare(self, now: int, state_bytes: int) -> int:
         """Create the directory, clean up any interrupted save, and check for free space. Return an unused timestamp."""

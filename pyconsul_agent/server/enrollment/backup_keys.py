@@ -83,7 +83,7 @@ class BackupKeys:
         if key.version > self._key_in_state().version:
             await self._publish_key(key)
 
-    async def replace_by(self, public_key: bytes) -> BackupKey:
+    async def replace_with(self, public_key: bytes) -> BackupKey:
         """Switch backups to a public key whose private key the servers do not have. Must run on the leader."""
         # A restored cluster skips generations, so its keys outrank those that a surviving server has stored.
         version = max(self._newest_key.version + 1, self._rows.trust().generation)
@@ -197,6 +197,6 @@ class BackupKeyEndpoints(RPCService):
         except ValueError:
             raise RPCError("the backup key must be an X25519 public key in hex: use `cluster rotate backup`") from None
         async with self._machines.lock_for_change() as trust:
-            key = await self._keys.replace_by(public_key)
+            key = await self._keys.replace_with(public_key)
             await self._machines.publish(trust)  # each server saves a backup after a new generation
         return key

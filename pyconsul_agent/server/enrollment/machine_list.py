@@ -82,7 +82,7 @@ class MachineList:
     async def publish(self, trust: Trust) -> None:
         """Commit `trust` as the next generation."""
         # Create the ACL tokens first. A machine that receives the generation uses its new token immediately.
-        await self._tokens.make_true(trust, self._rows.machines())
+        await self._tokens.reconcile(trust, self._rows.machines())
         following = replace(trust, generation=max(trust.generation, self._rows.trust().generation) + 1)
         await self._rows.put(following)
         self._published_trust = following
@@ -182,7 +182,7 @@ class MachineList:
         if following != trust:
             await self.publish(following)
         else:
-            await self._tokens.make_true(trust, machines)
+            await self._tokens.reconcile(trust, machines)
         await self._expire_outdated(trust, machines)
         self._reconciled_version = rows.version
         self._roster.update()
@@ -193,8 +193,8 @@ class MachineList:
         The departure count is written last, so that the whole operation is repeated after a crash.
         """
         rows, roster = self._rows, self._roster
-        await self._delete(roster.revived())
-        lost: list[Row] = [*roster.forgotten(newest), *ephemeral_tokens]
+        await self._delete(roster.revived_machines())
+        lost: list[Row] = [*roster.missing_machines(newest), *ephemeral_tokens]
         for row in lost:
             await rows.put(row)
         if roster.is_ahead and rows.departures() != roster.departures:

@@ -28,7 +28,7 @@ from pyconsul_agent.structs import enrollment
 from pyconsul_agent.structs.enrollment import CONSUL, SERVER, Machine, OperatorRequest, Retired, Trust
 
 BATCH_MAX = 64
-"""How many machines one round of `tidy_up` retires or updates."""
+"""How many machines one round of `clean_up` retires or updates."""
 NOTED_AFTER_S = 60.0
 """How long a machine must be absent before its last contact time is written to its row."""
 GOSSIP_KEY_KEPT_S = 3600.0
@@ -105,7 +105,7 @@ class Retirement(RPCService):
             await self._rows.put(replace(machine, join_token=""))
         await self._machines.publish(stages.with_retired_key(trust, machine))
 
-    async def tidy_up(self) -> None:
+    async def clean_up(self) -> None:
         """Run one round of automatic retirement and cleanup. Raises RPCError or RaftError if leadership is lost."""
         with acting_as("enrollment"):
             await self._retire_overdue()

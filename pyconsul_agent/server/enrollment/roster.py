@@ -105,7 +105,7 @@ class Roster:
         )
         self._version = self._rows.version
 
-    def revived(self) -> list[Machine]:
+    def revived_machines(self) -> list[Machine]:
         """Return the retired machines that a restore has brought back. The trust record lists all retired servers."""
         if not self.is_ahead:
             return []
@@ -119,7 +119,7 @@ class Roster:
         is_known = self.is_ahead and self._current.generation >= newest.generation
         return self._current.ephemeral_tokens if is_known else ()
 
-    def forgotten(self, newest: Trust) -> list[Machine]:
+    def missing_machines(self, newest: Trust) -> list[Machine]:
         """Return the machines that are missing from the state. `newest` is the latest known trust record."""
         if self._age_of_state() > self._current.age:
             return []

@@ -234,7 +234,7 @@ class EnrollmentService:
                 await self._rotation.advance()
                 if self._rows.departures().count != departures:
                     break  # a retired machine is reported as failed until it is pruned
-            await self._retirement.tidy_up()
+            await self._retirement.clean_up()
             await self._rotation.prune_unenrolled()
 
     async def follow(self) -> None:

@@ -46,7 +46,7 @@ class EnrollmentTokens:
         self._proposer = proposer
         self._wall_ns = wall_ns
 
-    async def make_true(self, trust: Trust, machines: Sequence[Machine]) -> None:
+    async def reconcile(self, trust: Trust, machines: Sequence[Machine]) -> None:
         """Delete the tokens that are no longer needed, and create the missing ones. Raises RPCError."""
         wanted = {token.secret_id: token for token in _desired_tokens(trust, machines)}
         table = self._store.tables.acl_tokens

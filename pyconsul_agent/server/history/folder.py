@@ -435,7 +435,7 @@ class JournalFiles:
         self._files.write_atomic(self._file(segment), data)
         index = build_index(data)
         segment.value_bytes = index.value_bytes
-        if not index.lasts or index.lasts[-1] < segment.last_block:
+        if not index.last_indexes or index.last_indexes[-1] < segment.last_block:
             # The segment is damaged. Its recorded size stays wrong, so that nothing is appended after the damage.
             return
         self._indexes[segment], segment.size = index, len(data)
@@ -454,7 +454,7 @@ class JournalFiles:
             index = self._indexes.get(segment)
             if not isinstance(index, GrowingIndex) or size != segment.size:
                 index = build_index(self._files.read(self._file(segment)))
-            if not index.lasts or index.lasts[-1] < segment.last_block:
+            if not index.last_indexes or index.last_indexes[-1] < segment.last_block:
                 return False
             segment.size = size
             self._files.write_atomic(self._file(segment) + INDEX_SUFFIX, index.encode(size), sync=False)
@@ -466,7 +466,7 @@ class JournalFiles:
     def _open_index(self, segment: Segment) -> None:
         """Load a segment's index file. Raises DecodeError if it is damaged or out of date."""
         index = StoredIndex(partial(self._files.read_parts, self._file(segment) + INDEX_SUFFIX))
-        if index.file_size != segment.size or index.lasts[-1] < segment.last_block:
+        if index.file_size != segment.size or index.last_indexes[-1] < segment.last_block:
             raise DecodeError("the index does not belong to this segment")
         self._indexes[segment], segment.index_bytes, segment.value_bytes = index, index.size, index.value_bytes
 
@@ -497,7 +497,7 @@ class JournalFiles:
     def _find_blocks(self, segment: Segment, end: int, wanted: BlockFilter, after: int, through: int) -> list[Block]:
         """Return the wanted blocks of a segment, or all its blocks if it has no usable index. Raises DecodeError."""
         parts = None
-        if (index := self._indexes.get(segment)) is not None and index.lasts and index.lasts[-1] >= end:
+        if (index := self._indexes.get(segment)) is not None and index.last_indexes and index.last_indexes[-1] >= end:
             try:
                 parts = index.parts(wanted, after, through)
             except (FileNotFoundError, DecodeError):

@@ -96,10 +96,10 @@ class Journal:
         """The cluster's setting of kept prefixes, as last seen. It survives the restore of a state that has none."""
         self._unsaved_settings: list[tuple[int, setting.Setting]] = []
         self.terms = Terms()
-        self.trouble = ""
+        self.write_error = ""
         """Why the journal cannot be written, or "" if it can."""
         self.since = 0
-        self.why = REASON_BEFORE_START
+        self.truncation_reason = REASON_BEFORE_START
         """The reason why the changes up to index `since` are no longer available."""
         self._config = config
         self._folder = folder
@@ -112,7 +112,7 @@ class Journal:
         self._log = log
         self._tasks = TaskOwner(log)
         self._since_ns = wall_ns()
-        self.known = 0
+        self.recorded_index = 0
         """Entries up to this index are already in the journal, and are skipped when raft replays them."""
         self._tail: list[Row] = []
         self._tail_base_index = 0
@@ -147,11 +147,11 @@ class Journal:
             self.values.restore_floors(floors)
         except OSError as error:
             self._log.warn("the journal cannot be read, starting a new one", error=str(error))
-            self.why, self._unreadable = REASON_DAMAGED, True
+            self.truncation_reason, self._unreadable = REASON_DAMAGED, True
         if self.segments.live:
             first, last = self.segments.live[0], self.segments.live[-1]
             self.since, self._since_ns = first.after, first.began_ns
-            self.known = self._written_index = self._tail_base_index = last.through
+            self.recorded_index = self._written_index = self._tail_base_index = last.through
             self._last_run_ns = last.began_ns
             for segment, following in pairwise(self.segments.live):
                 if segment.ends_at_gap:
@@ -161,9 +161,9 @@ class Journal:
 
     def start(self, last_index: int) -> None:
         """Start the writer task. Raft has loaded a log that ends at `last_index`, and has applied nothing yet."""
-        if self.known > last_index:
-            self.begin_anew(0, REASON_AHEAD_OF_LOG)
-            self.terms.unknown_from(0)
+        if self.recorded_index > last_index:
+            self.reset_after(0, REASON_AHEAD_OF_LOG)
+            self.terms.mark_unknown_from(0)
             self.values.restore_floors({})
         if self.values.changed_at > last_index:  # the setting is from another log
             self.setting = None
@@ -187,8 +187,8 @@ class Journal:
         before = self._unwritten_bytes
         self._unwritten_bytes += size
         if before > UNWRITTEN_BYTES_MAX:
-            self.begin_anew(index, REASON_WRITE_FAILED)
-        elif before + size > WRITE_AFTER_BYTES and not self.trouble:
+            self.reset_after(index, REASON_WRITE_FAILED)
+        elif before + size > WRITE_AFTER_BYTES and not self.write_error:
             self._write_due.set()
         elif not before:
             self._schedule_write(WRITE_AFTER_S)
@@ -206,7 +206,7 @@ class Journal:
         self.values.forgotten[key] = index
         self._tail = without_values(self._tail, self.values.allows)
         if len(self.values.forgotten) > PENDING_ERASURES_MAX:
-            self.begin_anew(max(index, self.known), REASON_WRITE_FAILED)
+            self.reset_after(max(index, self.recorded_index), REASON_WRITE_FAILED)
             # This entry stands for all the others, so `has_erased` stays false until the files are removed.
             self.values.forgotten = {key: index}
         self.write_now()
@@ -219,18 +219,18 @@ class Journal:
         self._tail = without_values(self._tail, self.values.allows)
         self.write_now()
 
-    def leave_gap(self, index: int, missed_entries: bool) -> None:
+    def record_gap(self, index: int, missed_entries: bool) -> None:
         """Record a gap at `index` and keep the earlier rows.
 
         Start over instead if the log went back, which happens when a restore was never committed.
         """
         # Include `_writing_index`. A write in progress may be about to mark the segment complete up to an index that
         # `_written_index` does not show yet, and a gap cannot be placed inside that range.
-        reached = max(self.known, self._writing_index, self._tail[-1][INDEX] if self._tail else 0)
+        reached = max(self.recorded_index, self._writing_index, self._tail[-1][INDEX] if self._tail else 0)
         if index <= reached or not self.has_rows() or len(self._unwritten_gaps) >= UNWRITTEN_GAPS_MAX:
-            self.begin_anew(index, REASON_REPLACED)
+            self.reset_after(index, REASON_REPLACED)
             return
-        self.known, self._gap, self._gap_ns = index, index, self._estimated_time_ns()
+        self.recorded_index, self._gap, self._gap_ns = index, index, self._estimated_time_ns()
         self._unwritten_gaps.append(index)
         # Another server may have committed `kv forget` while this one was behind. The snapshot skips that entry, and
         # does not say which key it named, so all earlier values must be erased.
@@ -244,7 +244,7 @@ class Journal:
     @property
     def head(self) -> int:
         """The index up to which the journal is complete."""
-        return max(self.applied(), self.known)
+        return max(self.applied(), self.recorded_index)
 
     @property
     def has_gap(self) -> bool:
@@ -264,7 +264,7 @@ class Journal:
     @property
     def why_incomplete(self) -> str:
         """The reason why the journal is incomplete up to index `complete_after`."""
-        return REASON_REPLACED if self.has_gap else self.why
+        return REASON_REPLACED if self.has_gap else self.truncation_reason
 
     @property
     def is_young(self) -> bool:
@@ -333,12 +333,12 @@ class Journal:
         found = await self._folder.find(segments, wanted, after, through)
         for segment in found:
             if segment.blocks is None:
-                self.damaged(segment.segment)
+                self.drop_damaged(segment.segment)
         # While the worker was reading, the journal may have dropped segments or started over. Blocks from such a
         # segment may belong to another history, so the result ends before the first segment that is gone.
         return [*takewhile(lambda each: each.segment in self.segments.live, found)]
 
-    def damaged(self, segment: Segment) -> None:
+    def drop_damaged(self, segment: Segment) -> None:
         """Drop an unreadable segment and all segments before it."""
         if segment in self.segments.live:
             self._log.warn("a journal segment is damaged; dropping it and all earlier segments", file=segment.name)
@@ -351,16 +351,16 @@ class Journal:
         """Return whether any rows exist, in memory or in files."""
         return bool(self._tail) or any(segment.has_rows for segment in self.segments.live + self.segments.dropped)
 
-    def begin_anew(self, index: int, why: str) -> None:
+    def reset_after(self, index: int, why: str) -> None:
         """Drop all rows and start over after `index`."""
-        if why != REASON_TOO_OLD and (self.known or self.has_rows()):
+        if why != REASON_TOO_OLD and (self.recorded_index or self.has_rows()):
             say = self._log.info if why == REASON_REPLACED else self._log.warn  # a restore is not an error
             say("starting a new journal", index=index, reason=why)
         self.segments.dropped += self.segments.live
         self.segments.live, self.segments.open, self._tail, self._tail_sizes = [], None, [], []
-        self.since = self.known = self._written_index = self._writing_index = self._tail_base_index = index
+        self.since = self.recorded_index = self._written_index = self._writing_index = self._tail_base_index = index
         self._gap, self._unwritten_gaps = 0, []
-        self.why, self._since_ns, self._unwritten_bytes = why, self._wall_ns(), 0
+        self.truncation_reason, self._since_ns, self._unwritten_bytes = why, self._wall_ns(), 0
         self._reset_count += 1
         self.write_now(sync=True)
 
@@ -368,7 +368,7 @@ class Journal:
         """Drop the oldest `count` segments."""
         dropped, self.segments.live = self.segments.live[:count], self.segments.live[count:]
         self.segments.dropped += dropped
-        self.since, self.why, self._since_ns = dropped[-1].through, why, self._wall_ns()
+        self.since, self.truncation_reason, self._since_ns = dropped[-1].through, why, self._wall_ns()
         if self.segments.open in dropped:
             self.segments.open = None
         self._trim_tail()
@@ -417,20 +417,20 @@ class Journal:
                 self._write_failed(error)
             self._schedule_write(
                 WRITE_AFTER_S
-                if self._unwritten_bytes or self.trouble
+                if self._unwritten_bytes or self.write_error
                 else min(IDLE_S, self._config.max_age_s / SEGMENTS_PER_LIMIT)
             )
 
     def _write_failed(self, error: OSError) -> None:
         if isinstance(error, SegmentLost):
-            self.damaged(error.segment)
+            self.drop_damaged(error.segment)
             # The metadata files may have been removed too.
             self.terms.is_saved = self.values.is_saved = self._scrubbed = False
             if self.setting is not None and not self._unsaved_settings:
                 self._unsaved_settings.append((self.values.changed_at, self.setting))
-        elif not self.trouble:
+        elif not self.write_error:
             self._log.warn("the journal cannot be written; its newest changes stay in memory", error=str(error))
-        self.trouble, self._sync = str(error), True
+        self.write_error, self._sync = str(error), True
         segment, self.segments.open = self.segments.open, None  # the segment may end in a partial write
         if segment is not None and segment.through == segment.after:
             self.segments.live.remove(segment)
@@ -452,11 +452,11 @@ class Journal:
         if self.segments.open is None and not self.segments.dropped:
             await self._append()  # the new segment's start time records when the previous one ended
         await self._index_next_segment()
-        await self.segments.keep_value_limit(self._expiry_cutoff_ns)
+        await self.segments.enforce_value_limit(self._expiry_cutoff_ns)
         self._enforce_limits()
         await self.segments.remove_dropped()
-        if self.trouble:
-            self.trouble = ""
+        if self.write_error:
+            self.write_error = ""
             self._log.info("the journal is writable again")
 
     async def _save_metadata(self) -> None:
@@ -493,7 +493,7 @@ class Journal:
             segment for segment in self.segments.live if not segment.is_indexed and segment is not self.segments.open
         ]
         if waiting and not await self._folder.index(waiting[-1]):
-            self.damaged(waiting[-1])
+            self.drop_damaged(waiting[-1])
         if len(waiting) > 1:
             self._write_due.set()
 

@@ -85,9 +85,9 @@ class JournalLifecycle:
             machine.observe(self._recorder)
 
     @property
-    def trouble(self) -> str:
+    def write_error(self) -> str:
         """Why the journal cannot be written, or "" if it can or is disabled."""
-        return "" if self.journal is None else self.journal.trouble
+        return "" if self.journal is None else self.journal.write_error
 
     @property
     def coverage_s(self) -> float | None:
@@ -127,7 +127,7 @@ class JournalLifecycle:
         finally:
             self._is_restoring = False
 
-    def restored_behind(self, saved: SnapshotMeta) -> int:
+    def index_after_restore(self, saved: SnapshotMeta) -> int:
         """Return the index after which the log continues when this snapshot is restored.
 
         compat: Consul continues after the snapshot's index. But if the snapshot comes from another log, that log may
@@ -152,10 +152,12 @@ class JournalLifecycle:
     def _on_empty_entry(self, entry: LogEntry) -> None:
         if self._first_leader_index is None and self._raft.is_leader and entry.term == self._raft.term:
             self._first_leader_index = entry.index
-        self._recorder.applied_empty(entry)
+        self._recorder.on_noop_applied(entry)
 
     def _on_index_jump(self, journal: Journal, index: int, at_start: bool) -> None:
-        self._recorder.jumped(index, at_start, missed_entries=not (self._is_restoring and self._raft.is_leader))
+        self._recorder.on_state_replaced(
+            index, at_start, missed_entries=not (self._is_restoring and self._raft.is_leader)
+        )
         is_asking, self._attempts_left = self._attempts_left > 0, ASKS_MAX
         if not is_asking:
             self._tasks.start(self._fetch_term_start(journal), "journal history lookup")
@@ -173,7 +175,7 @@ class JournalLifecycle:
                 self._log.debug("the leader did not report the journal's history ID", error=str(error))
             else:
                 if (term := parse_history_id(told.history)) is not None:
-                    journal.terms.learn(term, told.index)
+                    journal.terms.set_last_term(term, told.index)
             self._attempts_left -= 1
         self._attempts_left = 0
 

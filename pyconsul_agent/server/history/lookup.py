@@ -103,7 +103,7 @@ class SegmentIndex:
     """
 
     def __init__(self, offsets: Iterable[int] = (0,), lasts: Iterable[int] = (), value_bytes: int = 0) -> None:
-        self.offsets, self.lasts = array("Q", offsets), array("Q", lasts)
+        self.offsets, self.last_indexes = array("Q", offsets), array("Q", lasts)
         self.value_bytes = value_bytes
 
     def blocks_with(self, condition: Condition) -> set[int]:
@@ -121,7 +121,7 @@ class SegmentIndex:
             for condition in others:
                 meeting = meeting and meeting & self.blocks_with(condition)
             found |= meeting
-        low, high = bisect_right(self.lasts, after), bisect_right(self.lasts, through)
+        low, high = bisect_right(self.last_indexes, after), bisect_right(self.last_indexes, through)
         parts: list[tuple[int, int]] = []
         for number in sorted(number for number in found if low <= number <= high):
             start, end = self.offsets[number], self.offsets[number + 1]
@@ -140,7 +140,7 @@ class GrowingIndex(SegmentIndex):
 
     def add(self, block: Block, rows: Sequence[Row]) -> None:
         """Index the segment's next block."""
-        number, known = len(self.lasts), self._blocks_by_subject
+        number, known = len(self.last_indexes), self._blocks_by_subject
         subjects = index_keys(rows)
         new = subjects.difference(known)
         for subject in subjects - new:
@@ -151,7 +151,7 @@ class GrowingIndex(SegmentIndex):
         known.update(dict.fromkeys(new, (number,)))  # most keys occur only once, and can share this tuple
         self._unordered_subjects += new
         self.offsets.append(self.offsets[-1] + block.size)
-        self.lasts.append(block.last)
+        self.last_indexes.append(block.last)
         self.value_bytes += value_bytes_of(rows)
 
     def _sorted_subjects(self) -> list[bytes]:
@@ -176,7 +176,7 @@ class GrowingIndex(SegmentIndex):
         pieces = [subjects[at : at + SUBJECTS_PER_PAGE] for at in range(0, len(subjects), SUBJECTS_PER_PAGE)]
         pages = [blocks.encode_checksummed((piece, [*map(self._blocks_by_subject.get, piece)])) for piece in pieces]
         firsts, ends = [piece[0] for piece in pieces], [*accumulate(map(len, pages), initial=0)]
-        head = (file_size, self.offsets.tolist(), self.lasts.tolist(), self.value_bytes, firsts, ends)
+        head = (file_size, self.offsets.tolist(), self.last_indexes.tolist(), self.value_bytes, firsts, ends)
         return b"".join((blocks.encode_checksummed(head), *pages))
 
 

@@ -53,11 +53,11 @@ class Terms:
             self.all = [*self.all[: bisect_left(self.all, term[0], key=_START_INDEX)], term][-TERMS_MAX:]
             self.is_saved = False
 
-    def unknown_from(self, index: int) -> None:
+    def mark_unknown_from(self, index: int) -> None:
         """Record that the term at `index` is unknown, because this server did not see the entries up to it."""
         self.record_start((index, *UNKNOWN_TERM))
 
-    def learn(self, term: Term, through: int) -> None:
+    def set_last_term(self, term: Term, through: int) -> None:
         """Replace an unknown last term with `term`, which another server reports to last until index `through`."""
         if self.all and self.all[-1][1:] == UNKNOWN_TERM and term[0] <= self.all[-1][0] <= through:
             self.all = [*(known_term for known_term in self.all if known_term[0] < term[0]), term]

@@ -195,7 +195,7 @@ class Reader:
                                 size = 0
                                 await self._pacer.wait_turn()
                 except DecodeError:
-                    journal.damaged(segment)
+                    journal.drop_damaged(segment)
                     break
                 reached = segment.after if newest else end
             await self._pacer.wait_turn()

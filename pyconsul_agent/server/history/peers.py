@@ -27,7 +27,7 @@ class Responses(Record):
     """The pages from the servers that have the changes, and the names of the servers that did not respond."""
 
     pages: Sequence[IndexedChanges]
-    silent: Sequence[str]
+    unresponsive: Sequence[str]
 
 
 class PeerJournals:

@@ -94,7 +94,7 @@ class JournalRecorder:
         self._add_row(forget_row(index, self._entry_time_ns(), prefix, actor, is_prefix=True))
 
     def _add_row(self, row: Row) -> None:
-        if row[INDEX] > self._journal.known:
+        if row[INDEX] > self._journal.recorded_index:
             self._journal.add((row,), row_size(row), self._entry.index)
 
     def _apply_setting(self, index: int, text: str) -> None:
@@ -112,10 +112,10 @@ class JournalRecorder:
             self._is_replaying = index <= max([met_at, *self._journal.values.floors.values()])
         self._is_entry_expired = self._is_replaying and self._entry_time_ns() < self._journal.oldest_ns
         self._recorded_prefixes = () if self._is_entry_expired else self._journal.values.recorded_at(index)
-        if self._is_entry_expired and index > self._journal.known and not self._journal.has_rows():
-            self._journal.begin_anew(index, REASON_TOO_OLD)
+        if self._is_entry_expired and index > self._journal.recorded_index and not self._journal.has_rows():
+            self._journal.reset_after(index, REASON_TOO_OLD)
 
-    def applied_empty(self, entry: LogEntry) -> None:
+    def on_noop_applied(self, entry: LogEntry) -> None:
         """Record the start of a term at a no-op, which follows an election or a restore.
 
         If the no-op has no timestamp, the leader's first barrier is used instead.
@@ -130,7 +130,7 @@ class JournalRecorder:
 
     def key_committed(self, old: DirEntry | None, new: DirEntry) -> None:
         """Record a commit that wrote a single key. This is the fast path."""
-        if new.modify_index > self._journal.known:
+        if new.modify_index > self._journal.recorded_index:
             key = new.key
             if old is not None and key.startswith(REPORTS_PREFIX):
                 return
@@ -145,7 +145,7 @@ class JournalRecorder:
         row = KEPT_VALUES.entry(self._store.tables)
         if row is not None and row.modify_index == index > self._journal.values.changed_at:
             self._apply_setting(index, row.value)
-        if index > self._journal.known:
+        if index > self._journal.recorded_index:
             room = 0 if self._is_entry_expired else min(COMMIT_VALUE_BYTES_MAX, self._config.value_bytes_max // 2)
             try:
                 commit = CommitRowBuilder(
@@ -157,7 +157,7 @@ class JournalRecorder:
                 self._log.error(
                     "the journal cannot record a commit", index=index, error=f"{type(error).__name__}: {error}"
                 )
-                self._journal.begin_anew(index, REASON_DEFECT)
+                self._journal.reset_after(index, REASON_DEFECT)
                 return
             if rows:
                 self._journal.add(rows, commit.size, self._entry.index)
@@ -166,15 +166,15 @@ class JournalRecorder:
         """Sync the journal, because raft may soon discard the log that could recreate its rows."""
         self._journal.write_now(sync=True)
 
-    def jumped(self, index: int, at_start: bool, *, missed_entries: bool = True) -> None:
+    def on_state_replaced(self, index: int, at_start: bool, *, missed_entries: bool = True) -> None:
         """Handle a snapshot at `index` replacing the state, either at startup (`at_start`) or while running."""
         self._lacks_term = False
-        if not at_start or index > self._journal.known or not self._journal.terms.history_at(index):
-            self._journal.terms.unknown_from(index)
+        if not at_start or index > self._journal.recorded_index or not self._journal.terms.history_at(index):
+            self._journal.terms.mark_unknown_from(index)
         if not at_start:
-            self._journal.leave_gap(index, missed_entries)
-        elif index > self._journal.known:
-            self._journal.begin_anew(index, REASON_BEHIND_SNAPSHOT)
+            self._journal.record_gap(index, missed_entries)
+        elif index > self._journal.recorded_index:
+            self._journal.reset_after(index, REASON_BEHIND_SNAPSHOT)
         row = KEPT_VALUES.entry(self._store.tables)
         if row is not None and (not at_start or row.modify_index > self._journal.values.changed_at):
             self._apply_setting(index, row.value)

@@ -79,7 +79,7 @@ class Segments:
             if values.forgotten_through == through:
                 values.forgotten_through = 0
 
-    async def keep_value_limit(self, oldest_ns: int) -> None:
+    async def enforce_value_limit(self, oldest_ns: int) -> None:
         """Erase the values from before `oldest_ns`, and then those that exceed the size limit.
 
         Age is checked here too because a segment is dropped by the start time of the next one, which is late if the

@@ -55,10 +55,10 @@ class ReplicatedKind(Record, kw_only=True):
     rows: str
     """The name of the reply field that holds the rows."""
     listing: Method[Any, Any]
-    list_more: dict[str, Any]
+    list_arguments: dict[str, Any]
     batch: Method[Any, Any]
-    asked: str
-    here: Callable[[Store], list[Any]]
+    ids_field: str
+    local_rows: Callable[[Store], list[Any]]
     set: Callable[[Sequence[Any]], tuple[CommandType, Any]]
     delete: Callable[[Sequence[str]], tuple[CommandType, Any]]
     status: str
@@ -71,10 +71,10 @@ POLICIES = ReplicatedKind(
     rows="policies",
     status="replicated_index",
     listing=methods.POLICY_LIST,
-    list_more={},
+    list_arguments={},
     batch=methods.POLICY_BATCH_READ,
-    asked="policy_ids",
-    here=lambda store: store.tables.acl_policies.scan(),
+    ids_field="policy_ids",
+    local_rows=lambda store: store.tables.acl_policies.scan(),
     set=lambda rows: (CommandType.ACL_POLICY_SET, ACLPolicyBatchSetRequest(policies=tuple(rows))),
     delete=lambda ids: (CommandType.ACL_POLICY_DELETE, ACLPolicyBatchDeleteRequest(policy_ids=tuple(ids))),
 )
@@ -84,10 +84,10 @@ ROLES = ReplicatedKind(
     rows="roles",
     status="replicated_role_index",
     listing=methods.ROLE_LIST,
-    list_more={},
+    list_arguments={},
     batch=methods.ROLE_BATCH_READ,
-    asked="role_ids",
-    here=lambda store: store.tables.acl_roles.scan(),
+    ids_field="role_ids",
+    local_rows=lambda store: store.tables.acl_roles.scan(),
     set=lambda rows: (CommandType.ACL_ROLE_SET, ACLRoleBatchSetRequest(roles=tuple(rows), allow_missing_links=True)),
     delete=lambda ids: (CommandType.ACL_ROLE_DELETE, ACLRoleBatchDeleteRequest(role_ids=tuple(ids))),
 )
@@ -97,10 +97,10 @@ TOKENS = ReplicatedKind(
     rows="tokens",
     status="replicated_token_index",
     listing=methods.TOKEN_LIST,
-    list_more={"include_global": True},
+    list_arguments={"include_global": True},
     batch=methods.TOKEN_BATCH_READ,
-    asked="accessor_ids",
-    here=lambda store: [row for row in store.tables.acl_tokens.scan() if not row.local],
+    ids_field="accessor_ids",
+    local_rows=lambda store: [row for row in store.tables.acl_tokens.scan() if not row.local],
     set=lambda rows: (
         CommandType.ACL_TOKEN_SET,
         ACLTokenBatchSetRequest(tokens=tuple(rows), allow_missing_links=True, from_replication=True),
@@ -179,11 +179,11 @@ class ACLReplication:
         # Read from the primary's leader. A lagging follower would cause rows to be deleted here, or old ones kept.
         asked = {"datacenter": self._primary, "token": secret}
         listed = await self._call_remote(
-            kind.listing, kind.listing.request(min_query_index=after, **asked, **kind.list_more)
+            kind.listing, kind.listing.request(min_query_index=after, **asked, **kind.list_arguments)
         )
         there = {getattr(row, kind.key): row for row in getattr(listed, kind.rows) or ()}
         there.pop("", None)  # legacy tokens are copied once they have an accessor
-        here = {getattr(row, kind.key): row for row in kind.here(self._store)}
+        here = {getattr(row, kind.key): row for row in kind.local_rows(self._store)}
         gone = sorted(key for key, row in here.items() if key not in there or _is_another_token(row, there[key]))
         for at in range(0, len(gone), FETCH_ROWS):
             await propose(self._proposer, *kind.delete(gone[at : at + FETCH_ROWS]))
@@ -195,7 +195,7 @@ class ACLReplication:
                 await propose(self._proposer, *kind.set(rows))
         for at in range(0, len(wanted), FETCH_ROWS):
             few = tuple(wanted[at : at + FETCH_ROWS])
-            reply = await self._call_remote(kind.batch, kind.batch.request(**asked, **{kind.asked: few}))
+            reply = await self._call_remote(kind.batch, kind.batch.request(**asked, **{kind.ids_field: few}))
             if getattr(reply, "redacted", False):
                 raise RPCError(SECRETS_DENIED_MESSAGE)
             found = getattr(reply, kind.rows) or ()

@@ -84,7 +84,7 @@ class ServerState(Record):
     last_contact: Duration = Duration(0)
     last_term: int = 0
     last_index: int = 0
-    silence: str = ""
+    no_response_reason: str = ""
     """Why the server did not respond, or empty if it did."""
     lag: str = ""
     """How the server is behind the leader according to its response, or empty if it is not."""
@@ -146,7 +146,7 @@ def evaluate_servers(
         state = _evaluate_server(server, info, stats, leader, config, now, before.get(server.id))
         if stats is None or state.node_status != ALIVE:
             reason = "no response" if state.node_status == ALIVE else f"{state.node_status} in gossip"
-            state = replace(state, silence=(errors or {}).get(server.id, reason))
+            state = replace(state, no_response_reason=(errors or {}).get(server.id, reason))
         server_states[server.id] = state
     return server_states
 
@@ -255,7 +255,7 @@ def unproven_links(servers: Iterable[ServerState]) -> list[UnprovenLink]:
     If a server does not check its links, they are assumed to work, as in Consul. Otherwise a rolling upgrade would wait
     forever for a nonzero failure tolerance. The findings report such a server as unobserved.
     """
-    responding = [server for server in servers if not server.silence]
+    responding = [server for server in servers if not server.no_response_reason]
     return [
         UnprovenLink(source, target, error)
         for source, target in permutations(responding, 2)

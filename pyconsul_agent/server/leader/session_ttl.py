@@ -63,7 +63,7 @@ class SessionTimers:
     def __init__(self) -> None:
         self._deadlines: dict[str, float] = {}
         self._deadline_heap: list[tuple[float, str]] = []
-        self.ending: set[str] = set()
+        self.expiring: set[str] = set()
         """The expired sessions whose destruction is being committed. Renewing them must not be acknowledged."""
 
     def __len__(self) -> int:
@@ -168,7 +168,7 @@ class SessionExpiry:
             return
         request = SessionRequest(op="destroy", session=Session(id=session_id))
         started_at = self._now()
-        self._timers.ending.add(session_id)
+        self._timers.expiring.add(session_id)
         try:
             await propose(self._proposer, CommandType.SESSION, request)
             self._measure("session_ttl.invalidate", self._now() - started_at)
@@ -179,5 +179,5 @@ class SessionExpiry:
                 self._timers.set(session_id, self._now() + backoff_s(tries - 1, RETRY_BASE_S))
                 return
         finally:
-            self._timers.ending.discard(session_id)
+            self._timers.expiring.discard(session_id)
         self._destroy_attempts.pop(session_id, None)

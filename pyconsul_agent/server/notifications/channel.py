@@ -68,7 +68,7 @@ class Channel:
         self._episodes = Episodes(receiver.after_s)
         self._write_lock = asyncio.Lock()
         """Guards each read-modify-write of an incident, so that delivery and tracking do not overwrite each other."""
-        self.standstill: Incident | None = None
+        self.write_outage: Incident | None = None
         """The incident for a cluster that cannot write. It cannot be stored in Raft."""
         self._error = ""
         self._detections: Sequence[Detection] = ()
@@ -98,14 +98,14 @@ class Channel:
 
     def track_write_outage(self, problem: Problem | None, lasted_s: float, *, is_reporter: bool) -> None:
         """Open or resolve the incident about a cluster that cannot write. `problem` is None while it can."""
-        incident = self.standstill
+        incident = self.write_outage
         if problem is None:
             if incident is not None and not incident.resolved_at:
-                self.standstill = replace(
+                self.write_outage = replace(
                     incident, resolved_at=self._timestamp_ago(), resolution="The cluster has a working leader again."
                 )
         elif incident is None and is_reporter and lasted_s >= max(self.receiver.after_s, WRITE_OUTAGE_S_MIN):
-            self.standstill = self._new_incident(problem, lasted_s)
+            self.write_outage = self._new_incident(problem, lasted_s)
 
     async def record(self) -> None:
         """As the leader, open, escalate and resolve incidents. Raises ConsulError."""
@@ -179,7 +179,7 @@ class Channel:
         return self._incidents() if self._sender.is_leading() else ()
 
     def _in_memory_incidents(self) -> Sequence[Incident]:
-        return () if self.standstill is None else (self.standstill,)
+        return () if self.write_outage is None else (self.write_outage,)
 
     async def _deliver(self, outbox: Outbox, waiting: Sequence[Incident]) -> None:
         sender = self._sender
@@ -206,8 +206,8 @@ class Channel:
         def delivered(incident: Incident) -> Incident:
             return replace(incident, delivered_severity=sent.problem.severity, delivered_updates=sent.updates)
 
-        if self.standstill is not None and self.standstill.id == sent.id:
-            self.standstill = None if sent.waiting_status == RESOLVED else delivered(self.standstill)
+        if self.write_outage is not None and self.write_outage.id == sent.id:
+            self.write_outage = None if sent.waiting_status == RESOLVED else delivered(self.write_outage)
             return
         async with self._write_lock:
             if sent.waiting_status == RESOLVED:

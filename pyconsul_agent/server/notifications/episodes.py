@@ -32,12 +32,12 @@ class FailureTimer(MutableRecord):
     began_at: float
     seen_at: float
     failed_s: float = 0.0
-    spells: int = 1
+    failure_count: int = 1
     is_failing: bool = True
 
     def has_lasted(self, duration_s: float) -> bool:
         """Return whether the failure is present, and has lasted this long."""
-        lasted_s = self.seen_at - self.began_at if self.spells >= FLAPPING_FAILURES_MIN else self.failed_s
+        lasted_s = self.seen_at - self.began_at if self.failure_count >= FLAPPING_FAILURES_MIN else self.failed_s
         return self.is_failing and lasted_s >= duration_s
 
 
@@ -146,7 +146,7 @@ class Episodes:
             for name, timer in list(timers.items()):
                 if name in failing:
                     timer.failed_s += step_s if timer.is_failing else 0.0
-                    timer.spells += not timer.is_failing
+                    timer.failure_count += not timer.is_failing
                     timer.seen_at = now
                 elif now - timer.seen_at >= min(max(self.after_s, GAP_S_MIN), CALM_S_MAX):
                     del timers[name]

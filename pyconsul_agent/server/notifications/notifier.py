@@ -125,15 +125,15 @@ class Notifier:
     async def _persist_write_outages(self, file: IncidentFile) -> None:
         """Resume the incidents that this server reported before it restarted, and then save each change."""
         for settings_id, incident in (await file.load()).items():
-            channels = {channel.receiver: channel for channel in self._channel_tasks if channel.standstill is None}
+            channels = {channel.receiver: channel for channel in self._channel_tasks if channel.write_outage is None}
             if receiver := find_receiver(list(channels), incident.receiver_name, settings_id, incident.url_id):
-                channels[receiver].standstill = incident
+                channels[receiver].write_outage = incident
         while True:
             await sleep(INTERVAL_S)
             incidents = {
-                channel.receiver.settings_id: channel.standstill.owned_by(channel.receiver)
+                channel.receiver.settings_id: channel.write_outage.owned_by(channel.receiver)
                 for channel in self._channel_tasks
-                if channel.standstill is not None
+                if channel.write_outage is not None
             }
             await file.save(incidents)
 

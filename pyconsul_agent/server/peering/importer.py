@@ -54,7 +54,7 @@ class Importer:
     def __init__(
         self, store: Store, raft: RaftNode, clock: Clock, gate: VersionGate, rows: PeeringRows, peering: Peering
     ) -> None:
-        self.listed: tuple[str, ...] | None = None
+        self.exported_names: tuple[str, ...] | None = None
         """The peer's list of exported services, or None until it has been received."""
         self._store = store
         self._raft = raft
@@ -161,7 +161,7 @@ class Importer:
         if self._service_sizes is not None:
             self._service_sizes = {name: size for name, size in self._service_sizes.items() if name in kept}
         self._oversize_problems = {name: problem for name, problem in self._oversize_problems.items() if name in kept}
-        self.listed = names
+        self.exported_names = names
 
     async def _import_bundle(self, payload: bytes) -> None:
         bundle = replace(TRUST_BUNDLE.decode(payload), peer_name=self._peer, partition="")

@@ -103,7 +103,7 @@ class PeeringStreams:
             self._stream_secrets.get(peering.id, opened.stream_secret), opened.stream_secret
         )
         if not is_new_secret and await self._is_duplicate_dialer(peering, is_standby=opened.is_standby):
-            self.link(peering).refused_duplicate()
+            self.link(peering).record_duplicate()
             raise GRPCError(Status.ALREADY_EXISTS, DUPLICATE_DIALER_ERROR)
         if opened.is_standby:
             self._takeover_log.emit(self._log.warn, TAKEOVER_WARNING, peer=peering.name)
@@ -145,7 +145,7 @@ class PeeringStreams:
         try:
             await session.run()
         except ConsulError as error:
-            if not self._has_term_ended and not session.has_said_farewell:
+            if not self._has_term_ended and not session.has_sent_termination:
                 link.record_failure(error.text if isinstance(error, GRPCError) else str(error))
             raise
         finally:
@@ -248,7 +248,7 @@ class PeeringStreams:
                 await session.closed.wait()
         session.stop()
         await session.closed.wait()
-        if session.has_said_farewell:
+        if session.has_sent_termination:
             await self._rows.delete_pending_termination(peering.id)
 
     async def _delete_rows(self, peering: Peering) -> None:

@@ -56,7 +56,7 @@ class Session:
         self._exporter = make_exporter(self._stream, self._has_work.set)
         self.closed = asyncio.Event()
         """Set once the session has finished and will propose no more writes."""
-        self.has_said_farewell = False
+        self.has_sent_termination = False
         """Whether the peer closed the stream after `terminate`, which shows that it has read that message."""
         self._is_terminating = False
         self._received_count = 0
@@ -106,7 +106,7 @@ class Session:
             await self._inbox_changed.until(lambda: not stream.is_full)
             data = await self._receive()
             if data is None:
-                self.has_said_farewell = self._is_terminating
+                self.has_sent_termination = self._is_terminating
                 raise StreamError("the peer closed the stream")
             message = stream.receive(data, self._clock.monotonic())
             self._link_status.record_received(
@@ -118,7 +118,7 @@ class Session:
             self._has_work.set()
             if self._received_count % MESSAGES_PER_TURN == 0:
                 await sleep(0)
-        self.has_said_farewell = True
+        self.has_sent_termination = True
 
     async def _import_loop(self) -> None:
         while True:
@@ -133,7 +133,7 @@ class Session:
                     await self._importer.apply(resources)
             for resource in resources:
                 self._stream.acknowledge(resource)
-            self._link_status.record_applied(self._importer.listed)
+            self._link_status.record_applied(self._importer.exported_names)
             self._has_work.set()
             await sleep(0)
 

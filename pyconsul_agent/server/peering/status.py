@@ -85,7 +85,7 @@ class LinkStatus:
         self.is_up, self.is_listed, self.cause, self.problem = False, False, cause, ""
         self.changed.notify()
 
-    def refused_duplicate(self) -> None:
+    def record_duplicate(self) -> None:
         """Note that a second cluster has dialed with this peering's secret. This is logged once."""
         if not self._has_duplicate:
             self._has_duplicate = True

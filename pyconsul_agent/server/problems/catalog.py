@@ -78,7 +78,7 @@ class CatalogProblems:
             for name in {instance.service.lower() for instance in self._instances if instance.state == CRITICAL}
             if unusable[name] == instance_count(store, name)
         }
-        self.excused = {
+        self.exempt_machines = {
             *(node.lower() for node, checks in self._node_checks.items() if combined_state(checks) == MAINTENANCE),
             *(name for name, machine in self._absent_by_name.items() if machine.was_drained),
             *(name for name, machine in self._enrolled_machines.items() if machine.retire_after_s),
@@ -104,7 +104,7 @@ class CatalogProblems:
             by_node[instance.node].add(instance.service)
         for node, checks in self._node_checks.items():
             has_failed, severity = _has_gossip_failure(checks), combined_state(checks)
-            if severity == MAINTENANCE or (has_failed and node.lower() in self.excused):
+            if severity == MAINTENANCE or (has_failed and node.lower() in self.exempt_machines):
                 continue
             services = sorted(by_node[node])
             outputs = [f"{check.name or check.check_id}: {output_summary(check)}" for check in checks if not has_failed]
@@ -133,7 +133,7 @@ class CatalogProblems:
         }
         names |= {key: machine.name for key, machine in self._absent_by_name.items()}
         for key, name in names.items():
-            if key in self.excused or self._expectations.has_agent(name):
+            if key in self.exempt_machines or self._expectations.has_agent(name):
                 continue
             absent, down = self._absent_by_name.get(key), tuple(sorted(service.name for service in lost[key]))
             has_failed = absent is not None and not absent.has_left

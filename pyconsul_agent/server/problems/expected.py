@@ -173,7 +173,7 @@ class ExpectationTracker:
         """Return whether the catalog lists a node as a gossip member, alive or failed."""
         return self._store.tables.checks.get(check_key(node, SERF_HEALTH)) is not None
 
-    def tidy_up(self, *, is_leading: bool) -> None:
+    def clean_up(self, *, is_leading: bool) -> None:
         """Drop what is no longer needed in memory. Call it about once a second while there is a leader."""
         self._reset_after_restore()
         self._drop_unstored(-math.inf if is_leading else self._now() - UNSTORED_KEPT_S)

@@ -93,7 +93,7 @@ class ProblemMonitor(RPCService):
         while True:
             await sleep(INTERVAL_S)
             if self.raft.leader_id:
-                self._expectations.tidy_up(is_leading=self.raft.is_leader)
+                self._expectations.clean_up(is_leading=self.raft.is_leader)
             self._can_store = self.raft.is_leader and not servers_lacking(self._servers(), Capability.SYSTEM_METADATA)
             if self.is_leading():
                 try:
@@ -140,7 +140,10 @@ class ProblemMonitor(RPCService):
         catalog = CatalogProblems(
             self.store, self._expectations, self.notifier.listed_services() if self.notifier else ()
         )
-        return [*catalog.detect(), *gateway_problems(self.store.tables, self._clock.wall_ns() / 1e9)], catalog.excused
+        return [
+            *catalog.detect(),
+            *gateway_problems(self.store.tables, self._clock.wall_ns() / 1e9),
+        ], catalog.exempt_machines
 
     def gauges(self) -> Iterator[tuple[str, float, Mapping[str, str]]]:
         """Yield the number of problems, and the services that are down. Call it once per metrics interval."""

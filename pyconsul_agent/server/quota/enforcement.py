@@ -80,7 +80,7 @@ class Quota:
         self._usage = Usage()
         self._usage_description = ""
 
-    def guarded(self, endpoint: Endpoint) -> Endpoint:
+    def with_quota_check(self, endpoint: Endpoint) -> Endpoint:
         """Return the endpoint with the quota check before it, if it can add rows."""
         name, run = endpoint.method.name, endpoint.run
         if name not in GROWTH_ESTIMATORS:
@@ -200,7 +200,7 @@ class Quota:
             return
         reported, unlimited = [(self._config.node_name, self._own_headroom)], 0
         for state in self._server_states().values() if self._raft.is_leader else ():
-            if state.has_vote and not state.silence and state.id != self._config.node_id:
+            if state.has_vote and not state.no_response_reason and state.id != self._config.node_id:
                 if state.headroom is None:
                     unlimited += 1
                 elif (

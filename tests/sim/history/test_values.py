@@ -264,10 +264,10 @@ def test_unwritable_journal_reports_error_and_coverage():
 
         api.node.host.disk.fail("write", 28, prefix=FOLDER, count=1000)
         await api.ok("PUT /v1/kv/k", "v")
-        assert (await gauges())["failing"] == 1 and "No space" in keeper.trouble
+        assert (await gauges())["failing"] == 1 and "No space" in keeper.write_error
         api.node.host.disk.clear_faults()
         found = await gauges()
-        assert (found["failing"], keeper.trouble) == (0, "") and 30 < found["reach"] <= keeper.coverage_s < 70
+        assert (found["failing"], keeper.write_error) == (0, "") and 30 < found["reach"] <= keeper.coverage_s < 70
 
     simulate(scenario)
 

@@ -59,7 +59,7 @@ async def verdict(source, row):
         validator = Validators(web, Clock()).make(ACLAuthMethod(type="jwt", config=row.method(source, URL)))
         await validator.check_provider()
         failure = "no rule"
-        check_rule(rule, validator.blank)
+        check_rule(rule, validator.empty_identity)
         failure = "refused"
         services = apply_binding_rules([rule], await validator.login(row.credential(URL, NOW)), "dc1").services
     except (ValueError, RPCError):

@@ -104,7 +104,7 @@ def test_server_missing_one_stats_poll_is_unhealthy():
     before = server_states()
     after = server_states(stats={"a": GOOD, "c": GOOD}, before=before, now=Moment(102.0, START.wall_ns + 2 * 10**9))
     assert healthy(after) == "ac"
-    assert (after["b"].last_index, after["b"].silence) == (1000, "no response")
+    assert (after["b"].last_index, after["b"].no_response_reason) == (1000, "no response")
     assert failure_tolerance(after.values()) == 0
 
 
@@ -339,7 +339,7 @@ def test_foreign_or_incomplete_log_blocks_promotion():
     membership = Membership(configuration("a", "b", "c", nonvoters="fw"))
     _, seen, _ = driven(membership, [member(name) for name in "abcfw"], 15)
     assert membership.promoted == []
-    assert (seen["f"].healthy, seen["f"].silence) == (False, "it has the log of another cluster")
+    assert (seen["f"].healthy, seen["f"].no_response_reason) == (False, "it has the log of another cluster")
 
 
 @pytest.mark.parametrize(

@@ -159,14 +159,14 @@ def test_cancelled_read_removes_watch():
 
 def test_missing_row_raises_min_index_after_wait():
     threshold = IndexThreshold(5)
-    assert not threshold.passed(5, found=False)
-    assert not threshold.passed(9, found=False)
-    assert not threshold.passed(9, found=True)
-    assert threshold.passed(10, found=True)
+    assert not threshold.is_exceeded_by(5, found=False)
+    assert not threshold.is_exceeded_by(9, found=False)
+    assert not threshold.is_exceeded_by(9, found=True)
+    assert threshold.is_exceeded_by(10, found=True)
 
 
 def test_first_not_found_result_returns_if_index_advanced():
-    assert IndexThreshold(5).passed(6, found=False)
+    assert IndexThreshold(5).is_exceeded_by(6, found=False)
 
 
 # --- the leader's timers --------------------------------------------------------------------------------------

@@ -293,11 +293,11 @@ def test_blocking_query_moves_to_new_leader():
 
     def elected():
         leadership.is_leader = True
-        server.wait.leader_is("10.0.0.1:8300")
+        server.wait.set_leader("10.0.0.1:8300")
 
     async def main():
         loop, server.forwards.to_leader = asyncio.get_running_loop(), silent
-        loop.call_later(10, server.wait.leader_is, "")
+        loop.call_later(10, server.wait.set_leader, "")
         loop.call_later(20, elected)
         return await server.timed(server.dispatcher.call(KVS_GET, replace(GET, min_query_index=41)))
 

@@ -72,7 +72,7 @@ class Server:
         self.journal.start(last_index)
         if snapshot:
             self.index = snapshot
-            self.recorder.jumped(snapshot, at_start=True)
+            self.recorder.on_state_replaced(snapshot, at_start=True)
         return self
 
     def write(self, count=1, value=b"v" * 300, at=GoTime(1_700_000_000), actor=""):  # noqa: B008 -- frozen

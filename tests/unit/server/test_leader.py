@@ -372,6 +372,6 @@ def test_session_being_destroyed_cannot_be_renewed():
             answers.append(reply.sessions is not None)
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)
-        return answers, timers.ending
+        return answers, timers.expiring
 
     assert run(main()) == ([True, False, True], set())

@@ -61,7 +61,7 @@ def test_ephemeral_machine_is_retired_only_if_it_stays_gone(event):
         enroll_while_waiting(leader, SUCCESSOR)
     elif event == "returned":
         leader.while_waiting.side_effect = lambda: setattr(presence.absent_s, "return_value", 0)
-    run(retirement_on(leader).tidy_up())
+    run(retirement_on(leader).clean_up())
     assert (leader.rows.machine("m") is None) == (event == "none")
 
 
@@ -69,7 +69,7 @@ def test_ephemeral_machine_is_retired_only_if_it_stays_gone(event):
 def test_removed_keys_are_trimmed_only_when_upgraded_and_not_rotating(stage, older, is_trimmed):
     leader = Leader(stage=stage, removed=tuple(f"{number:064x}" for number in range(stages.REMOVED_KEYS_MAX + 1)))
     leader.presence.servers_lacking.return_value = older
-    run(retirement_on(leader).tidy_up())
+    run(retirement_on(leader).clean_up())
     assert leader.machine_list.publish.called == is_trimmed
 
 
@@ -83,9 +83,9 @@ def test_gossip_key_of_a_retired_machine_is_replaced_only_when_that_is_safe(even
     departures = Departures(gossip_key=stages.gossip_key_digest(TRUST))
     leader = Leader(departures, consul_agent, stage="spread" if event == "rotation" else "")
     duty = retirement_on(leader)
-    run(duty.tidy_up())
+    run(duty.clean_up())
     leader.env.clock.monotonic.return_value = retirement.GOSSIP_KEY_KEPT_S - (event == "too early")
     if event == "new generation":
         enroll_while_waiting(leader, replace(TRUST, generation=11))
-    run(duty.tidy_up())
+    run(duty.clean_up())
     assert leader.machine_list.publish.called == (event in ("none", "expired Consul agent"))

@@ -163,7 +163,7 @@ class AuthMethods(ACLService):
         method = acl_reads.auth_method(self._store, WatchSet(), rule.auth_method)[1]
         if method is None:
             raise RPCError(f"cannot find auth method with name {quote(rule.auth_method)}")
-        check_rule(rule, self._validators.for_method(method).blank)
+        check_rule(rule, self._validators.for_method(method).empty_identity)
         rule = replace(rule, id=rule.id or self._uuid())
         body = ACLBindingRuleBatchSetRequest(binding_rules=(rule,))
         await propose(self._proposer, CommandType.ACL_BINDING_RULE_SET, body)

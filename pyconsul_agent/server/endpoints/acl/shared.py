@@ -60,7 +60,7 @@ class ACLDependencies(Record):
     proposer: Proposer
     blocking: BlockingQueries
     remote: RemoteCaller
-    place: DatacenterRole
+    datacenter_role: DatacenterRole
     settings: ACLSettings
     log: Log
     uuid: Callable[[], str]
@@ -74,7 +74,7 @@ class ACLService(StoreService):
         super().__init__(parts.store, parts.blocking)
         self._proposer = parts.proposer
         self._remote = parts.remote
-        self._place = parts.place
+        self._place = parts.datacenter_role
         self._settings = parts.settings
         self._log = parts.log
         self._uuid = parts.uuid
