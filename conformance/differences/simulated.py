@@ -82,4 +82,4 @@ def simulated(version: str, *, acl: bool) -> Iterator[SimulatedLine]:
         assert line.http("PUT", SNAPSHOT, line.http("GET", SNAPSHOT).body).status == 200
         yield line
         world.run(cluster.stop())
-        assert cluster.complaints == []
+        assert cluster.bug_log_lines == []

@@ -47,7 +47,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         count += 1
         simulated_s += outcome.virtual_s
         if given.seeds == 1 and not given.verbose and not given.hours:
-            print(outcome.drawn.text())
+            print(outcome.run_plan.text())
         failed += bool(outcome.failure)
         if outcome.failure and given.shrink:
             outcome = _rerun_shrunk(outcome, profile)
@@ -88,20 +88,20 @@ def _parse_positions(text: str) -> tuple[int, ...]:
 
 def _rerun_shrunk(outcome: Outcome, profile: Profile) -> Outcome:
     """Rerun a failing seed with a minimal set of faults that still makes it fail."""
-    positions = range(len(outcome.drawn.plan)) if outcome.drawn.only is None else outcome.drawn.only
+    positions = range(len(outcome.run_plan.plan)) if outcome.run_plan.only is None else outcome.run_plan.only
     chosen = tuple(positions)
 
     def fails(kept: tuple[int, ...]) -> bool:
         only = tuple(chosen[position] for position in kept)
-        failing = bool(run_seed(outcome.seed, profile, only=only, tls=outcome.drawn.tls).failure)
+        failing = bool(run_seed(outcome.seed, profile, only=only, tls=outcome.run_plan.tls).failure)
         print(
             f"seed {outcome.seed}: {len(only)} of {len(chosen)} faults: {'fails' if failing else 'passes'}", flush=True
         )
         return failing
 
     kept = tuple(chosen[position] for position in minimal_failing_subset(len(chosen), fails))
-    shrunk = run_seed(outcome.seed, profile, only=kept, tls=outcome.drawn.tls)
-    print(shrunk.drawn.text())
+    shrunk = run_seed(outcome.seed, profile, only=kept, tls=outcome.run_plan.tls)
+    print(shrunk.run_plan.text())
     return shrunk
 
 

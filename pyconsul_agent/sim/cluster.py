@@ -200,7 +200,7 @@ class Node:
         return self.process.running and not self.process.paused and self.started
 
     @property
-    def stays(self) -> bool:
+    def is_active(self) -> bool:
         """Whether the agent is running and has not been asked to stop or leave."""
         return self.running and not (self._stop.is_set() or self._leave.is_set())
 
@@ -275,7 +275,7 @@ class Cluster:
         self.world = world
         self.nodes: dict[str, Node] = {}
         self.probes = AgentObservers()
-        self.complaints: list[str] = []
+        self.bug_log_lines: list[str] = []
         """Log lines that indicate a bug in the agent."""
         self.restored: list[float] = []
         """The times at which any server installed a snapshot."""
@@ -319,7 +319,7 @@ class Cluster:
         if is_dead(CURRENT_OWNER.get()):
             return
         if "task failed" in text or "Connection failed" in text or "raft stopped" in text or "Traceback" in text:
-            self.complaints.append(f"{node.name} at {self.world.loop.time():.3f}: {text.rstrip()}")
+            self.bug_log_lines.append(f"{node.name} at {self.world.loop.time():.3f}: {text.rstrip()}")
         if "raft snapshot installed" in text:
             self.restored.append(self.world.loop.time())
         if self._verbose is not None:

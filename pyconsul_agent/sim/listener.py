@@ -41,7 +41,7 @@ class SimListener:
     def local(self) -> Address:
         return self._local_address
 
-    def open_end(self, local: Address, peer: Address, kind: str) -> SimTransport:
+    def create_server_transport(self, local: Address, peer: Address, kind: str) -> SimTransport:
         """Create the server side of a new connection. `accept` later attaches its protocol."""
         return self._context.copy().run(SimTransport, self._network, self.host, local, peer, kind=kind)
 

@@ -158,7 +158,7 @@ class SimNetwork:
             other = transport.pipe.receiver
             if transport.host is source and other.host is target and transport.peer[1] == port:
                 for end in (transport, other):
-                    self.later(0.0, end.receive, RST)
+                    self.call_later(0.0, end.receive, RST)
 
     def partition(self, groups: Iterable[Iterable[str | SimHost]]) -> None:
         """Partition the network so that hosts can reach only their own group. Unlisted hosts form one more group."""
@@ -196,11 +196,11 @@ class SimNetwork:
             if path_ok:
                 self._transports[transport] = None
                 if other.pipe.abandoned:  # a keep-alive probe discovers that the peer is gone
-                    self.later(self.latency(transport.host, other.host), self._answer_for_dead, transport)
+                    self.call_later(self.latency(transport.host, other.host), self._answer_for_dead, transport)
             elif broken_since is None:
                 self._transports[transport] = now
                 wait = self.options(transport.host, other.host).dead_after_s
-                self.later(wait, self._time_out_connection, transport, now)
+                self.call_later(wait, self._time_out_connection, transport, now)
             transport.pipe.retry()
             transport.incoming.retry()
 
@@ -232,7 +232,7 @@ class SimNetwork:
         largest = SEGMENT_BYTES_MAX if a is b else self.options(a, b).segment_bytes_max
         return largest if largest >= SEGMENT_BYTES_MAX else self.random.randint(1, largest)
 
-    def later(self, delay: float, callback: Callable[..., object], *args: Any) -> None:
+    def call_later(self, delay: float, callback: Callable[..., object], *args: Any) -> None:
         """Schedule a network event that does not belong to any process."""
         self.loop.call_in_order(self.loop.time() + delay, callback, *args, context=self._context)
 
@@ -253,7 +253,7 @@ class SimNetwork:
             for member in self.groups[to]:
                 if self.reaches(socket.host, member.host):
                     delay = self.latency(socket.host, member.host)
-                    self.later(delay, self._deliver_to_group, member, data, socket.local, to)
+                    self.call_later(delay, self._deliver_to_group, member, data, socket.local, to)
             return
         source, target = socket.host, self._target_host(socket.host, to[0])
         ip = socket.local[0] if socket.local[0] not in WILDCARDS else source.source_ip(to[0])
@@ -269,7 +269,7 @@ class SimNetwork:
             delay = self.latency(source, target)
             if link.reorder and source is not target and self.random.random() < link.reorder:
                 delay += self.random.uniform(0, 10 * link.latency_s)
-            self.later(delay, self._deliver_datagram, source, target, data, (ip, socket.local[1]), to)
+            self.call_later(delay, self._deliver_datagram, source, target, data, (ip, socket.local[1]), to)
 
     def _deliver_datagram(self, source: SimHost, target: SimHost, data: bytes, from_: Address, to: Address) -> None:
         if not self.reaches(source, target):
@@ -297,10 +297,10 @@ class SimNetwork:
             return
         target = self._target_host(client.host, client.peer[0])
         if target is not None and self.reaches(client.host, target):
-            self.later(self.latency(client.host, target), self._on_syn, client, target, outcome)
+            self.call_later(self.latency(client.host, target), self._on_syn, client, target, outcome)
         if attempt + 1 < len(SYN_RETRY_S):
             wait = SYN_RETRY_S[attempt + 1] - SYN_RETRY_S[attempt]
-            self.later(wait, self.dial, client, outcome, attempt + 1)
+            self.call_later(wait, self.dial, client, outcome, attempt + 1)
 
     def _on_syn(self, client: SimTransport, target: SimHost, outcome: asyncio.Future[None]) -> None:
         source, (ip, port) = client.host, client.peer
@@ -318,11 +318,11 @@ class SimNetwork:
                 return
             self.establish(client, bound[0])
         self.record("syn", client.local, client.peer, b"")
-        self.later(self.latency(target, source), self._on_syn_answer, client, outcome)
+        self.call_later(self.latency(target, source), self._on_syn_answer, client, outcome)
 
     def establish(self, client: SimTransport, listener: SimListener) -> None:
         """Create the server side of a connection and queue it for the listening process."""
-        server = listener.open_end(client.peer, client.local, client.kind)
+        server = listener.create_server_transport(client.peer, client.local, client.kind)
         connect_transports(self, client, server)
         self._transports[client] = None
         self._transports[server] = None

@@ -30,7 +30,7 @@ class SimProcess:
     ) -> None:
         self.name = name
         self.host = host
-        self.lives = 0
+        self.start_count = 0
         self.leftovers: list[str] = []
         """The tasks and sockets that were still open when `main` returned, across all runs."""
         self.env: Env
@@ -65,9 +65,9 @@ class SimProcess:
     def start(self) -> None:
         """Start the process. It must not be running already, and its host must be powered on."""
         assert not self.running, f"{self.name} is already running"
-        self.lives += 1
+        self.start_count += 1
         self._error = None
-        self._owner = Owner(f"{self.name}#{self.lives}")
+        self._owner = Owner(f"{self.name}#{self.start_count}")
         self._ended = self._world.loop.create_future()
         self._context = contextvars.Context()
         self._context.run(CURRENT_OWNER.set, self._owner)

@@ -113,19 +113,19 @@ class Outcome(MutableRecord):
     virtual_s: float
     real_s: float
     history: History
-    drawn: RunPlan
+    run_plan: RunPlan
 
     def line(self) -> str:
         """Return a one-line summary, followed by details and a replay command if the run failed."""
         counts = " ".join(f"{name}={self.history.count(name)}" for name in ("ok", "fail", "info"))
         if not self.failure:
             return f"seed {self.seed}: ok digest={self.digest[:16]} t={self.virtual_s:.1f}s {counts}"
-        only = self.drawn.only
+        only = self.run_plan.only
         chosen = "" if only is None else f" --faults {','.join(map(str, only))}"
-        chosen += " --tls" if self.drawn.tls else ""
+        chosen += " --tls" if self.run_plan.tls else ""
         return (
             f"seed {self.seed}: FAILED t={self.virtual_s:.1f}s {counts}\n{self.failure}\n"
-            f"replay: python -m pyconsul_agent.simulate --seed {self.seed} --profile {self.drawn.profile}{chosen} -v"
+            f"replay: python -m pyconsul_agent.simulate --seed {self.seed} --profile {self.run_plan.profile}{chosen} -v"
         )
 
 
@@ -198,7 +198,7 @@ class SeedRun:
 
     def __init__(self, world: World, drawn: RunPlan, say: Callable[[str], None] | None) -> None:
         self.world = world
-        self.drawn = drawn
+        self.run_plan = drawn
         self._print_line = say
         self.cluster = Cluster(world, verbose=say)
         containers = PROFILES[drawn.profile].containers
@@ -214,13 +214,13 @@ class SeedRun:
         self._election_checker = ElectionDeadlineChecker(self.cluster, within_s=LEADER_WITHIN_S) if containers else None
         if drawn.tls:
             enable_tls(self.cluster)
-        self.truth = AppliedLog()
+        self.applied_log = AppliedLog()
         self.leaders = SingleLeaderChecker()
         self.sequence = ApplyOrderChecker()
         self.cluster.probes.elected.append(self._on_elected)
         self.cluster.probes.applied.append(self._on_applied)
         self.violations: list[Violation] = []
-        self.load = Workload(self.cluster, self.truth, drawn.load, world.draw("workload"))
+        self.load = Workload(self.cluster, self.applied_log, drawn.load, world.draw("workload"))
         self.history = self.load.history
         plan = schedule(drawn.faults, self.cluster, world.draw("faults"))
         drawn.plan = plan if drawn.only is None else [plan[position] for position in drawn.only]
@@ -244,8 +244,8 @@ class SeedRun:
         self._run_checker(lambda: self.leaders.elected(node.name, term))
 
     def _on_applied(self, node: Node, entry: LogEntry, result: object) -> None:
-        self._run_checker(lambda: self.sequence.applied(node.name, node.process.lives, entry, result))
-        self.truth.add(entry, result, self.world.loop.time())
+        self._run_checker(lambda: self.sequence.applied(node.name, node.process.start_count, entry, result))
+        self.applied_log.add(entry, result, self.world.loop.time())
 
     def _run_checker(self, look: Callable[[], None]) -> None:
         """Run a checker and save any violation for the scenario to raise. It must not propagate into the agent."""
@@ -267,8 +267,8 @@ class SeedRun:
         for node in self.cluster.nodes.values():
             if any(node.exit_codes) and node.name not in self.driver.may_exit:
                 raise Violation(f"an agent exited unexpectedly: {node.name}, exit codes {node.exit_codes}")
-        if self.cluster.complaints and not self.driver.may_exit:
-            raise Violation("an agent logged an internal error: " + self.cluster.complaints[0])
+        if self.cluster.bug_log_lines and not self.driver.may_exit:
+            raise Violation("an agent logged an internal error: " + self.cluster.bug_log_lines[0])
 
     # --- the scenario -----------------------------------------------------------------------------------------------
 
@@ -300,7 +300,7 @@ class SeedRun:
             self._print_line(f"{self.world.loop.time():10.4f} ===== {text}\n")
 
     async def _check_liveness(self) -> None:
-        within = LEADER_WITHIN_ELECTIONS * ELECTION_TIMEOUT_S * self.drawn.raft_multiplier + 10.0
+        within = LEADER_WITHIN_ELECTIONS * ELECTION_TIMEOUT_S * self.run_plan.raft_multiplier + 10.0
         if self._election_checker is not None:
             within = LEADER_WITHIN_S
         await self.cluster.ready(within)
@@ -316,7 +316,7 @@ class SeedRun:
         await self.cluster.until("all servers are voters", self._are_all_voters, VOTE_WITHIN_S)
         await self.cluster.until("equal applied indexes", self._states_equal, EQUAL_WITHIN_S)
         same_state.check(self._server_states())
-        if self.drawn.seed % ANTI_ENTROPY_CHECK_EVERY == 0:
+        if self.run_plan.seed % ANTI_ENTROPY_CHECK_EVERY == 0:
             await self._check_catalog_sync()
 
     async def _write_one(self, number: int) -> None:
@@ -325,7 +325,7 @@ class SeedRun:
         while loop.time() < deadline:
             node, attempt = nodes[(number + attempt) % len(nodes)], attempt + 1
             value = f"live.{number}.{attempt}"
-            done = await self.load.inside(lambda: self.load.put(-1, node, "key/live", value))  # noqa: B023
+            done = await self.load.run_in_process(lambda: self.load.put(-1, node, "key/live", value))  # noqa: B023
             if done.outcome == "ok":
                 return
             await asyncio.sleep(0.2)
@@ -375,9 +375,9 @@ class SeedRun:
     def check_history(self) -> None:
         """Run the checkers that examine the complete history. Raises Violation."""
         leftovers.check(self.world)
-        no_lost_write.check(self.history, self.truth)
-        linearizable.check(self.history, self.truth)
+        no_lost_write.check(self.history, self.applied_log)
+        linearizable.check(self.history, self.applied_log)
         monotone_index.check(self.history)
         blocking.check(self.history, self.cluster.restored)
-        locks.check(self.history, self.truth)
-        locks.check_sessions(self.history, self.truth, ttl_s=SESSION_TTL_S)
+        locks.check(self.history, self.applied_log)
+        locks.check_sessions(self.history, self.applied_log, ttl_s=SESSION_TTL_S)

@@ -67,7 +67,7 @@ class Pipe:
         self._in_flight.append(item)
         delay = network.latency(self.sender.host, self.receiver.host)
         self._last_arrival = max(self._last_arrival, network.loop.time() + delay)
-        network.later(self._last_arrival - network.loop.time(), self._arrive)
+        network.call_later(self._last_arrival - network.loop.time(), self._arrive)
 
     def _arrive(self) -> None:
         if not self._in_flight:  # abandoned
@@ -85,9 +85,9 @@ class Pipe:
     def retry(self) -> None:
         """Retransmit stalled data and acknowledgements if the path is open again."""
         if self._window_credit_owed and self._network.reaches(self.receiver.host, self.sender.host):
-            self._network.later(self._network.latency(self.receiver.host, self.sender.host), self.acknowledge, 0)
+            self._network.call_later(self._network.latency(self.receiver.host, self.sender.host), self.acknowledge, 0)
         if self._stalled_count and self._is_reachable():
-            self._network.later(self._network.random.uniform(0, RETRANSMIT_S_MAX), self._resume)
+            self._network.call_later(self._network.random.uniform(0, RETRANSMIT_S_MAX), self._resume)
 
     def _resume(self) -> None:
         if not self._is_reachable():

@@ -185,7 +185,7 @@ class Workload:
                 operation.session = row.get("Session", "")
         return operation
 
-    async def inside(self, work: Callable[[], Awaitable[Operation]]) -> Operation:
+    async def run_in_process(self, work: Callable[[], Awaitable[Operation]]) -> Operation:
         """Run an operation in the clients' process, so that its request originates from their machine."""
         await self._ready.wait()
         return await self.process.call(work)

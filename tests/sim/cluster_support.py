@@ -98,7 +98,7 @@ class Example:
         assert len({node.server.machine.state_digest() for node in servers}) == 1
 
     async def down(self):
-        assert self.cluster.complaints == []
+        assert self.cluster.bug_log_lines == []
         await self.load.close()
         await self.cluster.stop()
 

@@ -238,7 +238,7 @@ def simulate(scenario, seed=1):
     async def whole(site):
         await scenario(site)
         await site.cluster.stop()
-        assert site.cluster.complaints == []
+        assert site.cluster.bug_log_lines == []
         unwanted = (*site.secrets, "PRIVATE KEY", "handler failed", "duty failed")
         assert [line for line in site.log if any(each in line for each in unwanted)] == []
 

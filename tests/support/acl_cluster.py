@@ -117,7 +117,7 @@ def simulate(scenario):
     async def whole(site):
         result = await scenario(site)
         await site.cluster.stop()
-        assert site.cluster.complaints == []
+        assert site.cluster.bug_log_lines == []
         assert [line for line in site.log if ROOT in line or "Request failed" in line] == []
         return result
 

@@ -95,8 +95,8 @@ class JournalRun:
         self._cluster.probes.applied.clear()  # from here on an index may be used twice
         await (self._add_server() if self._ending == "new server" else self._change_history())
         self.counts[self._ending] += 1
-        if self._cluster.complaints:
-            raise Violation(f"an agent logged a defect: {self._cluster.complaints[0]}")
+        if self._cluster.bug_log_lines:
+            raise Violation(f"an agent logged a defect: {self._cluster.bug_log_lines[0]}")
         await self._cluster.stop()
 
     async def _ask(self, method: str, path: str, body: Any = b"", node: Node | None = None) -> HTTPResponse:

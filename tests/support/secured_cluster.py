@@ -150,7 +150,7 @@ def simulate(scenario, names=tuple(ADDRESSES), **flags):
         await site.start()
         await scenario(site)
         await site.cluster.stop()
-        assert site.cluster.complaints == []
+        assert site.cluster.bug_log_lines == []
 
     with World(seed=1, steps_max=10_000_000, time_max_s=10_000) as world:
         world.run(whole(SecuredCluster(world, names, flags)))

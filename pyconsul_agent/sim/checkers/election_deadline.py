@@ -68,7 +68,7 @@ class ElectionDeadlineChecker:
 
     def _quorum_of(self, configuration: Configuration) -> list[str]:
         wanted = [server.id for server in voters(configuration)]
-        nodes = [self._servers[id_] for id_ in wanted if id_ in self._servers and self._servers[id_].stays]
+        nodes = [self._servers[id_] for id_ in wanted if id_ in self._servers and self._servers[id_].is_active]
         reaches = self._cluster.world.network.reaches
         groups = [
             [other.name for other in nodes if reaches(node.host, other.host) and reaches(other.host, node.host)]

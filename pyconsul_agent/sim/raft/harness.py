@@ -79,7 +79,7 @@ class Simulation:
     ) -> None:
         self.rng = random.Random(seed)  # noqa: S311
         self.now = START_S
-        self.weather = weather
+        self.fault_rates = weather
         self.config = config or RaftConfig(
             heartbeat_timeout_s=0.3,
             election_timeout_s=0.3,
@@ -90,7 +90,7 @@ class Simulation:
             inflight_requests_max=4,
             pre_vote=seed % 3 != 0,
         )
-        self.judge = InvariantChecker()
+        self.checker = InvariantChecker()
         self.nodes = [Node(Server(id=f"n{i}", address=f"10.0.0.{i}:8300")) for i in range(1, size + 1)]
         self.by_id = {node.id: node for node in self.nodes}
         self.cut: set[frozenset[str]] = set()
@@ -100,7 +100,7 @@ class Simulation:
         self.acknowledged_writes = 0
         self.restores = 0
         self.arrivals: dict[tuple[str, str, bool], float] = {}
-        self.calm = False
+        self.faults_disabled = False
         configuration = Configuration(servers=tuple(node.server for node in self.nodes[:voters]))
         for node in self.nodes:
             node.start(self.config, random.Random(self.rng.random()), self.now)  # noqa: S311
@@ -132,9 +132,9 @@ class Simulation:
         """Arm the node's timer."""
         raft = node.raft
         due = None if raft is None else raft.deadline
-        if raft is None or due is None or node.armed <= due:
+        if raft is None or due is None or node.timer_at <= due:
             return
-        life, node.armed = node.life, due
+        life, node.timer_at = node.life, due
 
         def fire() -> None:
             if node.life != life:
@@ -142,13 +142,13 @@ class Simulation:
             now_due = raft.deadline
             if now_due is None:
                 return
-            node.armed = float("inf")
+            node.timer_at = float("inf")
             if now_due <= self.now:
                 raft.tick(self.now)
                 self.pump(node)
             self.wake(node)
 
-        self.at(max(0.0, node.armed - self.now) + 1e-6, fire)
+        self.at(max(0.0, node.timer_at - self.now) + 1e-6, fire)
 
     # -- one server ---------------------------------------------------------------------------------------------
     def pump(self, node: Node) -> None:
@@ -171,13 +171,13 @@ class Simulation:
                     entry.index,
                 )
                 node.machine.apply(entry)
-                self.judge.check_applied(node, entry)
+                self.checker.check_applied(node, entry)
             for answer in ready.answers:
-                self.answered(node, answer)
+                self.check_result(node, answer)
             if ready.must_sync:
                 node.storing = ready
-                self.at(self.rng.random() * self.weather.sync_s, self._sync_callback(node, node.life))
-        self.judge.check_node(node, self.now)
+                self.at(self.rng.random() * self.fault_rates.sync_s, self._sync_callback(node, node.life))
+        self.checker.check_node(node, self.now)
         self.wake(node)
 
     def _sync_callback(self, node: Node, life: int) -> Callable[[], None]:
@@ -197,11 +197,11 @@ class Simulation:
         restored = node.disk.snapshot, node.disk.state
         node.disk.store(ready, received)
         if ready.settle and restored[0] is not None:
-            self.judge.check_restore(node, restored[0], restored[1])
+            self.checker.check_restore(node, restored[0], restored[1])
         if ready.revert:
             node.machine, node.seen = node.disk.state.copy(), (0, 0)
             done = CompletedWork(reverted=node.disk.initial())
-        self.judge.check_stored(ready.entries)
+        self.checker.check_stored(ready.entries)
         if received is not None:
             require(received.index > node.machine.index, "state machine goes backwards", node.id, received.index)
             node.machine = received.copy()
@@ -211,9 +211,9 @@ class Simulation:
         raft.advance(replace(done, stable_index=max(done.stable_index, node.disk.last)), self.now)
         self.pump(node)
 
-    def answered(self, node: Node, answer: TicketResult) -> None:
+    def check_result(self, node: Node, answer: TicketResult) -> None:
         """Check the result of a completed read or write."""
-        what, floor = node.asked.pop(answer.ticket, ("", 0))
+        what, floor = node.pending_requests.pop(answer.ticket, ("", 0))
         if answer.error is not None:
             return
         if what == "write":
@@ -224,16 +224,16 @@ class Simulation:
                 node.id,
                 answer.index,
             )
-            self.judge.acknowledged = max(self.judge.acknowledged, answer.index)
+            self.checker.acknowledged = max(self.checker.acknowledged, answer.index)
             for other in self.nodes:
-                self.judge.check_lease(other, self.now)
+                self.checker.check_lease(other, self.now)
         elif what == "read":
             require(answer.index >= floor, "P2 stale verified read", node.id, answer.index, floor)
 
     # -- network ------------------------------------------------------------------------------------------------
     def leave(self, node: Node, effect: Outgoing) -> None:
         """Put a message on the wire."""
-        self.judge.check_sent(node, effect)
+        self.checker.check_sent(node, effect)
         if isinstance(effect, Reply):
             asker, life, sequence, request = node.tokens.pop(effect.token)
             node.streams.pop(effect.token, None)
@@ -251,10 +251,10 @@ class Simulation:
 
     def _schedule_delivery(self, source: Node, target: Node, heartbeat: bool, action: Callable[[], None]) -> bool:
         broken = frozenset((source.id, target.id)) in self.cut
-        if broken or (not self.calm and self.rng.random() < self.weather.loss):
+        if broken or (not self.faults_disabled and self.rng.random() < self.fault_rates.loss):
             return False
-        arrival = self.now + self.rng.random() * self.weather.latency_s
-        if self.weather.ordered:
+        arrival = self.now + self.rng.random() * self.fault_rates.latency_s
+        if self.fault_rates.ordered:
             key = (source.id, target.id, heartbeat)
             arrival = self.arrivals[key] = max(arrival, self.arrivals.get(key, 0.0) + 1e-7)
         self.at(arrival - self.now, action)
@@ -307,7 +307,7 @@ class Simulation:
             ready = node.storing
             received = node.streams.get(ready.install.token) if ready.install else None
             node.disk.store(ready, received)
-            self.judge.check_stored(ready.entries)
+            self.checker.check_stored(ready.entries)
         node.raft, node.storing = None, None
         node.life += 1
         for other in self.nodes:
@@ -333,18 +333,18 @@ class Simulation:
         while self.now < end:
             self.run(step)
             for fate, rate in (
-                (self._inject_crash, self.weather.crashes),
-                (self._inject_partition, self.weather.partitions),
-                (self._inject_membership_change, self.weather.changes),
-                (self._inject_transfer, self.weather.transfers),
-                (self._inject_snapshot, self.weather.snapshots),
-                (self._inject_suspicion, self.weather.suspicions),
-                (self._inject_read, self.weather.reads),
-                (self._inject_write, self.weather.writes),
+                (self._inject_crash, self.fault_rates.crashes),
+                (self._inject_partition, self.fault_rates.partitions),
+                (self._inject_membership_change, self.fault_rates.changes),
+                (self._inject_transfer, self.fault_rates.transfers),
+                (self._inject_snapshot, self.fault_rates.snapshots),
+                (self._inject_suspicion, self.fault_rates.suspicions),
+                (self._inject_read, self.fault_rates.reads),
+                (self._inject_write, self.fault_rates.writes),
             ):
                 if self.rng.random() < rate * step:
                     fate()
-            if self.weather.restores and self.rng.random() < self.weather.restores * step:
+            if self.fault_rates.restores and self.rng.random() < self.fault_rates.restores * step:
                 self._inject_restore()
 
     def running(self) -> list[Node]:
@@ -434,7 +434,10 @@ class Simulation:
         self.restores += 1
         if step < 5:
             life = node.life
-            self.at(self.rng.random() * 0.3, lambda: self.crash(node) if node.life == life and not self.calm else None)
+            self.at(
+                self.rng.random() * 0.3,
+                lambda: self.crash(node) if node.life == life and not self.faults_disabled else None,
+            )
 
     def _inject_suspicion(self) -> None:
         node, suspect = self.rng.choice(self.nodes), self.rng.choice(self.nodes)
@@ -443,7 +446,7 @@ class Simulation:
     def _inject_read(self) -> None:
         for node in self.running():
             if node.raft is not None and node.raft.role is Role.LEADER:
-                node.asked[node.raft.verify(self.now)] = ("read", self.judge.acknowledged)
+                node.pending_requests[node.raft.verify(self.now)] = ("read", self.checker.acknowledged)
                 self.pump(node)
 
     def _inject_write(self) -> None:
@@ -457,7 +460,7 @@ class Simulation:
         """Propose a unique command on `node`."""
         assert node.raft is not None
         self.counter += 1
-        node.asked[node.raft.propose(EntryType.COMMAND, b"w%d" % self.counter, self.now)] = ("write", 0)
+        node.pending_requests[node.raft.propose(EntryType.COMMAND, b"w%d" % self.counter, self.now)] = ("write", 0)
 
     def settle(self, seconds: float) -> None:
         """Heal all faults and let the cluster settle, then check that a write succeeds and all members agree.
@@ -465,11 +468,11 @@ class Simulation:
         Latency is reduced too. A leader must step down if its heartbeats take longer than its lease, so liveness is
         only guaranteed when the network and disks are much faster than the timeouts.
         """
-        self.calm = True
-        self.weather = replace(
-            self.weather,
-            latency_s=min(self.weather.latency_s, CALM_LATENCY_S),
-            sync_s=min(self.weather.sync_s, CALM_SYNC_S),
+        self.faults_disabled = True
+        self.fault_rates = replace(
+            self.fault_rates,
+            latency_s=min(self.fault_rates.latency_s, CALM_LATENCY_S),
+            sync_s=min(self.fault_rates.sync_s, CALM_SYNC_S),
         )
         self.cut.clear()
         for node in self.nodes:

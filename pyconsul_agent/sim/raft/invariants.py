@@ -167,8 +167,8 @@ class Node(MutableRecord):
     """Pending incoming requests by token, as (sender, sender's `life`, sequence number, request)."""
     streams: dict[int, HashStateMachine] = field(default_factory=dict)
     seen: tuple[int, int] = (0, 0)
-    armed: float = float("inf")
-    asked: dict[int, tuple[str, int]] = field(default_factory=dict)
+    timer_at: float = float("inf")
+    pending_requests: dict[int, tuple[str, int]] = field(default_factory=dict)
     """Pending reads and writes by ticket, as (kind, highest acknowledged index when the request was made)."""
 
     @property
@@ -181,11 +181,11 @@ class Node(MutableRecord):
         self.life += 1
         self.tokens.clear()
         self.streams.clear()
-        self.asked.clear()
+        self.pending_requests.clear()
         self.storing = None
         self.machine = self.disk.state.copy()
         self.seen = (0, 0)
-        self.armed = float("inf")
+        self.timer_at = float("inf")
         self.raft = Raft(config, self.server, self.disk.initial(), self.disk, rng, now)
 
 

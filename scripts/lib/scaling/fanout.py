@@ -75,7 +75,7 @@ class Agents:
         """When each agent first saw a change, keyed by the first instance's port."""
 
     async def main(self, env: Env) -> None:
-        complain, level = self._cluster.complaints.append, parse_level("WARN")
+        complain, level = self._cluster.bug_log_lines.append, parse_level("WARN")
         log = LogStream(write=complain, wall_ns=env.clock.wall_ns, format="modern", level=level, role="client").logger()
         watchers = []
         for number in range(self._count):
@@ -131,7 +131,7 @@ async def _scenario(world: World, count: int, streaming: bool) -> FanOut:
         first = await change(81)
     with servers_metered(lines := Lines()):
         second = await change(82)
-    assert not cluster.complaints, cluster.complaints[:3]
+    assert not cluster.bug_log_lines, cluster.bug_log_lines[:3]
     return FanOut(max(first, second), list(used.values()), lines.count)
 
 

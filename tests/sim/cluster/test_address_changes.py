@@ -30,7 +30,7 @@ def test_t_cluster_survives_swapped_addresses(order):
             await run.put("client1", "key", str(number))
             await node.leave()
         run.nodes["client1"].kill()
-        run.cluster.complaints.clear()
+        run.cluster.bug_log_lines.clear()
         run.cluster.readdress({name: ADDRESSES[place] for name, place in zip(names(run), order, strict=True)})
         for node in run.cluster.servers:
             node.start()
@@ -64,7 +64,7 @@ def test_t_vote_from_reused_address_is_not_counted(first):
         run.world.network.heal()
         await run.put(last.name, "key", "last")
         await last.stop()
-        run.cluster.complaints.clear()
+        run.cluster.bug_log_lines.clear()
         run.cluster.readdress({one.name: last.ip, last.name: one.ip})
         for node in (one, two)[:: -1 if first else 1]:
             node.start()

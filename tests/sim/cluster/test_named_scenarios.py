@@ -72,7 +72,7 @@ def test_t_fsync_failure_is_fatal():
             answer = await run.ask(old.name, "PUT", "/v1/kv/at-failure", b"2")
         await run.cluster.until("it stops", lambda: not old.process.running, 5)
         assert disk.fail_in is None and old.exit_codes == [1]
-        run.cluster.complaints.clear()  # that it stopped was said, as it must
+        run.cluster.bug_log_lines.clear()  # that it stopped was said, as it must
         new = await another_leader(run, old)
         found = await run.get(new.name, "at-failure")
         assert found == "2" or answer is None or answer.status == 500
@@ -109,7 +109,7 @@ def test_t_startup_on_full_disk_fails_cleanly():
         await run.alive(within_s=60)
         assert await run.get(node.name, "meanwhile/2") == "x"
         await run.equal()
-        run.cluster.complaints.clear()
+        run.cluster.bug_log_lines.clear()
 
     run_example(scenario, seed=22)
 
@@ -206,7 +206,7 @@ def test_t_write_is_applied_at_most_once():
 
         def applied(node, entry, result):
             for value in re.findall(rb"once\.\d+", entry.data or b""):
-                seen.setdefault((node.name, node.process.lives, value), []).append(entry.index)
+                seen.setdefault((node.name, node.process.start_count, value), []).append(entry.index)
 
         run.cluster.probes.applied.append(applied)
         sent = []
@@ -317,7 +317,7 @@ def test_t_cluster_recovers_after_all_servers_leave():
             await node.leave()
             await asyncio.sleep(1)
         assert not any(node.process.running for node in run.cluster.servers)
-        run.cluster.complaints.clear()
+        run.cluster.bug_log_lines.clear()
         for node in run.cluster.servers:
             node.start()
         await run.cluster.ready(60)
@@ -362,7 +362,7 @@ def test_t_duplicate_server_id_is_rejected():
         services = await run.json("client1", "/v1/catalog/service/consul")
         assert sorted(row["Node"] for row in services) == ["server1", "server2", "server3"]
         del run.nodes["copy"]
-        run.cluster.complaints.clear()
+        run.cluster.bug_log_lines.clear()
         await run.equal()
 
     run_example(scenario, seed=30)

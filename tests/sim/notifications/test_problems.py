@@ -142,7 +142,7 @@ def test_crash_looping_server_notifies_once_and_resolves_when_stable():
         firing, resolved = (message for message in office.messages if message["Name"] == "fatal-error")
         assert firing["Summary"].endswith(f"{follower.name} has stopped because of a fatal error: input/output error")
         assert (resolved["Incident"], resolved["Status"]) == (firing["Incident"], "resolved")
-        office.site.cluster.complaints.clear()
+        office.site.cluster.bug_log_lines.clear()
 
     in_office(scenario)
 

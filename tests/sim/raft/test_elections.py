@@ -20,7 +20,7 @@ def test_rejoining_server_forces_election_only_without_prevote(disabled):
         run.world.network.heal()
         await run.cluster.until("its return", lambda: bool(away.raft.leader_id), 60)
         assert (away.raft.term > term) is disabled
-        run.cluster.complaints.clear()
+        run.cluster.bug_log_lines.clear()
 
     run_example(scenario, raft_prevote_disabled=disabled)
 
@@ -34,7 +34,7 @@ def test_third_server_leads_when_two_leave_together(which):
         await asyncio.gather(*(node.leave() for node in run.cluster.servers if node is not stays))
         assert elected == [stays.name]
         await run.put(stays.name, "key", "value")
-        run.cluster.complaints.clear()
+        run.cluster.bug_log_lines.clear()
 
     run_example(scenario)
 
@@ -52,6 +52,6 @@ def test_servers_leaving_together_restart_as_one_cluster():
             node.start()
         await one_cluster(run)
         assert await run.get("server1", "key", "&consistent") == "value"
-        run.cluster.complaints.clear()
+        run.cluster.bug_log_lines.clear()
 
     run_example(scenario, **IMAGE)

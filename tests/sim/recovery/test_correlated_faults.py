@@ -192,7 +192,7 @@ def run(fault, count, seed):
             copies = [aside for server in outage.servers for aside in outage.disk(server).set_aside.values()]
             assert any(max(missing.values()) in aside.log for aside in copies), "the only copy was erased"
         await site.cluster.until("all surviving servers have caught up", outage.has_healed, HEAL_S)
-        site.cluster.complaints.clear()  # damage is logged as an error
+        site.cluster.bug_log_lines.clear()  # damage is logged as an error
 
     simulate(scenario, seed)
 

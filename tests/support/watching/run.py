@@ -125,8 +125,8 @@ class WatchRun:
         self._world.loop.postponed_steps = self._draw.choice((0.05, 0.2, 0.4))
         await run_until_first_done(self._rounds(rounds), *map(self._watch, self._watchers))
         await self._cluster.stop()
-        if self._cluster.complaints:
-            raise Violation(f"an agent logged a defect: {self._cluster.complaints[0]}")
+        if self._cluster.bug_log_lines:
+            raise Violation(f"an agent logged a defect: {self._cluster.bug_log_lines[0]}")
 
     def _place_watchers(self) -> None:
         draw = self._draw

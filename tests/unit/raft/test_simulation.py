@@ -19,7 +19,7 @@ def test_invariants_hold_over_many_seeds(block):
 
 def test_same_seed_gives_the_same_run():
     first, second = run_seed(5), run_seed(5)
-    assert (first.steps, first.judge.digests) == (second.steps, second.judge.digests)
+    assert (first.steps, first.checker.digests) == (second.steps, second.checker.digests)
 
 
 CUT_AND_SUSPECT = FaultRates(

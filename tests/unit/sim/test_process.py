@@ -214,7 +214,7 @@ def test_files_survive_process_restart():
         first = process.env
         process.restart()
         await asyncio.sleep(1)
-        assert process.lives == 2
+        assert process.start_count == 2
         assert process.env.files.read("/life") == b"xx"
         assert process.env.uuid() != first.uuid()
         with pytest.raises(OSError, match="no longer running"):

@@ -41,7 +41,7 @@ class Broken(run.SeedRun):
     """A cluster that cannot bear one kind of fault."""
 
     async def _run_scenario(self):
-        if any(fault.kind == "kill" for fault in self.drawn.plan):
+        if any(fault.kind == "kill" for fault in self.run_plan.plan):
             raise run.Violation("killed")
 
 
@@ -58,7 +58,7 @@ def test_command_shrinks_seed_and_prints_replay_line(broken, capsys):
     assert "Violation: killed" in shown
     replay = next(line for line in shown.splitlines() if line.startswith("replay:"))
     position = int(replay.partition("--faults ")[2].split()[0])
-    assert run.run_seed(broken, run.PROFILES["article"], only=(position,)).drawn.plan[0].kind == "kill"
+    assert run.run_seed(broken, run.PROFILES["article"], only=(position,)).run_plan.plan[0].kind == "kill"
     assert simulate.main(["--seed", str(broken), "--faults", "", "-q"]) == 0
 
 
