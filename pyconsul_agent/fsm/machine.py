@@ -144,7 +144,7 @@ class StateMachine:
             self._measure_command(kind & ~IGNORE_UNKNOWN, txn.op, txn.of, self._now() - started_at)
         if isinstance(result, commands.Defect):  # only the proposer receives the result, so log it on every server
             self._warn(f"entry {index}, type {kind}: {result}")
-        if txn.met_unknown:
+        if txn.has_unknown_data:
             self._warn_of_findings()
         return result
 

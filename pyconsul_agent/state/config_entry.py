@@ -114,7 +114,7 @@ def put(txn: Txn, entry: ConfigEntry, *, with_status: bool = False) -> None:
     _validate_graph(txn.tables, entry_kind(entry), entry_name(entry), _form_to_validate(entry))
     virtual_ip.entry_written(txn, entry, existing)
     insert(txn, entry)
-    txn.met_unknown |= bool(unserved_parts(entry))
+    txn.has_unknown_data |= bool(unserved_parts(entry))
 
 
 def _record_case_mismatch(txn: Txn, entry: ConfigEntry) -> None:

@@ -80,7 +80,7 @@ class CompileRequest(Record):
     connect_timeout: Duration = Duration(0)
     with_partitions: bool = False
     """Whether to use the Consul 1.16 format, which includes the partition in names and has additional fields."""
-    used_in: str = ""
+    proxy_datacenter: str = ""
     """The proxy's datacenter, if it differs from `datacenter`.
 
     In the Consul 1.10 format, targets in that datacenter need no gateway.
@@ -363,7 +363,7 @@ class _Compiler:
             )
             transparent = TransparentProxyConfig(dialed_directly=is_direct and not target.external)
             target = replace(target, transparent_proxy=transparent)
-        here = self._request.used_in or self._request.datacenter
+        here = self._request.proxy_datacenter or self._request.datacenter
         if target.external or (target.datacenter == here and not self._request.with_partitions):
             return replace(target, mesh_gateway=MeshGatewayConfig())
         mode = defaults.mesh_gateway.mode if defaults is not None else ""

@@ -16,7 +16,7 @@ def record_loss(txn: Txn, what: str) -> None:
     """Record the first index at which this kind of data was lost."""
     if not txn.store.index(LOSS_KEY_PREFIX + what) and len(txn.tables.index.keys(LOSS_KEY_PREFIX.encode())) < NOTES_MAX:
         txn.set_index(LOSS_KEY_PREFIX + what)
-    txn.met_unknown = True
+    txn.has_unknown_data = True
 
 
 def findings(store: Store) -> list[str]:

@@ -136,7 +136,7 @@ def _wildcard_link(tables: Tables, wildcard: GatewayService, name: bytes) -> Gat
     is_ingress = wildcard.gateway_kind == INGRESS_GATEWAY
     if is_ingress and tables.services.first("connect", name) is None:
         return None
-    for row in tables.services.each("name", name):
+    for row in tables.services.iter_lookup("name", name):
         if (
             not row.service.kind
             and row.service.service != CONSUL_SERVICE

@@ -34,7 +34,9 @@ def exports(store: Store, watch: WatchSet, *, with_chains: bool = False) -> tupl
             watch.table(SERVICES)
             index = max(index, store.index(SERVICES))
             names = {
-                row.service.service for row in store.tables.services.each("kind", b"") if is_exportable(row.service)
+                row.service.service
+                for row in store.tables.services.iter_lookup("kind", b"")
+                if is_exportable(row.service)
             }
             names |= chain_names(store, watch) if with_chains else set()
         for consumer in service.consumers or ():

@@ -152,8 +152,8 @@ class Txn:
         "_lock_delays",
         "_touched_keys",
         "_undo_log",
+        "has_unknown_data",
         "index",
-        "met_unknown",
         "now",
         "of",
         "op",
@@ -171,7 +171,7 @@ class Txn:
         """This server's monotonic time. It differs between servers, so it must never reach a row."""
         self.op = self.of = ""
         """The command's operation and object kind. Used only for metrics."""
-        self.met_unknown = False
+        self.has_unknown_data = False
         """Whether the command contained data that only a later version understands."""
         self.splits: tuple[str, ...] = ()
         """The ways in which Consul servers will diverge from pyconsul servers if this transaction commits."""

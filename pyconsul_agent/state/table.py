@@ -133,7 +133,7 @@ class Table(Generic[RowT]):
         """Count the rows that `lookup` would return."""
         return len(self._indexes[index].get(key, ()))
 
-    def each(self, index: str, key: bytes) -> Iterable[RowT]:
+    def iter_lookup(self, index: str, key: bytes) -> Iterable[RowT]:
         """Iterate over the rows that `lookup` would return. The table must not change during the iteration."""
         return self._rows_of(self._indexes[index].get(key, ()))
 

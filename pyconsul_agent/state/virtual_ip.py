@@ -212,7 +212,9 @@ def is_transparent_mode_used(tables: Tables) -> bool:
         for entry in tables.config_entries.scan(join(fold(kind), b"")):
             if isinstance(entry, ProxyConfigEntry | ServiceConfigEntry) and entry.mode == TRANSPARENT:
                 return True
-    return any(row.service.proxy.mode == TRANSPARENT for row in tables.services.each("kind", fold(CONNECT_PROXY)))
+    return any(
+        row.service.proxy.mode == TRANSPARENT for row in tables.services.iter_lookup("kind", fold(CONNECT_PROXY))
+    )
 
 
 def lacks_address(tables: Tables, service: NodeService) -> bool:

@@ -28,7 +28,7 @@ TABLES = {table.kind: table for table in (peering.PEERINGS, peering.BUNDLES, pee
 
 def apply(txn: Txn, kind: int, body: bytes) -> None:
     """Apply a command. Raises RPCError if Consul would reject it, and NotApplied if it is not understood."""
-    txn.met_unknown = kind == CommandType.RESOURCE
+    txn.has_unknown_data = kind == CommandType.RESOURCE
     txn.store.on_peerings_changed()
     try:
         PROTOBUF_HANDLERS[kind](txn, RawMessage(body))

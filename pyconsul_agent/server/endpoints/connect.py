@@ -73,7 +73,7 @@ class DiscoveryChains(StoreService):
                 protocol=request.override_protocol,
                 connect_timeout=request.override_connect_timeout,
                 with_partitions=request.evaluate_in_partition is not None,
-                used_in=self._datacenter,
+                proxy_datacenter=self._datacenter,
             )
             try:
                 index, chain = config_entry.discovery_chain(self._store, watch, rpc_request)

@@ -23,7 +23,7 @@ def _peer_references(store: Store) -> Iterator[tuple[str, str]]:
     tables = store.tables
     for service in getattr(tables.config_entries.get(entry_key(EXPORTED_SERVICES, "default")), "services", None) or ():
         yield from ((consumer.peer, f"The export of {service.name}") for consumer in service.consumers or ())
-    for row in tables.services.each("kind", CONNECT_PROXY.encode()):
+    for row in tables.services.iter_lookup("kind", CONNECT_PROXY.encode()):
         for upstream in row.service.proxy.upstreams or ():
             yield upstream.destination_peer, f"An upstream of {row.service.service}"
     for query in tables.prepared_queries.scan():

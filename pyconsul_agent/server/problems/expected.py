@@ -207,7 +207,7 @@ class ExpectationTracker:
         earlier = REVIVED_SERVICES.get(previous)
 
         def was_gone(name: str) -> bool:
-            return all(_is_revived(row, earlier) for row in previous.services.each("name", fold(name)))
+            return all(_is_revived(row, earlier) for row in previous.services.iter_lookup("name", fold(name)))
 
         # The leader has already removed the revived machines that gossip knows to have left.
         removed = self._absent_machines.discard(lambda machine: previous.nodes.get(fold(machine.name)) is None)
@@ -338,7 +338,7 @@ class ExpectationTracker:
         return any(
             checks.get(check_key(row.node, NODE_MAINTENANCE)) is None
             and checks.get(check_key(row.node, SERVICE_MAINTENANCE + row.service.id)) is None
-            for row in self._store.tables.services.each("name", fold(name))
+            for row in self._store.tables.services.iter_lookup("name", fold(name))
             if not _is_revived(row, revived)
         )
 
@@ -354,7 +354,9 @@ class ExpectationTracker:
         if service.cause != CRASH_LOOP:
             return self._has_instance_in_use(service.name)
         revived = self._revived_reader.get()
-        if all(_is_revived(row, revived) for row in self._store.tables.services.each("name", fold(service.name))):
+        if all(
+            _is_revived(row, revived) for row in self._store.tables.services.iter_lookup("name", fold(service.name))
+        ):
             return False
         run = self._presence_periods.get(service.name.lower()) or PresencePeriod(self._started_at)
         return self._now() - run.started_at >= STABLE_RUN_S or not self._has_instance_in_use(service.name)
