@@ -263,7 +263,7 @@ class Swim:
             case Ping():
                 self._handle_ping(message, source, now)
             case IndirectPing():
-                self._prober.ping_for(message, source, now)
+                self._prober.relay_ping(message, source, now)
             case Ack():
                 self._prober.handle_ack(message, now)
             case Nack():

@@ -358,7 +358,7 @@ class Membership:
         Some time is always left for a refutation.
         """
         suspicion = self.suspicions.get(name)
-        if suspicion is not None and suspicion.is_hastened:
+        if suspicion is not None and suspicion.is_shortened:
             suspicion.backdate(max(since, now - self._min_suspicion_ns(1) * BACKDATED_PART_MAX / NANOSECONDS))
 
     def record_response(self, node: Node, now: float) -> None:

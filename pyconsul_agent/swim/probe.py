@@ -51,10 +51,13 @@ class _Probe(MutableRecord):
     ack_by: float
     """The deadline for a direct ack that yields a round-trip time. After it, other members are asked to ping."""
     ends_at: float
-    """The probe's deadline. If no UDP or TCP ack arrives by then, the target is suspected, unless `was_deaf` is set."""
+    """The probe's deadline.
+
+    If no UDP or TCP ack arrives by then, the target is suspected, unless `was_stalled` is set.
+    """
     silent_since: float
     """When the first unacknowledged ping was sent: either this probe's, or an earlier extra ping."""
-    asked_others: bool = False
+    sent_indirect_pings: bool = False
     """Whether the indirect pings and the TCP ping were sent.
 
     That happens once: at `ack_by`, or when our ping bounces.
@@ -67,14 +70,14 @@ class _Probe(MutableRecord):
     nacks: set[Address] = field(default_factory=set)
     """The members that have sent a nack: `len(nacks) <= nacks_expected`."""
     tcp_answered: bool = False
-    was_deaf: bool = False
+    was_stalled: bool = False
     """Whether this node stalled during the probe, in which case silence proves nothing."""
 
 
 class _RelayedPing(Record):
-    """A ping sent on behalf of `asker`."""
+    """A ping sent on behalf of `requester`."""
 
-    asker: Address
+    requester: Address
     sequence_number: int
     wants_nack: bool
     ends_at: float
@@ -128,7 +131,7 @@ class Prober:
         """Return when `tick` next has work to do."""
         due = self._next_probe_at if self._periodic_probe is None else None
         for probe in self._probes.values():
-            ends_at = probe.ends_at if probe.asked_others else probe.ack_by
+            ends_at = probe.ends_at if probe.sent_indirect_pings else probe.ack_by
             due = ends_at if due is None else min(due, ends_at)
         extra_end_at = self._extra_pings.next_deadline()
         if extra_end_at is not None:
@@ -142,7 +145,7 @@ class Prober:
         """Advance the running probes and relays, and start the next probe if it is due."""
         self._expire_relays(now)
         for probe in list(self._probes.values()):
-            if not probe.asked_others and probe.ack_by <= now:
+            if not probe.sent_indirect_pings and probe.ack_by <= now:
                 self._probe_indirectly(probe, now)
             if probe.ends_at <= now:
                 self._on_probe_timeout(probe, now)
@@ -158,7 +161,7 @@ class Prober:
         for probe in self._probes.values():
             probe.ack_by += seconds
             probe.ends_at += seconds
-            probe.was_deaf = True
+            probe.was_stalled = True
 
     # --- a probe ------------------------------------------------------------------------------------------------
 
@@ -222,7 +225,7 @@ class Prober:
         return None
 
     def _probe_indirectly(self, probe: _Probe, now: float) -> None:
-        probe.asked_others = True
+        probe.sent_indirect_pings = True
         node, config = probe.node, self._config
         peers = self._members.choose(
             config.indirect_checks, lambda peer: peer.name != node.name and peer.state == NodeState.ALIVE
@@ -269,7 +272,7 @@ class Prober:
             self._complete_probe(probe, now)
             return
         self._remove_probe(probe)
-        if probe.was_deaf:
+        if probe.was_stalled:
             self._emit(
                 log_line(
                     LogLevel.DEBUG, "Repeating a probe because this node was not receiving packets", node=node.name
@@ -301,13 +304,13 @@ class Prober:
             return
         probe = self._probes.get(ack.sequence_number)
         if probe is not None:
-            if not probe.asked_others and now <= probe.ack_by:
+            if not probe.sent_indirect_pings and now <= probe.ack_by:
                 self._emit(PingComplete(probe.node, now - probe.sent_at, ack.payload or b""))
             self._complete_probe(probe, now)
             return
         relay = self._relays.pop(ack.sequence_number, None)
         if relay is not None:
-            self._sender.send(encode_message(Ack(relay.sequence_number)), relay.asker)
+            self._sender.send(encode_message(Ack(relay.sequence_number)), relay.requester)
 
     def handle_nack(self, sequence_number: int, source: Address) -> None:
         """Handle a nack from `source`, which received our request but got no ack from the target."""
@@ -327,18 +330,18 @@ class Prober:
         Indirect pings still get their timeout, but it is no longer extended for poor local health.
         """
         probe = self._probes.get(sequence_number)
-        if probe is not None and probe.asked_others:
+        if probe is not None and probe.sent_indirect_pings:
             probe.ends_at = min(probe.ends_at, now + self._config.probe_timeout_s)
 
     def unreachable(self, address: Address, now: float) -> None:
         """Start the indirect pings immediately, because the direct ping bounced."""
         for probe in self._probes.values():
-            if probe.node.endpoint == address and not probe.asked_others:
+            if probe.node.endpoint == address and not probe.sent_indirect_pings:
                 self._probe_indirectly(probe, now)
 
     # --- for others ---------------------------------------------------------------------------------------------
 
-    def ping_for(self, request: IndirectPing, source: Address, now: float) -> None:
+    def relay_ping(self, request: IndirectPing, source: Address, now: float) -> None:
         """Ping the target on behalf of a member that cannot reach it. Raises DecodeError for an invalid address."""
         asker = ack_address(request.source_address, request.source_port, source)
         target = (address_text(request.target), request.port or self._members.advertise[1])
@@ -356,7 +359,7 @@ class Prober:
         for number in [number for number, relay in self._relays.items() if relay.ends_at <= now]:
             relay = self._relays.pop(number)
             if relay.wants_nack:
-                self._sender.send(encode_message(Nack(relay.sequence_number)), relay.asker)
+                self._sender.send(encode_message(Nack(relay.sequence_number)), relay.requester)
 
     def _encode_suspect(self, node: Node) -> bytes:
         return encode_message(Suspect(node.incarnation, node.name, self._members.name))

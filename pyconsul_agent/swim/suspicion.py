@@ -21,7 +21,7 @@ class Suspicion:
         self._started = started
         """The start time of the timeout. `backdate`, `restart` and `postpone` adjust it."""
         self.confirmations = 0
-        self.is_hastened = False
+        self.is_shortened = False
         """Whether the suspect's host has refused a packet or a connection. Never cleared."""
         self.deadline = 0.0
         """When to declare the node dead, in seconds: `_started` plus the timeout for the current confirmation count."""
@@ -46,7 +46,7 @@ class Suspicion:
         """Use the minimum timeout, capped at `least_ns`, because there is stronger evidence than confirmations."""
         self._confirmations_needed = 0
         self._timeout_min_ns = min(self._timeout_min_ns, least_ns)
-        self.is_hastened = True
+        self.is_shortened = True
         self._set_deadline()
 
     def backdate(self, started: float) -> None:
