@@ -84,15 +84,15 @@ class Emit(Protocol):
 class Series:
     """One counter or sample series, with totals for the current interval and its lifetime. `add` is for hot paths."""
 
-    __slots__ = ("_buffered", "_current", "_emit", "key", "kind", "life_count", "life_total", "recent")
+    __slots__ = ("_buffered", "_current", "_emit", "key", "kind", "lifetime_count", "lifetime_total", "recent")
 
     def __init__(self, kind: str, key: Key, emit: Emit | None, recent: SampleWindow | None = None) -> None:
         self.kind = kind
         self.key = key
         self._current = Aggregate()
         self._buffered: list[float] = []
-        self.life_count = 0
-        self.life_total = 0.0
+        self.lifetime_count = 0
+        self.lifetime_total = 0.0
         self.recent = recent
         self._emit = emit
 
@@ -145,8 +145,8 @@ class Series:
         if not taken.count:
             return None
         self._current = Aggregate()
-        self.life_count += taken.count
-        self.life_total += taken.total
+        self.lifetime_count += taken.count
+        self.lifetime_total += taken.total
         return taken
 
 
@@ -278,7 +278,7 @@ class Registry:
         for kind, rows in self._series.items():
             for series in rows.values():
                 running = series.current
-                total, count = series.life_total + running.total, series.life_count + running.count
+                total, count = series.lifetime_total + running.total, series.lifetime_count + running.count
                 # A counter is shown at 0 as soon as it exists, or `increase()` would miss its first rise.
                 if not count and kind != "c":
                     continue

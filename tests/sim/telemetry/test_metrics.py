@@ -66,7 +66,7 @@ class Measured:
         for rows in metrics.registry._series.values():
             for (name, _), series in rows.items():
                 short = name.removeprefix("consul.")
-                counts[short] = counts.get(short, 0) + series.life_count + series.current.count
+                counts[short] = counts.get(short, 0) + series.lifetime_count + series.current.count
         return counts
 
     def feeding(self, node, *names):
