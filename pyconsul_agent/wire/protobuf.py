@@ -137,7 +137,7 @@ class Field:
         """Encode the field with its key. Return empty bytes if it is omitted."""
         raise NotImplementedError
 
-    def write_of(self, source: Any) -> bytes:
+    def encode_from(self, source: Any) -> bytes:
         """Encode this field's attribute of `source`."""
         return self.write(getattr(source, self.name))
 
@@ -250,8 +250,8 @@ class Inline(Field):
         self._inner = inner
         self._fields_by_number = {field.number: field for field in inner}
 
-    def write_of(self, source: Any) -> bytes:
-        return bytes_field(self.number, b"".join(field.write_of(source) for field in self._inner))
+    def encode_from(self, source: Any) -> bytes:
+        return bytes_field(self.number, b"".join(field.encode_from(source) for field in self._inner))
 
     def decode_into(self, into: dict[str, Any], value: Any, budget: ElementBudget, depth: int) -> None:
         for number, kind, inside in _fields(value, budget, depth + 1):
@@ -325,7 +325,7 @@ class Message(Generic[StructT]):
 
     def encode(self, value: StructT) -> bytes:
         """Encode the message without a length prefix."""
-        return b"".join([field.write_of(value) for field in self._fields])
+        return b"".join([field.encode_from(value) for field in self._fields])
 
     def decode(self, data: bytes) -> StructT:
         """Decode a message. Raises DecodeError."""
