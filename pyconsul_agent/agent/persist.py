@@ -166,7 +166,7 @@ class Persistence:
     async def wait_persisted(self, since: int) -> None:
         """Wait until all changes queued so far are on disk. Raises the OSError of a change numbered above `since`.
 
-        If `since` is the current value of `queued`, nothing is raised, even for changes that arrive during the wait.
+        If `since` is the current `queued_count`, nothing is raised, even for changes that arrive during the wait.
         """
         until = self.queued_count
         if self._written_count >= until and not self._failures:

@@ -69,7 +69,7 @@ class _ChangedContainers:
         self._changed_containers: set[str] | None = set()
 
     async def read(self, events: AsyncIterator[Any]) -> None:
-        """Read events until the stream ends, which also sets `news`. Raises NetError."""
+        """Read events until the stream ends, which also sets `changed`. Raises NetError."""
         try:
             async for event in events:
                 actor = event.get("Actor") or {}

@@ -30,7 +30,7 @@ FaultKey = tuple[str, str, str]
 
 
 class FindingTracker:
-    """Tracks findings across observations. `findings` and `told` hold the results of the last `evaluate`."""
+    """Tracks findings across observations. `findings` and `reported_faults` come from the last `evaluate`."""
 
     def __init__(self) -> None:
         self._own_faults_since: dict[FaultKey, float] = {}

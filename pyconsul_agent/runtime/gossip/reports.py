@@ -43,7 +43,7 @@ class ReceivedReport(Record):
 
 
 class Reports:
-    """Requests and serves reports in one pool. `heard` has the last report from each member of the last request."""
+    """Requests and serves reports in one pool. `received` has the last report of each member in the last request."""
 
     def __init__(
         self,
@@ -126,7 +126,7 @@ class Reports:
         question = REPORT_TYPE + msgpack.encode(Report(sender=self._name, stamp=stamp))
         for member in members:
             self._send((member.address, member.port), question)
-        with suppress(TimeoutError):  # unresponsive members have a missing or outdated entry in `heard`
+        with suppress(TimeoutError):  # unresponsive members have a missing or outdated entry in `received`
             async with timeout(RESPONSE_TIMEOUT_S):
                 await self._all_reported.wait()
 

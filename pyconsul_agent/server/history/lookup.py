@@ -99,7 +99,7 @@ def index_keys(rows: Sequence[Row]) -> set[bytes]:
 class SegmentIndex:
     """Locates the blocks of a segment.
 
-    `offsets` has the start of each block, and the end of the last. `lasts` has each block's `Block.last`.
+    `offsets` has the start of each block, and the end of the last. `last_indexes` has each block's `Block.last`.
     """
 
     def __init__(self, offsets: Iterable[int] = (0,), lasts: Iterable[int] = (), value_bytes: int = 0) -> None:
