@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import groupby
 from operator import attrgetter
@@ -14,6 +14,7 @@ from pyconsul_agent.state.catalog import (
     SERVICES,
     filter_by_node_meta,
     gateway_instances,
+    has_tags,
     instances,
 )
 from pyconsul_agent.state.keys import exact_key, node_prefix, service_key
@@ -25,7 +26,15 @@ from pyconsul_agent.structs.base import convert_struct
 from pyconsul_agent.structs.catalog import Node
 from pyconsul_agent.structs.config_kinds import INGRESS_GATEWAY
 from pyconsul_agent.structs.health import CheckServiceNode, HealthCheck, NodeInfo
-from pyconsul_agent.structs.slices import LARGE_ROW_COUNT, Steps, count_rows, in_slices, map_in_slices, run_steps
+from pyconsul_agent.structs.slices import (
+    LARGE_ROW_COUNT,
+    Steps,
+    count_rows,
+    filter_in_slices,
+    in_slices,
+    map_in_slices,
+    run_steps,
+)
 
 ANY_STATE = "any"
 NodeMetaFilters = Mapping[str, str] | None
@@ -69,10 +78,12 @@ def _filter_by_node_meta(
 
 
 def service_nodes_in_steps(
-    store: Store, watch: WatchSet, name: str, *, connect: bool = False
+    store: Store, watch: WatchSet, name: str, *, connect: bool = False, tags: Sequence[str] = ()
 ) -> Steps[tuple[int, list[CheckServiceNode]]]:
-    """List the instances of a service, each with its node, the node's checks and its own."""
+    """List the instances of a service that have all `tags`, each with its node, the node's checks and its own."""
     index, rows = yield from instances(store, watch, name, connect=connect, missing=(NODES, SERVICES, CHECKS))
+    if tags:
+        rows = yield from filter_in_slices(rows, lambda row: has_tags(row.service, tags))
     return index, (yield from map_in_slices(rows, partial(with_checks, store)))
 
 

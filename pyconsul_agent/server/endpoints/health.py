@@ -14,7 +14,7 @@ from pyconsul_agent.server.endpoints.rpc_service import StoreService, query_hand
 from pyconsul_agent.server.endpoints.shared import DistanceSorter, filter_rows
 from pyconsul_agent.server.protocols import Read
 from pyconsul_agent.state import health
-from pyconsul_agent.state.catalog import CHECKS, NODES, connect_index, has_tags, matches_meta
+from pyconsul_agent.state.catalog import CHECKS, NODES, connect_index, matches_meta
 from pyconsul_agent.state.merged_config import merge_central_config, merged_index
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
@@ -119,17 +119,14 @@ class Health(StoreService):
     def _instances(
         self, store: Store, request: ServiceSpecificRequest, watch: WatchSet
     ) -> Steps[tuple[int, list[CheckServiceNode]]]:
-        if request.ingress and not request.connect:
-            index, rows = health.ingress_nodes(store, watch, request.service_name)
+        name = request.service_name
+        if request.connect:
+            index, rows = yield from health.service_nodes_in_steps(store, watch, name, connect=True)
+            index = connect_index(store, index)
+        elif request.ingress:
+            index, rows = health.ingress_nodes(store, watch, name)
         else:
-            name = request.service_name
-            index, rows = yield from health.service_nodes_in_steps(store, watch, name, connect=request.connect)
-            if request.connect:
-                index = connect_index(store, index)
-            elif tags := wanted_tags(request):
-                rows = yield from filter_in_slices(
-                    rows, lambda row: row.service is not None and has_tags(row.service, tags)
-                )
+            index, rows = yield from health.service_nodes_in_steps(store, watch, name, tags=wanted_tags(request))
         if request.node_meta_filters:
             rows = yield from filter_in_slices(rows, lambda row: matches_meta(row.node, request.node_meta_filters))
         return index, rows
