@@ -19,6 +19,8 @@ IDLE_S = 60.0
 ENTRY_OVERHEAD_BYTES = 1024
 """The approximate overhead of an entry, which is added to the size that its user reports."""
 TRIAL_ENTRY_BYTES_MAX = 256 * 1024
+UNIQUE_KEYS_MAX = 256
+"""Preparing an entry takes time. After this many new keys without a repeat, trials pause until the next repeat."""
 
 
 class _Entry(Generic[ValueT]):
@@ -47,6 +49,7 @@ class ReadCache(Generic[KeyT, ValueT]):
         self._is_repeated: dict[int, bool] = {}
         """Whether each recent key was repeated, by its hash. It can hold as many as the cache could hold entries."""
         self._last_new_hash: int | None = None
+        self._new_keys_since_repeat = 0
         self._timer: asyncio.TimerHandle | None = None
         self.size = 0
 
@@ -60,6 +63,7 @@ class ReadCache(Generic[KeyT, ValueT]):
             return None
         if entry.is_on_trial:
             entry.is_on_trial = False
+            self._new_keys_since_repeat = 0
             self._trial_bytes_left += entry.size
         entry.is_used = True
         self._entries.move_to_end(key)
@@ -73,14 +77,18 @@ class ReadCache(Generic[KeyT, ValueT]):
             if len(known) * ENTRY_OVERHEAD_BYTES >= self._bytes_max:
                 known.clear()
             known[fingerprint], self._last_new_hash = False, fingerprint
+            self._new_keys_since_repeat += 1
         elif not (self._may_restart and fingerprint == just_seen):
             known[fingerprint] = True
+            self._new_keys_since_repeat = 0
         return known[fingerprint]
 
     def admits(self, key: KeyT) -> bool:
         """Record a request for a missing key, and return whether it is worth preparing an entry for it."""
+        if self.is_repeated(key):
+            return True
         room = min(self._trial_bytes_left, self._bytes_max - self.size)
-        return self.is_repeated(key) or room >= TRIAL_ENTRY_BYTES_MAX
+        return room >= TRIAL_ENTRY_BYTES_MAX and self._new_keys_since_repeat <= UNIQUE_KEYS_MAX
 
     def put(self, key: KeyT, value: ValueT, size: int) -> None:
         """Add or replace an entry of about `size` bytes. One that would displace most other entries is not kept."""

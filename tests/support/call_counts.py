@@ -21,7 +21,7 @@ from tests.support.acl_cluster import ROOT, USER_ADDRESS, rule
 CONNECTIONS = 32
 WARM_ROUNDS, ROUNDS, TRIES = 6, 6, 3
 KEYS, SERVICES, INSTANCES, TOKENS = 640, 32, 5, 7
-VARIED = ("health", "catalog", "tree", "uncached health", "uncached tree", "dns")
+VARIED = ("health", "catalog", "tree", "uncached health", "uncached tree", "dns", "uncached dns")
 """The kinds whose requests differ in service, token and trace header, while one check changes for each count."""
 LATENCY_S = 0.0001
 SETTLE_S = 0.1
@@ -102,12 +102,14 @@ class Workload:
         return {place: count / (ROUNDS * CONNECTIONS) for place, count in calls.items()}
 
     async def _round(self, kind):
-        if kind == "dns":
-            type_ = ("A", "SRV")[next(self._numbers) % 2]
-            questions = [dnslib.DNSRecord.question(f"s{number}.service.consul", type_) for number in range(SERVICES)]
+        if kind in ("dns", "uncached dns"):
+            round_number = next(self._numbers)
+            type_, tag = ("A", "SRV")[round_number % 2], "" if kind == "dns" else f"missing{round_number}."
+            names = [f"{tag}s{number}.service.consul" for number in range(SERVICES)]
+            questions = [dnslib.DNSRecord.question(name, type_) for name in names]
             agent = self._site.at(self._site.client)
             replies = await asyncio.gather(*(agent.resolve(bytes(question.pack())) for question in questions))
-            assert all(reply.answers for reply in replies)
+            assert all(bool(reply.answers) != bool(tag) for reply in replies)
             return
         for line in self._lines:
             line.writer.write(self._request(kind, next(self._numbers)))

@@ -21,10 +21,11 @@ BUDGETS = {
     "health": 152,
     "catalog": 170,
     "tree": 142,
-    "uncached health": 610,
-    "uncached tree": 455,
+    "uncached health": 525,
+    "uncached tree": 372,
     "cached health": 26,
     "dns": 200,
+    "uncached dns": 305,
 }
 SLACK_MAX = 1.2
 """A budget that is this much above the count would let a regression through, and must be lowered."""

@@ -2,7 +2,9 @@
 
 import asyncio
 
-from pyconsul_agent.env.read_cache import ENTRY_OVERHEAD_BYTES, IDLE_S, MIB, ReadCache
+import pytest
+
+from pyconsul_agent.env.read_cache import ENTRY_OVERHEAD_BYTES, IDLE_S, MIB, UNIQUE_KEYS_MAX, ReadCache
 from pyconsul_agent.sim.world import World
 
 
@@ -45,6 +47,17 @@ async def test_unique_keys_use_only_the_trial_budget_and_evict_nothing():
     assert cache.get("useful") and MIB * 1.5 < cache.size <= 2 * MIB
     assert not cache.admits("new")
     assert cache.get(0) and cache.admits("newer")
+    cache.clear()
+
+
+@pytest.mark.parametrize("repeated_key", [0, UNIQUE_KEYS_MAX], ids=["on-trial", "not-admitted"])
+async def test_trials_pause_while_no_key_is_repeated(repeated_key):
+    cache = ReadCache(4 * MIB, trial_bytes_max=MIB)
+    assert all(cache.admits(number) for number in range(UNIQUE_KEYS_MAX))
+    cache.put(0, "value", 0)
+    assert not cache.admits(UNIQUE_KEYS_MAX)
+    assert cache.get(repeated_key) or cache.admits(repeated_key)
+    assert cache.admits("new")
     cache.clear()
 
 
