@@ -22,7 +22,6 @@ from pyconsul_agent.server.endpoints.rpc_service import RPCService, rpc_handler
 from pyconsul_agent.server.metadata_tables import ABSENT_MACHINES, INCIDENTS, MISSING_SERVICES, SERVER_COUNT
 from pyconsul_agent.server.problems.catalog import CatalogProblems, Detection, describe_problem
 from pyconsul_agent.server.problems.expected import ExpectationTracker
-from pyconsul_agent.server.problems.gateways import gateway_problems
 from pyconsul_agent.server.service_gauges import GONE_SHOWN_READS, SERVICES_MAX
 from pyconsul_agent.state.recorder import ReplacedRow
 from pyconsul_agent.state.schema import Tables
@@ -140,10 +139,12 @@ class ProblemMonitor(RPCService):
         catalog = CatalogProblems(
             self.store, self._expectations, self.notifier.listed_services() if self.notifier else ()
         )
-        return [
-            *catalog.detect(),
-            *gateway_problems(self.store.tables, self._clock.wall_ns() / 1e9),
-        ], catalog.exempt_machines
+        detections = list(catalog.detect())
+        if len(self.store.tables.config_entries):
+            from pyconsul_agent.server.problems.gateways import gateway_problems
+
+            detections += gateway_problems(self.store.tables, self._clock.wall_ns() / 1e9)
+        return detections, catalog.exempt_machines
 
     def gauges(self) -> Iterator[tuple[str, float, Mapping[str, str]]]:
         """Yield the number of problems, and the services that are down. Call it once per metrics interval."""
