@@ -23,7 +23,10 @@ CLOSE_TIMEOUT_S = 10.0
 BUFFERED_BYTES_MAX = 1024 * 1024
 """An upper bound on the data buffered by a reader whose limit is STREAM_BUFFER_BYTES."""
 EARLY_SEND_BYTES = 16_000
-"""Responses of this total size are sent without waiting for the rest of their batch, so that the peer can start."""
+EARLY_SEND_S = 0.001
+"""Responses that reach this total size, or took this long to compute, are sent without waiting for the rest of their
+batch. Otherwise the two agents would take turns instead of working at the same time.
+"""
 UNSENT_BYTES_MAX = 32 * 1024
 """Writes are deferred while the transport buffers more than this. It is below the level at which `drain` blocks."""
 
@@ -89,9 +92,7 @@ class MuxStream:
         """Queue a response, and return whether the stream is ready for the next request without a `drain`."""
         session = self._connection.session
         has_room = session.send_short(self.number, data) or not session.congested(self.number)
-        if session.framed_bytes >= EARLY_SEND_BYTES:
-            self._connection.flush()
-        self._connection.wake()
+        self._connection.send_responses()
         return has_room and self.idle
 
     async def drain(self, stall_s: float) -> None:
@@ -184,6 +185,7 @@ class MuxConnection:
         self._running = False
         self._dispatching = False
         self._sent_in_turn = False
+        self._batch_started_at = clock.monotonic()
 
     def open(self, first: bytes) -> MuxStream:
         """Open a stream and queue its first bytes, which the next `wake` sends. Requires `session.can_open`."""
@@ -207,6 +209,16 @@ class MuxConnection:
             self._sent_in_turn = True
             asyncio.get_running_loop().call_soon(self._on_iteration_end)
             self.flush()
+
+    def send_responses(self) -> None:
+        """Like `wake`, but send the finished part of a large or slow batch now."""
+        now = self._clock.monotonic()
+        is_slow = self._dispatching and now - self._batch_started_at >= EARLY_SEND_S
+        if is_slow or self.session.framed_bytes >= EARLY_SEND_BYTES:
+            self._batch_started_at = now
+            self.flush()
+        if not self._dispatching:
+            self.wake()
 
     def _on_iteration_end(self) -> None:
         self._sent_in_turn = False
@@ -279,7 +291,8 @@ class MuxConnection:
 
     def _on_bytes(self, data: bytes) -> None:
         if self.session.ended is None:
-            self.session.receive(data, self._clock.monotonic())
+            self._batch_started_at = self._clock.monotonic()
+            self.session.receive(data, self._batch_started_at)
             self._dispatch()
             self.wake()
 
