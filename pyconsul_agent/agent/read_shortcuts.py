@@ -18,7 +18,7 @@ or a token lookup, or if a rate limit is set.
 
 Handlers are not written twice. `PlainRead` runs them with `SUSPENDING_CALLER` as their caller: first up to their RPC,
 and then on from its reply. The exceptions are the JSON of a single key (`interfaces.http.server.key_reads`) and common
-DNS questions (`interfaces.dns.direct`, `node_addresses`). `tests/sim/shortcuts/test_read_shortcuts.py` and
+DNS questions (`interfaces.dns.direct`). `tests/sim/shortcuts/test_read_shortcuts.py` and
 `test_direct_lookups.py` compare both paths.
 """
 

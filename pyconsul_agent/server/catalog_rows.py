@@ -10,7 +10,6 @@ from collections.abc import Sequence
 
 from pyconsul_agent.acl.authorizer import Authorizer
 from pyconsul_agent.acl.resolved import TokenResolver
-from pyconsul_agent.acl.visible import can_see_node
 from pyconsul_agent.server.acl.view import filtered_store
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.dispatch import Dispatcher
@@ -30,17 +29,15 @@ class CatalogRows:
     def __init__(self, core: Core, dispatcher: Dispatcher, limiter: RequestLimiter, tokens: TokenResolver) -> None:
         self._store = core.store
         self._meter = core.meters.rpc
-        self._has_acls = core.config.acl is not None
         self._dispatcher = dispatcher
         self._limiter = limiter
         self._tokens = tokens
 
     def _rights(self, secret: str, stale: bool) -> Authorizer | None:
         """Return the caller's permissions, or None if this server cannot serve the caller immediately."""
-        return self._rights_of(secret) if self._dispatcher.can_serve_reads(stale) else None
-
-    def _rights_of(self, secret: str) -> Authorizer | None:
-        return None if self._limiter.limits_reads else known_rights(self._tokens, secret)
+        if self._limiter.limits_reads or not self._dispatcher.can_serve_reads(stale):
+            return None
+        return known_rights(self._tokens, secret)
 
     def node(self, name: str, secret: str, stale: bool) -> Sequence[Node] | None:
         rights = self._rights(secret, stale)
@@ -50,15 +47,6 @@ class CatalogRows:
         node = store.tables.nodes.get(fold(name)) or catalog.node_services(store, WatchSet(), name)[1]
         self._meter.own_reads(1, False)
         return () if node is None else (node,)
-
-    def named(self, name: bytes, secret: str) -> Node | None:
-        node = self._store.tables.nodes.rows.get(name)
-        if node is None or (rights := self._rights_of(secret)) is None:
-            return None
-        return node if not self._has_acls or can_see_node(rights, node) else None
-
-    def count_read(self) -> None:
-        self._meter.own_reads(1, False)
 
     def instances(self, service: str, tag: str, secret: str, stale: bool) -> Sequence[CheckServiceNode] | None:
         rights = self._rights(secret, stale)

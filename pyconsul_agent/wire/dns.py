@@ -450,11 +450,6 @@ def pack_reply(
     return bytes(out)
 
 
-def pack_record_for_question(type_: int, ttl: int, content: bytes, cls: int = IN) -> bytes:
-    """Encode a record whose owner is a pointer to the question's name."""
-    return _QUESTION_POINTER + _RECORD_HEADER.pack(type_, cls, ttl & 0xFFFFFFFF, len(content)) + content
-
-
 def _compression_table(query: Query) -> dict[str, int]:
     """Return the compression table that `_write_name` would have built for a fast-path question."""
     known, name, at = {}, query.name or ".", 0

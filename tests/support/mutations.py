@@ -209,7 +209,7 @@ MUTANTS = (
     Mutant("shortcut_gives_a_missing_key_another_index", "server/read_shortcuts.py", "or max(1, self._store.index(kv.KVS, kv.TOMBSTONES))", "or 1", "shortcuts"),
     Mutant("shortcut_answers_with_another_index", "server/encoded_replies.py", "pack(reply.index)", "pack(1)", "shortcuts"),
     Mutant("shortcut_gives_a_service_another_ttl", "interfaces/dns/direct.py", "config.datacenter, ttl, query.edns", "config.datacenter, ttl + 1, query.edns", "shortcuts"),
-    Mutant("shortcut_gives_a_node_another_ttl", "interfaces/dns/node_addresses.py", "pack_record_for_question(type_, config.node_ttl_s, address)", "pack_record_for_question(type_, config.node_ttl_s + 1, address)", "shortcuts"),
+    Mutant("shortcut_answers_a_node_with_another_type", "interfaces/dns/direct.py", "query.type, config.datacenter, config, {})", "A, config.datacenter, config, {})", "shortcuts"),
     Mutant("lost_write_acknowledged", "runtime/raft/driver.py", "ended(answer.error or result,", "ended(result,", "writes"),
     Mutant("plain_write_with_the_right_to_read", "server/write_shortcuts.py", "may_set_key(caller.authorizer, entry.key)", "caller.authorizer.key_read(entry.key)", "writes"),
     Mutant("plain_write_ignores_the_lock_delay", "server/write_shortcuts.py", "return self._store.lock_delays.remaining_s(entry.key, self._now()) <= 0", "return True", "writes"),

@@ -43,15 +43,6 @@ class CatalogReader(Protocol):
     def instances(self, service: str, tag: str, secret: str, stale: bool) -> Sequence[CheckServiceNode] | None:
         """Return the rows that `Health.ServiceNodes` would return."""
 
-    def named(self, name: bytes, secret: str) -> Node | None:
-        """Return the node with this lowercase name, if the token may see it.
-
-        The caller must check the catalog's age and call `count_read`.
-        """
-
-    def count_read(self) -> None:
-        """Record that a query was answered from the result of `named`."""
-
 
 class DirectAnswers:
     """Builds replies under one DNS configuration.
@@ -63,7 +54,7 @@ class DirectAnswers:
         self._config = config
         self._clock = clock
         self._random = draw
-        self._node_suffixes = node_suffixes(config)
+        self._node_suffixes = _suffixes_for_plan("node", NodeLookup("x", config.datacenter), config)
         self._service_suffixes = _suffixes_for_plan("service", ServiceLookup("x", "", config.datacenter), config)
 
     def plan(self, name: str, type_: int) -> plans.Plan:
@@ -123,11 +114,6 @@ class DirectAnswers:
     def _zone_of(self, query: Query) -> str:
         config = self._config
         return plans.zone_of((query.name or ".").lower(), config) if config.alt_domain else config.domain
-
-
-def node_suffixes(config: DNSConfig) -> frozenset[str]:
-    """Return the domain suffixes for which `<label>.<suffix>` is a node lookup in this datacenter."""
-    return _suffixes_for_plan("node", NodeLookup("x", config.datacenter), config)
 
 
 def _suffixes_for_plan(kind: str, expected: plans.Plan, config: DNSConfig) -> frozenset[str]:

@@ -31,7 +31,6 @@ from functools import partial
 from struct import Struct
 from typing import Protocol
 
-from pyconsul_agent.bounded import BoundedCache
 from pyconsul_agent.env.base import Clock
 from pyconsul_agent.interfaces.dns import resolve
 from pyconsul_agent.interfaces.dns.config import DNSConfig
@@ -49,7 +48,6 @@ from pyconsul_agent.wire.dns import (
     Query,
     Record,
     pack,
-    parse_query,
 )
 from pyconsul_agent.wire.dns_trim import UDP_ANSWERS_MAX
 
@@ -316,10 +314,6 @@ class PreparedReplies:
         """The keys of the entries that depend on network coordinates."""
         self._entries: OrderedDict[bytes, _Entry] = OrderedDict()
         self._bytes = 0
-        self._first_replies = BoundedCache[bytes, bytes](QUESTIONS_MAX)
-        """Complete replies without their ID, by question. A reply is promoted to an entry on the second query."""
-        self.unknown: Callable[[bytes], bytes | None] = lambda data: None
-        """A fallback that may answer a datagram on a cache miss."""
         self._max_stale_s = -1.0
         self._secret = ""
         local.watch_catalog(self.clear)
@@ -348,7 +342,6 @@ class PreparedReplies:
         """Drop all entries, because the catalog or the configuration has changed."""
         self._stamp.valid = False
         self._stamp = ValidityStamp()
-        self._first_replies.clear()
         self._forget_distances()
         if self._entries:
             self._entries.clear()
@@ -362,16 +355,6 @@ class PreparedReplies:
             self._bytes -= self._entries.pop(key).bytes
         self._distance_keys.clear()
 
-    def is_current(self) -> bool:
-        """Return True if a reply built in this event loop iteration may be cached and does not count as stale."""
-        age = self._catalog_age_s()
-        return (
-            age is not None
-            and age <= STALE_S
-            and age <= self._max_stale_s
-            and self._local_catalog.is_notified_of(self._secret)
-        )
-
     def _is_catalog_fresh(self) -> bool:
         age = self._catalog_age_s()
         return age is not None and age <= self._max_stale_s
@@ -380,10 +363,7 @@ class PreparedReplies:
         """Return the cached reply to a datagram, or None if the caller must build it."""
         entry = self._entries.get(data[2:])
         if entry is None:
-            if data[2:] not in self._first_replies:
-                return self.unknown(data)
-            self._promote_first_reply(data)
-            return self.get(data)
+            return None
         age = self._catalog_age_s()
         if age is None or age > self._max_stale_s:
             return None
@@ -399,11 +379,6 @@ class PreparedReplies:
         if age > STALE_S:
             self._meter.stale_hits.count += 1
         return whole
-
-    def _promote_first_reply(self, data: bytes) -> None:
-        query = parse_query(data)
-        assert isinstance(query, Query), "a query that was already answered must be parsable"
-        self.put(data, self._stamp, query, FixedReply(self._first_replies.pop(data[2:]), None))
 
     def _prepare(self, entry: _Entry) -> Reply:
         def grown(size: int) -> None:
@@ -433,12 +408,6 @@ class PreparedReplies:
         if stamp is self._distance_stamp:
             self._distance_keys[key] = None
         self._evict()
-
-    def put_whole(self, data: bytes, body: bytes) -> None:
-        """Cache a fixed reply while `is_current` is true. This is cheaper than `put` if the query is never repeated."""
-        self._first_replies.put(data[2:], body)
-        if len(body) > UDP_BYTES:
-            self._promote_first_reply(data)  # entries are bounded in bytes too
 
     def _evict(self) -> None:
         """Evict the oldest entries that have not been used since they were added or last spared."""

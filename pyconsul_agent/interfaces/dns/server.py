@@ -109,8 +109,6 @@ class DNSServer:
             self._shortcuts = DNSShortcuts(
                 reads, rows, config, clock, random, log, meter, self._prepared, self._answer_on_general_path
             )
-            if self._prepared is not None:
-                self._prepared.unknown = self._shortcuts.own_address
         self._sockets: list[Datagrams] = []
         self._listeners: list[Listener] = []
         self._in_flight: dict[_PendingQuery, None] = {}

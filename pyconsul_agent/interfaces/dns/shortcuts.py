@@ -1,8 +1,8 @@
 """Serves UDP queries for a service or a node through the fast path in `agent.read_shortcuts`.
 
 A server reads its own rows. If the catalog is on another agent, each query makes an RPC. As long as the rows are
-unchanged, the answer is assembled as in `reply_cache`. Answers from new rows are built by `node_addresses` or
-`direct`. Errors, stale replies, host names and service mesh names go through the handlers in `lookup`.
+unchanged, the answer is assembled as in `reply_cache`. Answers from new rows are built by `direct`.
+Errors, stale replies, host names and service mesh names go through the handlers in `lookup`.
 """
 
 from __future__ import annotations
@@ -22,7 +22,6 @@ from pyconsul_agent.interfaces.dns.config import DNSConfig
 from pyconsul_agent.interfaces.dns.direct import Answer, CatalogReader, DirectAnswers
 from pyconsul_agent.interfaces.dns.finish import Instances, Outcome, pack_outcome
 from pyconsul_agent.interfaces.dns.lookup import Lookups
-from pyconsul_agent.interfaces.dns.node_addresses import NodeAddresses
 from pyconsul_agent.interfaces.dns.reply_cache import (
     ENTRY_BYTES,
     PREBUILT_INSTANCES_MAX,
@@ -122,7 +121,6 @@ class DNSShortcuts:
         """Switch to a new configuration."""
         self._config = self._lookups.config = config
         self._direct = DirectAnswers(config, self._clock, self._random)
-        self._addresses = NodeAddresses(config)
         self._fresh_max = duration(min(config.max_stale_s, STALE_S))
         self.clear()
 
@@ -161,22 +159,6 @@ class DNSShortcuts:
         self._meter.record_query(self._clock.monotonic() - started_at, reverse=False)
         send(reply)
         return True
-
-    # --- the address of a node, asked for the first time ----------------------------------------------------------
-
-    def own_address(self, data: bytes) -> bytes | None:
-        """Return the reply from this server's catalog, provided that `prepared` may cache it."""
-        asked, rows, prepared = self._addresses.parse_question(data), self._rows, self._prepared
-        if asked is None or rows is None or prepared is None:
-            return None
-        started_at = self._clock.monotonic()
-        node = rows.named(asked[0], self._config.token)
-        if node is None or not prepared.is_current() or (body := self._addresses.reply(data, asked, node)) is None:
-            return None
-        prepared.put_whole(data, body)
-        rows.count_read()
-        self._meter.record_query(self._clock.monotonic() - started_at, reverse=False)
-        return data[:2] + body
 
     # --- at this agent --------------------------------------------------------------------------------------------
 
@@ -305,9 +287,8 @@ class DNSShortcuts:
             return None
         if not (self._known_lookups.admits(question) or (lookup.is_repeated and len(lookup.replies) < EAGER_QUESTIONS)):
             return None
-        grown = partial(
-            self._add_lookup_bytes, (lookup.plan, lookup.is_direct)
-        )  # the lookup itself would form a reference cycle
+        # Pass the key, because the lookup itself would form a reference cycle.
+        grown = partial(self._add_lookup_bytes, (lookup.plan, lookup.is_direct))
         reply = lookup.replies[question] = prepare_reply(source, query, self._random, self._clock, grown)
         rows = len(source.rows) if isinstance(source, Instances) else 0
         grown(ENTRY_BYTES + (INSTANCE_BYTES * rows if rows > PREBUILT_INSTANCES_MAX else 0))

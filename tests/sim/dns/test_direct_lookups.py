@@ -159,10 +159,9 @@ def test_node_address_tracks_catalog_and_token():
     async def scenario(site):
         secret, data = await site.api.token(SOME), question("N1.node.consul.")
         await site.api.ok("PUT /v1/agent/token/default", {"Token": secret})
-        at_once = site.leader.agent._dns._prepared.get
         for number, times in enumerate((1, 3, 1)):
             await site.api.ok("PUT /v1/catalog/register", {"Node": "n1", "Address": f"10.0.0.{number}"})
-            assert {at_once(data)[-4:] for _ in range(times)} == {bytes((10, 0, 0, number))}
+            assert {(await ask(site.leader, data))[-4:] for _ in range(times)} == {bytes((10, 0, 0, number))}
         await site.api.change(secret, "")
         assert (await site.api.resolve(data)).rcode == dns.NXDOMAIN
 
@@ -188,24 +187,16 @@ def test_stale_catalog_is_counted_and_limited_by_max_stale(place, counted):
 
 @pytest.mark.heavy
 def test_malformed_query_matches_or_falls_back_to_general_parser():
-    async def scenario(site):
-        draw, read, answered = random.Random(1), 0, []
-        for _ in range(10_000):
-            damaged = bytearray(any_question(draw, draw.choice(["n1.node", draw.choice(NAMES)])))
-            at = draw.randrange(len(damaged) + 1)
-            damaged[at : at + draw.choice([0, 1, 1, 1, 300])] = [draw.choice([0, 1, 4, 46, draw.randrange(256)])]
-            data = bytes(damaged)
-            if (query := dns.parse_usual_query(data)) is not None:
-                assert replace(query, question=b"") == dns.parse_query(data)
-                read += 1
-            if (reply := site.leader.agent._dns._shortcuts.own_address(data)) is not None:
-                answered.append((data, reply))
-        assert read > 500 and len(answered) > 100
-        await site.restart(shortcuts=False)
-        for data, reply in answered:
-            assert reply == await ask(site.leader, data)
-
-    example(scenario)
+    draw, parsed_count = random.Random(1), 0
+    for _ in range(10_000):
+        damaged = bytearray(any_question(draw, draw.choice(["n1.node", draw.choice(NAMES)])))
+        at = draw.randrange(len(damaged) + 1)
+        damaged[at : at + draw.choice([0, 1, 1, 1, 300])] = [draw.choice([0, 1, 4, 46, draw.randrange(256)])]
+        data = bytes(damaged)
+        if (query := dns.parse_usual_query(data)) is not None:
+            assert replace(query, question=b"") == dns.parse_query(data)
+            parsed_count += 1
+    assert parsed_count > 500
 
 
 def test_burst_streams_close_promptly():
