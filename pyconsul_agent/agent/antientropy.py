@@ -1,8 +1,8 @@
 """Anti-entropy: schedules and runs the syncs of the agent's local services and checks to the catalog.
 
 A full sync compares everything and then writes the differences. It runs at startup, every minute (less often in a large
-cluster), soon after a server appears, and about 15 s after any sync fails. A partial sync writes only the known
-differences. It runs immediately after a change, regardless of what else is scheduled.
+cluster), soon after a server appears or a snapshot is restored, and about 15 s after any sync fails. A partial sync
+writes only the known differences. It runs immediately after a change, regardless of what else is scheduled.
 
 A caller can wait for the sync that includes its change (`wait_synced`), so that its next catalog read shows the change.
 """
@@ -113,10 +113,9 @@ class AntiEntropy:
         """An event that is set when the sync that includes the latest change has finished."""
         self._is_stalled = self._is_leaving = False
         self.has_compared = False
-        """Whether the local state has been successfully compared with the catalog at least once.
+        """Whether the local state has been compared with the catalog since the agent's start and the last restore.
 
-        The first comparison reads from the leader, because a server that started together with this agent may not have
-        applied its log yet.
+        The first comparison reads from the leader, because a follower may not have applied its log or the snapshot yet.
         """
         self._refusals: dict[EntryKey, str] = {}
         self.is_node_denied = False
@@ -177,6 +176,11 @@ class AntiEntropy:
 
     def on_server_joined(self) -> None:
         """Schedule a full sync, because a server that has just joined may not know this node."""
+        self._request_full_sync()
+
+    def on_restored(self) -> None:
+        """Schedule a full sync, because the catalog now lists the services that this node had in the snapshot."""
+        self.has_compared = False
         self._request_full_sync()
 
     def tokens_changed(self) -> None:

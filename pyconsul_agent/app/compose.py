@@ -112,7 +112,9 @@ class Agent:
             options.telemetry, env, self._log, node=options.node_name, version=options.presented.version
         )
         logs.on_event = self._metrics.count_event
-        listeners = Listeners(self._on_user_event, self._on_server_appeared, self._wan_server_appeared)
+        listeners = Listeners(
+            self._on_user_event, self._on_server_appeared, self._wan_server_appeared, self._on_restored
+        )
         self.delegate = factories.make_node(
             options,
             env,
@@ -541,6 +543,9 @@ class Agent:
         if not self.options.server:
             self._sync.on_server_joined()
             self._cache.on_server_joined()
+
+    def _on_restored(self) -> None:
+        self._sync.on_restored()
 
     def _wan_server_appeared(self, datacenter: str) -> None:
         """Resync when the primary datacenter appears. Without it, the down policy may have denied our registrations."""

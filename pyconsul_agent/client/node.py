@@ -17,7 +17,7 @@ from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.tls import AgentTLS
 from pyconsul_agent.errors import NoServers, RPCError, RPCRateExceeded, UnknownMember, UnknownMethod
 from pyconsul_agent.rate import TokenBucket
-from pyconsul_agent.runtime.gossip.listeners import NEW_LEADER_EVENT, USER_EVENT_PREFIX, Listeners
+from pyconsul_agent.runtime.gossip.listeners import NEW_LEADER_EVENT, RESTORED_EVENT, USER_EVENT_PREFIX, Listeners
 from pyconsul_agent.runtime.gossip.member import LanMember, MemberConfig, lan_pool
 from pyconsul_agent.runtime.gossip.pool import PoolEvent
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
@@ -173,6 +173,8 @@ class ClientNode(LanMember):
                 name = event.payload.decode("utf-8", "replace")
                 self._log.event("leader_elected", node=name)
                 self._router.leader_elected(name)
+            elif event.name == RESTORED_EVENT:
+                self._listeners.on_restored()
             elif event.name.startswith(USER_EVENT_PREFIX):
                 self._listeners.user_event(event)
         elif isinstance(event, MemberEvent):

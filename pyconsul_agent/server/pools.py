@@ -9,7 +9,7 @@ from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import NetError
 from pyconsul_agent.hostport import endpoint
-from pyconsul_agent.runtime.gossip.listeners import NEW_LEADER_EVENT, USER_EVENT_PREFIX, Listeners
+from pyconsul_agent.runtime.gossip.listeners import NEW_LEADER_EVENT, RESTORED_EVENT, USER_EVENT_PREFIX, Listeners
 from pyconsul_agent.runtime.gossip.pool import GossipPool, PoolEvent
 from pyconsul_agent.serf.consul import ServerInfo, wan_name
 from pyconsul_agent.server.bootstrap import Bootstrapper
@@ -74,6 +74,8 @@ class PoolWatcher:
     def _on_user_event(self, event: UserEvent) -> None:
         if event.name == NEW_LEADER_EVENT:
             self._log.event("leader_elected", node=event.payload.decode("utf-8", "replace"))
+        elif event.name == RESTORED_EVENT:
+            self._listeners.on_restored()
         elif event.name.startswith(USER_EVENT_PREFIX):
             self._listeners.user_event(event)
 

@@ -1,4 +1,4 @@
-"""Records a `snapshot restore`: backs up the state that it replaces, and notes in the journal who ran it."""
+"""Records a `snapshot restore`: backs up the state that it replaces, notes who ran it, and tells the agents."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from contextlib import asynccontextmanager
 
 from pyconsul_agent.acl.resolved import TokenResolver
 from pyconsul_agent.errors import ConsulError, RPCError, format_os_error
+from pyconsul_agent.runtime.gossip.listeners import RESTORED_EVENT
 from pyconsul_agent.runtime.raft.proposals import acting_as
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.endpoints.shared import propose
@@ -53,6 +54,8 @@ class RestoreRecord:
                     await propose(self._core.raft, CommandType.TXN, TxnRequest(datacenter=request.datacenter))
             except ConsulError as error:  # the restore itself is committed
                 self._log.warn("cannot record in the journal who restored the snapshot", actor=actor, error=str(error))
+        # Announce it last: the agents now remove the revived instances, which must already be marked as such.
+        self._core.lan.user_event(RESTORED_EVENT, b"")
 
     async def _save_backup(self) -> str:
         # Imported here so that a server without enrollment does not load that package at startup.

@@ -127,6 +127,24 @@ def test_snapshot_without_acls_keeps_enrolled_cluster_secured():
     enrollment_support.simulate(scenario)
 
 
+@pytest.mark.parametrize("role", ["server", "client"])
+def test_agent_replaces_restored_instances_within_seconds(role):
+    async def scenario(site):
+        server = await site.found()
+        agent = server if role == "server" else await site.join(await site.token(), retry_join=[server.ip])
+        await site.ok("PUT /v1/agent/service/register", {"Name": "web", "ID": "stopped"}, at=agent)
+        await asyncio.sleep(10)  # the syncs after the join are over
+        snapshot = await site.snapshot()
+        await site.ok("PUT /v1/agent/service/register", {"Name": "web", "ID": "running"}, at=agent)
+        await site.ok("PUT /v1/agent/service/deregister/stopped", at=agent)
+        for _ in range(2):
+            await site.ok("PUT /v1/snapshot", snapshot)
+            await asyncio.sleep(5)
+            assert [row["ServiceID"] for row in await site.ok("GET /v1/catalog/service/web")] == ["running"]
+
+    enrollment_support.simulate(scenario)
+
+
 def test_restore_fails_if_backup_fails_unless_skipped():
     async def scenario(site):
         node = await site.found()
