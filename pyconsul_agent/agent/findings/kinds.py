@@ -157,7 +157,8 @@ KINDS: Mapping[str, FindingKind] = {
         "Give all servers the same acl.enabled and acl.default_policy, and restart the servers that you changed."
     ),
     "registration-refused": FindingKind(
-        "Give the registration's token write access to the node or service, or correct the definition.",
+        "Give the registration's token write access to the node or service, or correct the definition. If the token no "
+        "longer exists, as after a restore, register the service with a new one or restart its Nomad job.",
         HOLD_S,
         "The servers rejected a registration from this agent. Run `troubleshoot` on its machine for details.",
     ),
@@ -224,7 +225,7 @@ KINDS: Mapping[str, FindingKind] = {
         "Run `troubleshoot` on the leader to see which one.",
     ),
     "data-set-aside": FindingKind(
-        "Recover any data that you need from the directory (see the manual's page on restoring), then delete it."
+        "Recover any data that you need from the directory (see Recovery in the manual), then delete it."
     ),
     "client-not-returned": FindingKind(
         "Start the client, or read its log. If the earlier servers are lost, run `cluster recover`. If the client is "
