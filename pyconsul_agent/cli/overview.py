@@ -26,7 +26,9 @@ CHANGES_READ_MAX = 200
 def overview(api: API, service: str) -> Document:
     """Return the overview of the cluster, or of `service` if it is given. Raises APIError or Failure."""
     diagnosis = _fetch_diagnosis(api)
-    leader = diagnosis.get("Leader") or _leader(api)
+    leader = (diagnosis or {}).get("Leader") or _leader(api)
+    if diagnosis is None:
+        diagnosis = {"Findings": [_hidden_findings(has_leader=bool(leader))]}
     nodes, catalog_error, is_partial = _fetch_nodes(api, is_stale=not leader)
     instances = [(node, instance) for node in nodes for instance in node["Services"] or ()]
     if service:
@@ -108,17 +110,26 @@ def is_critical(shown: Row) -> bool:
     return CRITICAL in states or not shown["Leader"] or bool(shown["CatalogError"])
 
 
-def _fetch_diagnosis(api: API) -> Row:
-    """Return the agent's diagnosis. If the token cannot read it, return a single finding that explains this."""
+def _fetch_diagnosis(api: API) -> Row | None:
+    """Return the agent's diagnosis, or None if the agent denies it to the token."""
     try:
         return api.json(command_calls.diagnosis(), absent=404) or {}
     except APIError as error:
         if error.status != 403 or not api.connection.token:
             raise
-    summary = "The token lacks agent:read on this agent, so the findings are not shown."
-    action = "Use a token that has agent:read."
+    return None
+
+
+def _hidden_findings(*, has_leader: bool) -> Row:
+    """Return the finding that stands in for those that the token cannot read."""
+    if has_leader:
+        summary = "The token lacks agent:read on this agent, so the findings are not shown."
+        action = "Use a token that has agent:read."
+    else:
+        summary = "The findings are not shown: the token cannot be checked without a leader, or lacks agent:read."
+        action = "Run `sudo pyconsul troubleshoot` on the agent's machine."
     hidden = {"Kind": "findings-hidden", "Severity": "unknown", "Node": "", "Summary": summary}
-    return {"Findings": [hidden | {"Since": "", "Action": action}]}
+    return hidden | {"Since": "", "Action": action}
 
 
 def _leader(api: API) -> str:

@@ -160,6 +160,7 @@ def _isolation_reasons(seen: AgentObservations) -> list[str]:
     if not seen.dialled:
         return [
             "the agent has not found other members and has no join address: start it with -retry-join=<member address>"
+            " or, if it has joined before, check that the servers are running"
         ]
     faults = [f"the agent is configured to join {address}: {wrong}" for address, wrong in seen.dialled.items() if wrong]
     if len(faults) < len(seen.dialled):

@@ -201,12 +201,21 @@ def test_restarted_follower_is_unhealthy_until_gossip_rejoins():
     )  # fmt: skip
 
 
+def test_status_does_not_blame_the_token_while_there_is_no_leader():
+    def answer(method, target, body, headers):
+        return (403, b"Permission denied") if "/diagnosis" in target else (500, b"No known Consul servers")
+
+    out = ask(["status", "-token=valid"], answer)[1]
+    assert "cannot be checked without a leader" in out and "The token lacks" not in out
+
+
 def test_isolated_agent_gets_advice():
     answers = {"/v1/agent/self": SELF, "/v1/agent/members": [{"Name": "a", "Status": 1}]}
     code, out, err, _ = ask(["troubleshoot"], agent(answers))
     assert (code, out) == (1, "")
     assert err.splitlines()[-2:] == [
-        "the agent has not found other members and has no join address: start it with -retry-join=<member address>",
+        "the agent has not found other members and has no join address: start it with -retry-join=<member address>"
+        " or, if it has joined before, check that the servers are running",
         "there is no leader: the servers report no reason",
     ]
 
