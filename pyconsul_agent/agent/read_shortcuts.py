@@ -66,7 +66,7 @@ class ReadFastPath(Protocol):
         """Return the `LastContact` for replies from this server, in nanoseconds."""
 
 
-class NotPlain(Exception):
+class NeedsGeneralPath(Exception):
     """Raised when a request cannot use the fast path and needs the general handler."""
 
 
@@ -124,13 +124,13 @@ class PlainRead(Generic[ResultT]):
     __slots__ = ("_body", "_start_handler", "_suspended_handler", "method", "request")
 
     def __init__(self, start: Callable[[], Awaitable[ResultT]], datacenter: str) -> None:
-        """Run the handler, by calling `start`, up to its RPC. Raises NotPlain, or what the handler raises."""
+        """Run the handler, by calling `start`, up to its RPC. Raises NeedsGeneralPath, or what the handler raises."""
         self._start_handler = start
         work = start().__await__()
         call = next(work, None)
         if not isinstance(call, _SuspendedCall) or not is_plain_read(call.method, call.request, datacenter):
             work.close()
-            raise NotPlain
+            raise NeedsGeneralPath
         self._suspended_handler: Generator[Any, Any, ResultT] | None = work
         self.method, self.request = call.method, call.request
         self._body = b""
@@ -144,7 +144,7 @@ class PlainRead(Generic[ResultT]):
     def result(self, reply: Any) -> ResultT:
         """Resume the handler with a reply or an RPCError, and return its result.
 
-        Raises NotPlain if the handler makes a second RPC.
+        Raises NeedsGeneralPath if the handler makes a second RPC.
         """
         work, self._suspended_handler = self._suspended_handler, None
         if work is None:
@@ -159,4 +159,4 @@ class PlainRead(Generic[ResultT]):
             result: ResultT = done.value
             return result
         work.close()
-        raise NotPlain
+        raise NeedsGeneralPath

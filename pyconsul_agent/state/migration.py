@@ -59,7 +59,7 @@ def unsupported_features(store: Store, defined: Iterable[ServiceDefinition] = ()
     ):
         for name in names:
             found.setdefault(line, {})[name] = None
-    for row, name in chain(_check_rows(tables), *map(_check_definition, defined)):
+    for row, name in chain(_unsupported_in_rows(tables), *map(_unsupported_in_definition, defined)):
         if row is not Unsupported.ENVOY_JSON or len(tables.acl_tokens):
             found.setdefault(row.effect, {})[name] = None
     return {what: list(names) for what, names in found.items()}
@@ -105,31 +105,32 @@ def _ambiguous_calls(store: Store) -> Iterator[str]:
             yield f"{source} => {destination}"
 
 
-def _check_rows(tables: Tables) -> Iterator[tuple[Unsupported, str]]:
+def _unsupported_in_rows(tables: Tables) -> Iterator[tuple[Unsupported, str]]:
     instances = tables.services.scan()
     for entry in tables.config_entries.scan():
-        yield from ((row, _entry_label(entry)) for row in chain(_check_entry(entry), _check_jwts(tables, entry)))
+        features = chain(_unsupported_in_entry(entry), _unsupported_in_jwts(tables, entry))
+        yield from ((row, _entry_label(entry)) for row in features)
     for instance in instances:
         service, node = instance.service, tables.nodes.get(fold(instance.node))
         address = service.address or (node.address if node else "")
-        yield from ((row, service.service) for row in _check_instance(service.kind, service.proxy, address))
+        yield from ((row, service.service) for row in _unsupported_in_instance(service.kind, service.proxy, address))
         if (service.meta or {}).get(unsupported.WAN_FEDERATION_KEY) == "1":
             yield Unsupported.WAN_FEDERATION, service.service
     for config in tables.ca_config.scan():
-        yield from _check_ca(config)
+        yield from _unsupported_in_ca(config)
     for method in tables.acl_auth_methods.scan():
         if method.type not in unsupported.SUPPORTED_AUTH_METHODS:
             yield Unsupported.AUTH_METHOD, method.name
 
 
-def _check_entry(entry: ConfigEntry) -> Iterator[Unsupported]:
+def _unsupported_in_entry(entry: ConfigEntry) -> Iterator[Unsupported]:
     if not isinstance(entry, ProxyConfigEntry | ServiceConfigEntry):
         return
     if isinstance(entry, ProxyConfigEntry):
-        yield from _check_config(entry.config)
+        yield from _unsupported_in_config(entry.config)
 
 
-def _check_jwts(tables: Tables, entry: ConfigEntry) -> Iterator[Unsupported]:
+def _unsupported_in_jwts(tables: Tables, entry: ConfigEntry) -> Iterator[Unsupported]:
     if isinstance(entry, JWTProviderConfigEntry) and entry.json_web_key_set and entry.json_web_key_set.remote:
         cluster = entry.json_web_key_set.remote.jwks_cluster or JWKSCluster()
         lacks_ca = cluster.tls_certificates is not None and cluster.tls_certificates.trusted_ca is None
@@ -143,14 +144,14 @@ def _check_jwts(tables: Tables, entry: ConfigEntry) -> Iterator[Unsupported]:
             yield Unsupported.JWT_WITHOUT_HTTP
 
 
-def _check_definition(service: ServiceDefinition) -> Iterator[tuple[Unsupported, str]]:
-    yield from ((row, service.name) for row in _check_instance(service.kind, service.proxy, service.address))
+def _unsupported_in_definition(service: ServiceDefinition) -> Iterator[tuple[Unsupported, str]]:
+    yield from ((row, service.name) for row in _unsupported_in_instance(service.kind, service.proxy, service.address))
     if service.connect and (sidecar := service.connect.sidecar_service):
-        rows = _check_instance("connect-proxy", sidecar.proxy, sidecar.address or service.address)
+        rows = _unsupported_in_instance("connect-proxy", sidecar.proxy, sidecar.address or service.address)
         yield from ((row, service.name) for row in rows)
 
 
-def _check_instance(kind: str, given: ConnectProxyConfig | None, address: str) -> Iterator[Unsupported]:
+def _unsupported_in_instance(kind: str, given: ConnectProxyConfig | None, address: str) -> Iterator[Unsupported]:
     proxy = given or ConnectProxyConfig()
     if kind and kind not in unsupported.SUPPORTED_PROXY_KINDS:
         yield Unsupported.GATEWAY_KIND
@@ -160,15 +161,15 @@ def _check_instance(kind: str, given: ConnectProxyConfig | None, address: str) -
         yield Unsupported.EXTENSION
     if unsupported.json_of_proxy(proxy):
         yield Unsupported.ENVOY_JSON
-    yield from _check_config(proxy.config)
+    yield from _unsupported_in_config(proxy.config)
 
 
-def _check_config(config: Mapping[str, Any] | None) -> Iterator[Unsupported]:
+def _unsupported_in_config(config: Mapping[str, Any] | None) -> Iterator[Unsupported]:
     if unsupported.BOOTSTRAP_TEMPLATE.replace("_", "") in folded_keys(config):
         yield Unsupported.PROXY_KEY
 
 
-def _check_ca(config: CAConfiguration) -> Iterator[tuple[Unsupported, str]]:
+def _unsupported_in_ca(config: CAConfiguration) -> Iterator[tuple[Unsupported, str]]:
     if config.provider not in unsupported.SUPPORTED_CA_PROVIDERS:
         yield Unsupported.CA_PROVIDER, config.provider
     elif config.provider == "vault":

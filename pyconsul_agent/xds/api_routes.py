@@ -27,7 +27,7 @@ from pyconsul_agent.structs.discovery_chain import CompiledDiscoveryChain
 from pyconsul_agent.wire import envoy_routes
 from pyconsul_agent.wire.xds import Document
 from pyconsul_agent.xds import elements, outbound
-from pyconsul_agent.xds.chained_routes import UNAVAILABLE, build_chained_routes, header_fields
+from pyconsul_agent.xds.chained_routes import UNAVAILABLE, header_fields, merge_router_routes
 
 ANY_REQUEST = HTTPMatch(path=HTTPPathMatch(match="prefix", value="/"))
 WEIGHT_SUM = 10_000
@@ -114,9 +114,7 @@ def _routes_for_match(rule: HTTPRouteRule, match: HTTPMatch, chains: Chains, rep
         rows = [{"match": condition, **UNAVAILABLE}]
         if service.name in chains:
             try:
-                rows = build_chained_routes(
-                    condition, _merge_filters(rule, service), _http_routes(chains[service.name])
-                )
+                rows = merge_router_routes(condition, _merge_filters(rule, service), _http_routes(chains[service.name]))
             except ValueError as error:
                 report(f"service {service.name}: {error}")
         shares.append((max(service.weight, 1), rows))

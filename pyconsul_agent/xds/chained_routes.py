@@ -33,7 +33,7 @@ class _JoinedPath(Record):
     """Additional conditions on the `:path` header, needed because a match has only one path field."""
 
 
-def build_chained_routes(
+def merge_router_routes(
     match: Document, filters: ServiceRouteDestination, inner_rows: Sequence[Document]
 ) -> list[Document]:
     """Return the routes for requests that have this match. Raises ValueError if the router cannot be translated.

@@ -12,7 +12,13 @@ from collections.abc import Callable, Hashable, Sequence
 from functools import partial
 from typing import Any
 
-from pyconsul_agent.agent.read_shortcuts import SUSPENDING_CALLER, NotPlain, PlainRead, ReadFastPath, decode_outcome
+from pyconsul_agent.agent.read_shortcuts import (
+    SUSPENDING_CALLER,
+    NeedsGeneralPath,
+    PlainRead,
+    ReadFastPath,
+    decode_outcome,
+)
 from pyconsul_agent.env.base import Address, Clock
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.read_cache import MIB, ReadCache
@@ -58,7 +64,7 @@ Lookup = plans.NodeLookup | plans.ServiceLookup
 
 class _NoRecursion:
     async def addresses(self, host: str, record_type: int) -> Sequence[Record]:
-        raise NotPlain
+        raise NeedsGeneralPath
 
 
 class _KnownLookup:
@@ -149,7 +155,7 @@ class DNSShortcuts:
                 return True
             stamp = None if self._prepared is None else self._prepared.stamp(by_distance=plans.is_by_distance(plan))
             answer = self._answer_locally(query, plan)
-        except (NotPlain, CannotPack):
+        except (NeedsGeneralPath, CannotPack):
             return False
         if answer is None:
             return False
@@ -163,7 +169,7 @@ class DNSShortcuts:
     # --- at this agent --------------------------------------------------------------------------------------------
 
     def _answer_locally(self, query: Query, plan: plans.Plan) -> Answer | None:
-        """Answer a query from this agent's own data if possible. Raises NotPlain or CannotPack."""
+        """Answer a query from this agent's own data if possible. Raises NeedsGeneralPath or CannotPack."""
         config, direct, rows = self._config, self._direct, self._rows
         if not isinstance(plan, Lookup):
             return direct.negative(query, NXDOMAIN) if isinstance(plan, plans.NoSuchName) else None
@@ -199,13 +205,13 @@ class DNSShortcuts:
     # --- by the handlers of the general path ----------------------------------------------------------------------
 
     def _read(self, query: Query, plan: Lookup) -> PlainRead[Outcome]:
-        """Return the read that the general path would make for this query. Raises NotPlain."""
+        """Return the read that the general path would make for this query. Raises NeedsGeneralPath."""
         return PlainRead(partial(self._lookups.answer, query, plan, ""), self._reads.datacenter)
 
     def _answer_by_handler(self, query: Query, read: PlainRead[Outcome], reply: Any) -> Answer | None:
         """Build the answer with the general path's handler, or return None if `reply` is too old.
 
-        Raises NotPlain or CannotPack.
+        Raises NeedsGeneralPath or CannotPack.
         """
         if getattr(reply, "last_contact", 0) > duration(self._config.max_stale_s):
             return None
@@ -233,7 +239,7 @@ class DNSShortcuts:
         if outcome is not None and config is self._config:
             try:
                 reply = self._reply_from_outcome(lookup, query, outcome)
-            except (NotPlain, CannotPack):
+            except (NeedsGeneralPath, CannotPack):
                 # A nearest lookup only needs failover until a local instance is healthy again.
                 lookup.is_plain = plans.is_by_distance(lookup.plan)
                 self._cache_lookup(lookup)
@@ -244,11 +250,11 @@ class DNSShortcuts:
         send(data[:2] + reply)
 
     def _reply_from_outcome(self, lookup: _KnownLookup, query: Query, outcome: bytes | RPCError) -> bytes | None:
-        """Return the DNS reply without its ID, or None if the result is too old. Raises NotPlain or CannotPack."""
+        """Return the DNS reply without its ID, or None if too stale. Raises NeedsGeneralPath or CannotPack."""
         last_contact = None
         if isinstance(outcome, bytes):
             if len(outcome) > REPLY_BYTES_MAX:
-                raise NotPlain
+                raise NeedsGeneralPath
             last_contact = None if lookup.kept is None else lookup.kept.last_contact_of(outcome)
             is_usable = last_contact is not None and last_contact <= self._fresh_max
             if is_usable and (prepared := lookup.replies.get(_question_key(query))) is not None:

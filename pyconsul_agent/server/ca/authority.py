@@ -76,7 +76,7 @@ class Authority:
         self._log = log
         self._lock = asyncio.Lock()
         self._failure, self._retry_at = "", float("-inf")
-        self._worker = env.blocking.worker("connect-ca")
+        self._worker_thread = env.blocking.worker("connect-ca")
         self._active_provider: tuple[CAConfiguration, Provider] | None = None
 
     def active(self) -> tuple[CAConfiguration, CARoot, Provider]:
@@ -106,7 +106,7 @@ class Authority:
                 self._log.warn("A snapshot was restored without its CA key file; generating a new CA key")
             try:
                 stored = self._tables.config()
-                config: CAConfiguration = await self._worker(self._initial_config) if stored is None else stored
+                config: CAConfiguration = await self._worker_thread(self._initial_config) if stored is None else stored
                 await self._replace_signing_key(config)
             except (RPCError, ValueError) as error:
                 self._failure, self._retry_at = str(error), self._env.clock.monotonic() + FAILURE_KEPT_S
@@ -160,7 +160,7 @@ class Authority:
             return VaultProvider(
                 settings, self._vault_client(settings), env.uuid, self.now, is_primary=not self._primary
             )
-        return BuiltinProvider(settings, self._tables, env, self._worker)
+        return BuiltinProvider(settings, self._tables, env, self._worker_thread)
 
     def _vault_client(self, given: CASettings) -> VaultAPI:
         if self._http is None:

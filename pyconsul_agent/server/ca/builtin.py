@@ -36,7 +36,7 @@ class BuiltinProvider:
         self._tables = tables
         self._clock = env.clock
         self._new_uuid = env.uuid
-        self._worker = worker
+        self._worker_thread = worker
         self._pacer = Pacer()
         self._load_lock = asyncio.Lock()
         self._cached_signer: tuple[CARoot, Signer] | None = None
@@ -44,7 +44,7 @@ class BuiltinProvider:
     async def root(self, trust_domain: str) -> KeyPair:
         given = self.settings
         key = await (
-            self._worker(lambda: issuing.load_key(given.private_key)) if given.private_key else self._new_key()
+            self._worker_thread(lambda: issuing.load_key(given.private_key)) if given.private_key else self._new_key()
         )
         if given.root_cert:
             return KeyPair(
@@ -118,7 +118,7 @@ class BuiltinProvider:
         role = "intermediate" if row.intermediate_cert else "root"
         async with self._load_lock:
             if self._cached_signer is None or self._cached_signer[0] is not root:
-                key = await self._worker(lambda: issuing.load_key(row.private_key))
+                key = await self._worker_thread(lambda: issuing.load_key(row.private_key))
                 self._cached_signer = (
                     root,
                     (key, _matching_certificate(key, row.intermediate_cert or row.root_cert, role)),
@@ -128,7 +128,7 @@ class BuiltinProvider:
         return key, certificate
 
     async def _new_key(self) -> issuing.Key:
-        return await self._worker(lambda: issuing.make_key(*self.settings.key_kind))
+        return await self._worker_thread(lambda: issuing.make_key(*self.settings.key_kind))
 
     def _validity_period(self, span_s: float) -> tuple[datetime, datetime]:
         begin = self._now() - CLOCK_SKEW_S

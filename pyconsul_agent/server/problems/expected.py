@@ -63,7 +63,7 @@ DEREGISTER_GRACE_S = 2.0
 RESYNC_AFTER_RESTORE_S = 180.0
 """The time after a restore within which every agent has compared its services with the catalog."""
 CRASH_LOOP_RUNS = 3
-SERVERS_ADVISED = 3
+RECOMMENDED_SERVER_COUNT = 3
 SERVERS_SERVICE = "consul"
 
 
@@ -196,7 +196,7 @@ class ExpectationTracker:
         await self._absent_machines.store(proposer, self._is_machine_over)
         await self._missing_services.store(proposer, self._is_service_over)
         count = self._server_count()
-        if count >= SERVERS_ADVISED and SERVER_COUNT.get(self._store.tables) != str(count):
+        if count >= RECOMMENDED_SERVER_COUNT and SERVER_COUNT.get(self._store.tables) != str(count):
             await SERVER_COUNT.put(proposer, str(count))
         if self._now() - self._restored_at >= RESYNC_AFTER_RESTORE_S and self._revived_reader.get():
             await REVIVED_SERVICES.delete(proposer)

@@ -7,7 +7,7 @@ import pytest
 
 from pyconsul_agent.structs.config_options import HTTPHeaderModifiers
 from pyconsul_agent.structs.config_routing import ServiceRouteDestination
-from pyconsul_agent.xds.chained_routes import build_chained_routes
+from pyconsul_agent.xds.chained_routes import merge_router_routes
 
 PATHS = ["/" + "/".join(parts) for n in range(4) for parts in itertools.product(("a", "b", "ab", "A", ""), repeat=n)]
 GATEWAY_MATCHES = [
@@ -67,7 +67,7 @@ def test_router_matches_rewritten_path(outer):
         router = [{"match": inner, "route": {"cluster": "special", "prefix_rewrite": inner_rewrite}}, DEFAULT]
         filters = ServiceRouteDestination(prefix_rewrite=rewrite)
         try:
-            joined = build_chained_routes(outer, filters, router)
+            joined = merge_router_routes(outer, filters, router)
         except ValueError:
             assert rewrite
             assert "prefix" in outer
@@ -82,7 +82,7 @@ def test_regex_incompatible_with_rewrite_is_rejected():
     outer = {"prefix": "/shop/", "headers": [], "query_parameters": []}
     router = [{"match": {"safe_regex": {"regex": ".*/admin"}}, "route": {"cluster": "special"}}, DEFAULT]
     with pytest.raises(ValueError, match="cannot follow a URLRewrite"):
-        build_chained_routes(outer, ServiceRouteDestination(prefix_rewrite="/"), router)
+        merge_router_routes(outer, ServiceRouteDestination(prefix_rewrite="/"), router)
 
 
 @pytest.mark.parametrize(
@@ -99,5 +99,5 @@ def test_router_matches_modified_headers(changes, without, with_header):
     debug = {"prefix": "/", "headers": [{"name": "x-debug", "string_match": {"exact": "yes"}}]}
     outer = {"prefix": "/", "headers": [], "query_parameters": []}
     filters = ServiceRouteDestination(request_headers=HTTPHeaderModifiers(**changes))
-    joined = build_chained_routes(outer, filters, [{"match": debug, "route": {"cluster": "special"}}, DEFAULT])
+    joined = merge_router_routes(outer, filters, [{"match": debug, "route": {"cluster": "special"}}, DEFAULT])
     assert (routed(joined, "/")[0], routed(joined, "/", **{"x-debug": "yes"})[0]) == (without, with_header)

@@ -15,7 +15,7 @@ from typing import Any, Final
 from pyconsul_agent.agent.delegate import Caller
 from pyconsul_agent.agent.read_shortcuts import (
     SUSPENDING_CALLER,
-    NotPlain,
+    NeedsGeneralPath,
     PlainRead,
     ReadFastPath,
     ReceivedReply,
@@ -178,7 +178,7 @@ class ForwardedReads:
             return None
         try:
             return PlainRead(partial(handler, request), self._reads.datacenter)
-        except (NotPlain, HTTPError, ConsulError):
+        except (NeedsGeneralPath, HTTPError, ConsulError):
             return None
 
     def respond(self, head: Head, began: float, done: DoneCallback, outcome: bytes | RPCError | None) -> None:
@@ -259,7 +259,7 @@ class ForwardedReads:
             return None
         try:
             response = query.read.result(reply)
-        except NotPlain:
+        except NeedsGeneralPath:
             return None
         except Exception as error:  # as in `Pipeline.answer`
             response = self._pipeline.error_response(Head.for_get(query.target, {}).request(query.target, ""), error)

@@ -208,7 +208,7 @@ class Pipeline:
             return Response(400, b"400 Bad Request", TEXT, close=True, bare=True)
         if self._rules.filter_unprintable and not _is_printable(path):
             return Response(400)
-        if (clean := clean_path(path)) != path and not self._are_slashes_in_name(raw_path, path):
+        if (clean := clean_path(path)) != path and not self._extra_slashes_belong_to_name(raw_path, path):
             return self._redirect(clean, raw_query, method)
         if (moved := self._table.redirect(path)) is not None:
             return self._redirect(moved, raw_query, method)
@@ -218,7 +218,7 @@ class Pipeline:
             query = None
         return Target(path, query, self._table.find(path))
 
-    def _are_slashes_in_name(self, raw_path: str, path: str) -> bool:
+    def _extra_slashes_belong_to_name(self, raw_path: str, path: str) -> bool:
         """Return whether the extra slashes are part of a name: they were encoded, and follow a route's prefix."""
         route = self._table.find(path)
         return (
