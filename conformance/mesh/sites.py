@@ -174,16 +174,7 @@ class Site:
         environ = {"CONSUL_HTTP_ADDR": f"{agent.ip}:{agent.http_port}", "CONSUL_HTTP_TOKEN": token}
         flags = [*role, f"-grpc-addr={agent.ip}:8502", f"-admin-bind={host}:{ADMIN_PORT}", f"-envoy-binary={lab.envoy}"]
         of_envoy = ["--concurrency", "1", "-l", "warn"]
-        words = [
-            *self._program,
-            "connect",
-            "envoy",
-            *flags,
-            "-ignore-envoy-compatibility",
-            "--",
-            "--disable-hot-restart",
-            *of_envoy,
-        ]
+        words = [*self._program, "connect", "envoy", *flags, "-ignore-envoy-compatibility", "--", *of_envoy]
         name = f"{self.name}-{identity}"
         lab.envoys[name] = AgentProcess(words, host, lab.directory / f"{name}.log", environ=environ).start()
         lab.stack.callback(lab.envoys[name].kill)
