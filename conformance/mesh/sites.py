@@ -199,6 +199,11 @@ class Site:
         """Call a port of one of this site's Envoys."""
         return fetch(self.hosts[at], port, path)
 
+    def leaf_serials(self, identity: str) -> set[str]:
+        """Return the serial numbers of the certificates that an Envoy presents."""
+        contexts = json.loads(self.call(ADMIN_PORT, "/certs", at=identity))["certificates"]
+        return {leaf["serial_number"] for context in contexts for leaf in context["cert_chain"]}
+
     def count(self, identity: str, pattern: str) -> int:
         """Return the sum of an Envoy's counters whose names match."""
         rows = json.loads(self.call(ADMIN_PORT, f"/stats?format=json&filter={pattern}", at=identity))["stats"]

@@ -6,6 +6,7 @@ The long forms put Consul 1.16.4 at one end, or among the agents of a site.
 from __future__ import annotations
 
 import datetime
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from cryptography import x509
@@ -204,11 +205,24 @@ class Peers:
 
     def rotation(self):
         """Each end gets a new root, and with it new leaves."""
+        envoys = ((self.shop, "web"), (self.office, "gateway"), (self.office, "db"), (self.office, "api"))
+        old_serials = {(site, name): site.leaf_serials(name) for site, name in envoys}
+        old_caller = self.shop.call(API, "/caller").partition(",By=")[0]
         for site in (self.office, self.shop):
             config = {"PrivateKey": pem_of(ec.generate_private_key(ec.SECP256R1())).decode()}
             site.api("PUT /v1/connect/ca/configuration", {"Provider": "consul", "Config": config})
-        before = self.shop.call(API, "/caller")
-        wait_for(lambda: "By=" in (now := self.shop.call(API, "/caller")) and now[:200] != before[:200], timeout_s=90)
+
+        def have_new_leaves():
+            return all(site.leaf_serials(name) - old for (site, name), old in old_serials.items())
+
+        def presents_new_leaf():
+            # A rotation keeps the pooled HTTP connection open. Concurrent calls make Envoy open further ones.
+            with ThreadPoolExecutor(16) as pool:
+                callers = list(pool.map(lambda _: self.shop.call(API, "/caller"), range(16)))
+            return any("By=" in caller and not caller.startswith(old_caller) for caller in callers)
+
+        wait_for(have_new_leaves, "new leaves", timeout_s=90)
+        wait_for(presents_new_leaf, "a call with the new leaf")
         self.intend(*PEER_TABLE[2])
         self.intend(*PEER_TABLE[0])
 
