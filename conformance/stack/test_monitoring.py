@@ -72,6 +72,7 @@ def start_prometheus(cluster):
         page.run("> prometheus.token", cluster.servers[0])
         page.write("/etc/pyconsul.d/ca-copy.hcl", host)
         page.run("restart prometheus", host)
+    wait_for(lambda: cluster.api("GET /v1/status/leader", at=host), "the restarted client has found a server")
     return Prometheus(host)
 
 
