@@ -229,7 +229,7 @@ def test_log_replay_causes_no_nxdomain(who):
         async with asyncio.timeout(60):
             while asked.server.catalog_age_s() is None:
                 await asyncio.sleep(0.001)
-        assert asked.server.rows.named(b"ext", "") is not None
+        assert asked.server.rows._store.tables.nodes.get(b"ext") is not None
         assert await addresses(run, asked.name) == [7]
 
     run_example(scenario, ports={"dns": DNS_PORT})
