@@ -1,7 +1,9 @@
 """Remembers the services and machines that have disappeared, because the catalog keeps no trace of them.
 
 Every server sees how an instance was removed while it applies the commit, and the leader then stores the loss. Until
-that row arrives, each server keeps the loss in memory, so an election in between does not lose it.
+that row arrives, each server keeps the loss in memory, so an election in between does not lose it. A follower learns of
+a dismissal only from the log. The leader therefore stores a loss before it dismisses it, and followers drop their copy
+as they apply that write.
 
 A restore rewinds the catalog, but not the machines. It revives instances that no longer exist, and their agents remove
 them again at the next full sync. Neither step says anything about a service, so both are ignored.
@@ -44,6 +46,7 @@ from pyconsul_agent.structs.notifications import (
     MissingService,
     RevivedServices,
 )
+from pyconsul_agent.structs.system import SystemMetadataEntry
 
 if TYPE_CHECKING:
     from pyconsul_agent.structs.enrollment import Machine
@@ -99,11 +102,18 @@ class LossTable(Generic[LossT]):
         """Note a loss that the leader must store."""
         self._unstored_losses.put(loss.name.lower(), (loss, now))
 
+    def on_stored(self, entry: SystemMetadataEntry) -> None:
+        """Drop the loss in memory that a commit has just written to this row of system metadata, if any."""
+        if entry.key.startswith(self._table.prefix):
+            name = entry.key.removeprefix(self._table.prefix)
+            unstored = self._unstored_losses.get(name)
+            if unstored and unstored[0].index <= self._table.codec.decode(entry.value).index:
+                del self._unstored_losses[name]
+
     def drop_unstored(self, before: float) -> None:
-        """Drop the losses in memory that have been stored, or were noted before a time."""
-        stored = self._stored_losses() if self._unstored_losses else {}
-        for name, (loss, noted_at) in list(self._unstored_losses.items()):
-            if noted_at < before or (name in stored and stored[name].index == loss.index):
+        """Drop the losses in memory that were noted before a time."""
+        for name, (_, noted_at) in list(self._unstored_losses.items()):
+            if noted_at < before:
                 del self._unstored_losses[name]
 
     def discard(self, is_void: Callable[[LossT], bool]) -> list[str]:
@@ -176,8 +186,12 @@ class ExpectationTracker:
     def clean_up(self, *, is_leading: bool) -> None:
         """Drop what is no longer needed in memory. Call it about once a second while there is a leader."""
         self._reset_after_restore()
-        self._drop_unstored(-math.inf if is_leading else self._now() - UNSTORED_KEPT_S)
-        if not is_leading and (revived := self._revived_reader.get()):  # the leader has decided about these losses
+        if is_leading:
+            return
+        self._drop_unstored(self._now() - UNSTORED_KEPT_S)
+        self._missing_services.discard(self._is_service_over)  # the leader drops these without a write
+        self._absent_machines.discard(self._is_machine_over)
+        if revived := self._revived_reader.get():  # the leader has decided about these losses
             self._missing_services.discard(lambda service: service.index <= revived.index)
             self._absent_machines.discard(lambda machine: machine.index <= revived.index)
 
@@ -260,6 +274,11 @@ class ExpectationTracker:
             node = row.node.lower()
             remaining = tables.checks.lookup("node_service", service_key(node, ""))
             self._instance_removed(index, row, [*checks[node, row.service.id], *checks[node, ""], *remaining])
+
+    def on_metadata_stored(self, entry: SystemMetadataEntry) -> None:
+        """Note a row of system metadata that has just been written."""
+        self._missing_services.on_stored(entry)
+        self._absent_machines.on_stored(entry)
 
     def _start_run(self, name: str) -> None:
         now, last = self._now(), self._presence_periods.get(name)

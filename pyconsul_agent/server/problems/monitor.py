@@ -93,13 +93,17 @@ class ProblemMonitor(RPCService):
             await sleep(INTERVAL_S)
             if self.raft.leader_id:
                 self._expectations.clean_up(is_leading=self.raft.is_leader)
-            self._can_store = self.raft.is_leader and not servers_lacking(self._servers(), Capability.SYSTEM_METADATA)
-            if self.is_leading():
-                try:
-                    async with self._write_lock:
-                        await self._expectations.store(self.raft)
-                except ConsulError as error:
-                    self._log.debug("failed to store the missing services and machines", error=str(error))
+            try:
+                async with self._write_lock:
+                    await self._store_losses()
+            except ConsulError as error:
+                self._log.debug("failed to store the missing services and machines", error=str(error))
+
+    async def _store_losses(self) -> None:
+        """Bring the stored losses up to date, if this server may. Call it with the write lock. Raises RPCError."""
+        self._can_store = self.raft.is_leader and not servers_lacking(self._servers(), Capability.SYSTEM_METADATA)
+        if self.is_leading():
+            await self._expectations.store(self.raft)
 
     def is_leading(self) -> bool:
         """Return whether this server may store losses and incidents, and send the stored ones."""
@@ -193,6 +197,7 @@ class ProblemMonitor(RPCService):
     async def dismiss(self, request: DismissRequest) -> Empty:
         """Stop expecting a missing service, or without a service, the lost servers. Raises NothingToDismiss."""
         async with self._write_lock:
+            await self._store_losses()
             if not request.service:
                 if not self._expectations.lost_server_count():
                     raise NothingToDismiss("the cluster does not report lost servers")
@@ -212,8 +217,10 @@ class ProblemMonitor(RPCService):
 
     def _on_commit(self, index: int, replaced: Sequence[ReplacedRow]) -> None:
         tables = self.store.tables
-        for table, _, _ in replaced:
-            if table is tables.services or table is tables.checks:
+        for table, key, _ in replaced:
+            if table is tables.system_metadata and (entry := table.get(key)) is not None:
+                self._expectations.on_metadata_stored(entry)
+            elif table is tables.services or table is tables.checks:
                 # A server that replays its log would revive losses that were dismissed long ago.
                 if self.raft.has_caught_up:
                     self._expectations.committed(index, replaced)

@@ -189,6 +189,36 @@ def test_problem_list_reports_missing_leader():
     in_office(scenario)
 
 
+@pytest.mark.heavy
+def test_dismissal_right_after_the_loss_reaches_every_server():
+    """The leader stores losses once a second, so the delays put the dismissal before and just after that write."""
+
+    async def scenario(office):
+        for tenths in range(12):
+            await office.register(office.n5, f"job{tenths}", "critical")
+            await office.deregister(office.n5, f"job{tenths}")
+            await asyncio.sleep(tenths / 10)
+            await office.site.ok(f"PUT /v1/operator/notifications/dismiss?service=job{tenths}")
+            await asyncio.sleep(0.3)
+            assert [await office.problems(node) for node in office.servers] == [[], [], []]
+
+    in_office(scenario)
+
+
+@pytest.mark.heavy
+def test_followers_forget_a_loss_that_ended_before_it_was_stored():
+    async def scenario(office):
+        await office.register(office.n5, "job", "critical")
+        await office.deregister(office.n5, "job")
+        await office.register(office.n5, "job")
+        await asyncio.sleep(3)
+        await office.deregister(office.n5, "job")
+        await asyncio.sleep(0.3)
+        assert [await office.problems(node) for node in office.servers] == [[], [], []]
+
+    in_office(scenario)
+
+
 @pytest.mark.long
 def test_single_remaining_server_is_reported_until_dismissed():
     async def scenario(office):
