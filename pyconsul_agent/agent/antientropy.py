@@ -117,6 +117,7 @@ class AntiEntropy:
 
         The first comparison reads from the leader, because a follower may not have applied its log or the snapshot yet.
         """
+        self._restore_count = 0
         self._refusals: dict[EntryKey, str] = {}
         self.is_node_denied = False
         """Whether ACLs denied the last attempt to register the node."""
@@ -181,6 +182,7 @@ class AntiEntropy:
     def on_restored(self) -> None:
         """Schedule a full sync, because the catalog now lists the services that this node had in the snapshot."""
         self.has_compared = False
+        self._restore_count += 1
         self._request_full_sync()
 
     def tokens_changed(self) -> None:
@@ -284,6 +286,7 @@ class AntiEntropy:
 
     async def _sync_full(self) -> None:
         self._is_partial_due = False
+        restore_count = self._restore_count
         request = NodeSpecificRequest(
             datacenter=self._state.node.datacenter,
             node=self._state.node.name,
@@ -294,7 +297,7 @@ class AntiEntropy:
         node, services = await self._remote_services(request)
         checks = (await self._caller.call(HEALTH_NODE_CHECKS, request)).health_checks or ()
         self._state.compare(node, services, checks)
-        self.has_compared = True
+        self.has_compared = self._restore_count == restore_count  # otherwise the replies may predate the restore
         self._prune_refusals(lambda entry: not entry.in_sync)
         if self._state.node_in_sync:
             self._node_is_there()

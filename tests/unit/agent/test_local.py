@@ -439,6 +439,25 @@ def test_new_server_triggers_sync():
     drive(scenario)
 
 
+def test_sync_that_overlaps_a_restore_does_not_count_as_a_comparison():
+    async def scenario(world, state, sync, servers):
+        call = servers.call
+
+        async def call_before_restore(method, request):
+            reply = await call(method, request)
+            servers.call = call
+            sync.on_restored()
+            return reply
+
+        servers.call = call_before_restore
+        await asyncio.sleep(0.001)
+        assert (servers.reads, sync.has_compared) == (1, False)
+        await asyncio.sleep(antientropy.SERVER_UP_STAGGER_S + 0.1)
+        assert (servers.reads, sync.has_compared) == (2, True)
+
+    drive(scenario)
+
+
 def test_change_does_not_wait_for_new_server_sync():
     async def scenario(world, state, sync, servers):
         await asyncio.sleep(1)
