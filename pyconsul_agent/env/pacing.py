@@ -59,6 +59,12 @@ class WakeQueue:
         self._woken_count += 1 + rows // ROWS_PER_WAKE
         sleeper()
 
+    def wake_soon(self, sleeper: Callable[[], None], rows: int = 0) -> None:
+        """Like `wake`, but never call `sleeper` before the current callback has returned."""
+        if not self._woken_count and not self._waiting:
+            asyncio.get_running_loop().call_soon(self._next_iteration)
+        self._waiting.append((sleeper, rows))
+
     def _next_iteration(self) -> None:
         self._woken_count = 0
         while self._waiting and self._woken_count < WAKES_PER_ITERATION:

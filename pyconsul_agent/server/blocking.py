@@ -77,7 +77,9 @@ class _BlockedRead:
     def __call__(self) -> None:
         queue, self._queue = self._queue, None
         if queue is not None:
-            queue.wake(self._wake, self._rows)
+            # This runs during a commit, before its writer is resumed. The writer's response goes first, so that its
+            # latency does not include the queries of every watcher.
+            queue.wake_soon(self._wake, self._rows)
 
     def _wake(self) -> None:
         if not self.done.done():

@@ -84,6 +84,24 @@ def test_write_to_key_wakes_read():
     assert run(scenario()) == (6, 3.0, 0)
 
 
+def test_writer_resumes_before_woken_query_runs():
+    async def scenario():
+        bench = Bench()
+        bench.put(5)
+        watcher = asyncio.create_task(bench.get(min_query_index=5))
+        applied = asyncio.Event()
+
+        def apply():
+            bench.put(6, b"k", b"new")
+            applied.set()
+
+        later(1.0, apply)
+        await applied.wait()
+        return bench.runs, (await watcher).index
+
+    assert run(scenario()) == (1, 6)
+
+
 def test_unrelated_write_does_not_rerun_query():
     async def scenario():
         bench = Bench()
