@@ -274,7 +274,25 @@ def run_export(context: Context, arguments: Sequence[str]) -> int:
         pairs = _rows(reply)
     _print_export(context, pairs)
     _warn_of_hidden_keys(context, api, key, reply, always_ask=bool(reply.default_policy))
+    if pairs:
+        _warn_of_lost_expiries(context, api, key, pairs)
     return 0
+
+
+def _warn_of_lost_expiries(context: Context, api: API, prefix: str, pairs: Sequence[Pair]) -> None:
+    """Warn if exported keys expire, because Consul's export format has no field for that."""
+    from pyconsul_agent.cli.settings.cluster import expiring_keys
+
+    try:
+        expiring = expiring_keys(api, [prefix]).intersection(pair["Key"] for pair in pairs)
+    except APIError as error:
+        context.err.write(f"Warning: cannot tell whether exported keys expire: {error}\n")
+        return
+    if expiring:
+        context.err.write(
+            f"Warning: the export omits the expiry of {len(expiring)} of its keys, such as {quote(min(expiring))}. "
+            "An import makes them permanent.\n"
+        )
 
 
 def _keys_in_backup(context: Context, prefix: str) -> list[Pair]:

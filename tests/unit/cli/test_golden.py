@@ -303,7 +303,7 @@ def test_kv_get_prints_binary_value_unchanged():
 def test_kv_export_matches_consul_json():
     run = case("kv", "kv-export-all")
     tree = [kv(e["key"], base64.b64decode(e["value"]).decode(), Flags=e["flags"]) for e in json.loads(run["stdout"])]
-    with server(lambda *_: (200, tree)) as address:
+    with server(lambda method, target, *_: (200, tree) if target.startswith("/v1/kv/") else (404, b"")) as address:
         assert_same(run, replay(run, address), address)
 
 

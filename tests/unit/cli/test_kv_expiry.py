@@ -29,6 +29,16 @@ def test_cli_and_client_set_expiry():
         assert agent.client.kv.get("d") is None
 
 
+def test_export_warns_that_it_omits_expiries():
+    with sync.Agent() as agent:
+        agent.client.kv.put("app/debug", "on", expire_after="1h")
+        agent.client.kv.put("app/name", "shop")
+        code, out, err = consul(str(agent.http), "kv", "export", "app/")
+        assert (code, out.count('"key"')) == (0, 2)
+        assert 'omits the expiry of 1 of its keys, such as "app/debug"' in err
+        assert consul(str(agent.http), "kv", "export", "app/name")[2] == ""
+
+
 def test_cli_fails_on_agent_without_expiry_support():
     code, _, err, _ = ask(["kv", "put", "-expire-after=30s", "a", "v"], agent_without_expiry)
     assert code == 1 and "this agent does not support key expiry" in err

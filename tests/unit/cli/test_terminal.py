@@ -60,7 +60,7 @@ def test_export_hides_progress_when_it_would_mix_with_output(out, err):
 def test_file_import_and_export_show_progress(tmp_path):
     pairs = [{"Key": f"k{n}", "Flags": 0, "Value": "eA=="} for n in range(4)]
     big = [{"Key": "k", "Flags": 0, "Value": "eA==" * PROGRESS_STEP_BYTES}]
-    with server(lambda *_: (200, big)) as address:
+    with server(lambda method, target, *_: (200, big if target.startswith("/v1/kv/") else [])) as address:
         _, out, err = shown("kv export", address, err=Terminal())
     assert json.loads(out)
     assert err.startswith("\rExporting: 0.0 MiB\x1b[K\rExporting: 0.2 MiB") and err.endswith("\r\x1b[K")
