@@ -17,7 +17,7 @@ from pyconsul_agent.api.calls import Call, Options, Query, ReadOptions, check_na
 from pyconsul_agent.api.errors import APIError, ChangesGone, RequestFailed, RequestTimeout, is_passing
 from pyconsul_agent.api.log import LOG
 from pyconsul_agent.api.rows import Document, parse_document
-from pyconsul_agent.api.transport import CONNECT_S, JITTER
+from pyconsul_agent.api.transport import CONNECT_TIMEOUT_S, JITTER
 from pyconsul_agent.api.watching import PAUSE_S, PAUSE_S_MAX, POLL_S, WAIT_S, wait_text
 from pyconsul_agent.backoff import backoff_s
 from pyconsul_agent.errors import ConsulError
@@ -331,7 +331,7 @@ class Follower:
     async def _try_to_begin(self, limit_s: float | None) -> None:
         """Try to fetch the starting position, ignoring errors. `next` will hit the same error and raise it or retry."""
         try:
-            await self._begin(CONNECT_S if limit_s is None else min(limit_s, CONNECT_S))
+            await self._begin(CONNECT_TIMEOUT_S if limit_s is None else min(limit_s, CONNECT_TIMEOUT_S))
         except ConsulError as error:
             if not (isinstance(error, RequestFailed) and is_passing(error)):
                 self._let_calls_pass()
@@ -377,9 +377,9 @@ class Follower:
 
     async def _read(self, wait_s: float) -> None:
         call = self._call
-        await self._begin(min(wait_s + POLL_S, CONNECT_S))
+        await self._begin(min(wait_s + POLL_S, CONNECT_TIMEOUT_S))
         query = {**call.query, "index": self._index, "history": self._history, "wait": wait_text(wait_s)}
-        limit_s = wait_s * JITTER + (CONNECT_S if wait_s >= WAIT_S else POLL_S)
+        limit_s = wait_s * JITTER + (CONNECT_TIMEOUT_S if wait_s >= WAIT_S else POLL_S)
         found = await self._caller.perform(replace(call, query=query, timeout_s=limit_s))
         self._index, self._history = found.index, found.history
         if found.unattributed:

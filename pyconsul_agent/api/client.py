@@ -28,7 +28,7 @@ from pyconsul_agent.api.durations import Duration, to_seconds
 from pyconsul_agent.api.elections import BlockingElection, Election
 from pyconsul_agent.api.events import Events
 from pyconsul_agent.api.health import Health, Instance, read_instances
-from pyconsul_agent.api.holds import GRACE_S, LockHold, LockSettings
+from pyconsul_agent.api.holds import SIGTERM_GRACE_S, LockHold, LockSettings
 from pyconsul_agent.api.kv import KV, BlockingKV
 from pyconsul_agent.api.kv_calls import KV_PATH, Entry
 from pyconsul_agent.api.live_settings import BlockingLiveSettings, LiveSettings, S
@@ -218,7 +218,7 @@ class Client(AwaitedCalls):
         interrupt: bool = True,
         on_lost: Callable[[], object] | None = None,
         delete_key: bool = False,
-        grace: Duration = GRACE_S,
+        grace: Duration = SIGTERM_GRACE_S,
     ) -> Lock:
         """Return a distributed lock on `key`. Use as `async with consul.lock(...)`.
 
@@ -242,7 +242,7 @@ class Client(AwaitedCalls):
         interrupt: bool = True,
         on_lost: Callable[[], object] | None = None,
         delete_key: bool = False,
-        grace: Duration = GRACE_S,
+        grace: Duration = SIGTERM_GRACE_S,
     ) -> Lock:
         """Return a semaphore that up to `limit` programs can hold at a time. Its keys are stored under `prefix`."""
         hold = SemaphoreHold(
@@ -260,7 +260,7 @@ class Client(AwaitedCalls):
         interrupt: bool = True,
         on_lost: Callable[[], object] | None = None,
         delete_key: bool = False,
-        grace: Duration = GRACE_S,
+        grace: Duration = SIGTERM_GRACE_S,
     ) -> Lock:
         """Wait to be elected leader, and hold leadership for the duration of an `async with` block.
 
@@ -285,7 +285,7 @@ class Client(AwaitedCalls):
         ttl: Duration = 15.0,
         on_elected: Callable[[], object] | None = None,
         on_lost: Callable[[], object] | None = None,
-        grace: Duration = GRACE_S,
+        grace: Duration = SIGTERM_GRACE_S,
     ) -> Election:
         """Take part in a leader election in the background. Use as `async with consul.election("reports") as election`.
 
@@ -357,7 +357,7 @@ class BlockingClient(BlockingCalls, blocking=True):
         interrupt: bool | None = None,
         on_lost: Callable[[], object] | None = None,
         delete_key: bool = False,
-        grace: Duration = GRACE_S,
+        grace: Duration = SIGTERM_GRACE_S,
     ) -> BlockingLock:
         """Return a distributed lock on `key`. Use as `with consul.lock(...)`.
 
@@ -380,7 +380,7 @@ class BlockingClient(BlockingCalls, blocking=True):
         interrupt: bool | None = None,
         on_lost: Callable[[], object] | None = None,
         delete_key: bool = False,
-        grace: Duration = GRACE_S,
+        grace: Duration = SIGTERM_GRACE_S,
     ) -> BlockingLock:
         """Return a semaphore that up to `limit` programs can hold at a time. Its keys are stored under `prefix`."""
         hold = SemaphoreHold(
@@ -398,7 +398,7 @@ class BlockingClient(BlockingCalls, blocking=True):
         interrupt: bool | None = None,
         on_lost: Callable[[], object] | None = None,
         delete_key: bool = False,
-        grace: Duration = GRACE_S,
+        grace: Duration = SIGTERM_GRACE_S,
     ) -> BlockingLock:
         """Wait to be elected leader, and hold leadership for the duration of a `with` block.
 
@@ -423,7 +423,7 @@ class BlockingClient(BlockingCalls, blocking=True):
         ttl: Duration = 15.0,
         on_elected: Callable[[], object] | None = None,
         on_lost: Callable[[], object] | None = None,
-        grace: Duration = GRACE_S,
+        grace: Duration = SIGTERM_GRACE_S,
     ) -> BlockingElection:
         """Take part in a leader election in the background. Use as `with consul.election("reports") as election`.
 

@@ -29,7 +29,7 @@ Work = Callable[[Caller], Coroutine[Any, Any, None]]
 FAILOVERS_MAX = 8
 TABLES_MAX = 256
 """The maximum number of cached lookup tables per client. Beyond this limit, the oldest table is evicted."""
-STOP_S = 5.0
+STOP_TIMEOUT_S = 5.0
 PERMISSION_HINT = "it needs service:read and node:read"
 NEEDED_FOR_PEERS = "it needs service:write on any service, or read on all services and nodes"
 
@@ -212,7 +212,7 @@ class BlockingDirectory(Directory):
     def close(self) -> None:
         """Stop the watches. The transport must already be closed, which wakes up their threads."""
         for watch in self._stop_all():
-            watch.stop(STOP_S)
+            watch.stop(STOP_TIMEOUT_S)
 
 
 def _read_destinations(name: ServiceName, via: str, node: str) -> Call[Destinations]:

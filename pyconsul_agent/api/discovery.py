@@ -34,13 +34,13 @@ IDEMPOTENT_METHODS = frozenset({"GET", "HEAD", "OPTIONS", "TRACE", "PUT", "DELET
 """The idempotent HTTP methods (RFC 9110, section 9.2.2)."""
 SENDS_MAX = 3
 """The maximum number of times a request is sent, so that a request that crashes servers cannot reach every instance."""
-AVOIDED_S = 10.0
+AVOID_AFTER_FAILURE_S = 10.0
 """How long an instance is deprioritized after a failed connection attempt."""
 TIMEOUTS_MAX = 3
 """The number of consecutive timeouts after which an instance is considered hung."""
 HANGING_S, HANGING_S_MAX = 30.0, 300.0
 """How long a hung instance is deprioritized, initially and at most. The time doubles with each further timeout."""
-ABANDONED_S = 0.2
+CANCEL_IS_TIMEOUT_AFTER_S = 0.2
 """A request that is cancelled after this long is treated as timed out, since `asyncio.timeout` uses cancellation."""
 
 Destination = tuple[str, int]
@@ -144,7 +144,7 @@ class Destinations:
         """Temporarily deprioritize an instance after a failed connection attempt."""
         if destination in self._weights:
             self._avoided_until[destination] = max(
-                boot_clock.now() + AVOIDED_S, self._avoided_until.get(destination, 0)
+                boot_clock.now() + AVOID_AFTER_FAILURE_S, self._avoided_until.get(destination, 0)
             )
 
     def note_timeout(self, destination: Destination) -> None:

@@ -16,7 +16,7 @@ from pyconsul_agent.api.calls import encode_value
 from pyconsul_agent.api.durations import Duration, to_seconds
 from pyconsul_agent.api.election_holds import ElectionHold
 from pyconsul_agent.api.errors import LockConflict, RequestFailed
-from pyconsul_agent.api.holds import GRACE_S, LockSettings
+from pyconsul_agent.api.holds import SIGTERM_GRACE_S, LockSettings
 from pyconsul_agent.api.jobs import Job, call_back, check_callback
 from pyconsul_agent.api.log import LOG
 from pyconsul_agent.api.shielding import IN_FLIGHT_S, shielded
@@ -42,7 +42,7 @@ class _ElectionBase:
         ttl: Duration,
         on_elected: Callback | None,
         on_lost: Callback | None,
-        grace: Duration = GRACE_S,
+        grace: Duration = SIGTERM_GRACE_S,
     ) -> None:
         self.key = key
         self._caller = caller

@@ -22,7 +22,7 @@ from pyconsul_agent.env import boot_clock
 HOME_POSITION = 0
 """The position of the client's own agent in its list of addresses."""
 LEADER_PATH = "/v1/status/leader"
-PROBE_S = 1.0
+PROBE_TIMEOUT_S = 1.0
 """The timeout of a probe. A probe also takes at most a quarter of the timeout of the request that it delays."""
 PROBE_INTERVAL_S = 5.0
 FAILOVER_TIMEOUT_S = 3.0
@@ -118,7 +118,7 @@ class Route:
         """The first agent that was abandoned for its silence. It gets the remaining time if all others fail."""
         if agents.claim_probe():
             self.is_probe, self.method, self.target = True, "GET", LEADER_PATH
-            self.timeout = min(PROBE_S, self._timeout_s / 4)
+            self.timeout = min(PROBE_TIMEOUT_S, self._timeout_s / 4)
         else:
             self._start(elapsed_s=0)
 

@@ -10,7 +10,7 @@ from typing import Any, Generic, TypeVar
 
 from pyconsul_agent.api.caller import run_blocking
 from pyconsul_agent.api.directory import Directory
-from pyconsul_agent.api.discovery import ABANDONED_S, Attempts, Destination, is_service, name_instance
+from pyconsul_agent.api.discovery import CANCEL_IS_TIMEOUT_AFTER_S, Attempts, Destination, is_service, name_instance
 from pyconsul_agent.api.extras import require_extra
 from pyconsul_agent.env import boot_clock
 from pyconsul_agent.errors import ConsulError
@@ -109,7 +109,7 @@ def _track_outcome(attempts: Attempts, host: str) -> Iterator[None]:
         name_instance(error, host, attempts.destination)
         raise
     except CancelledError:
-        if boot_clock.now() - started_at >= ABANDONED_S:
+        if boot_clock.now() - started_at >= CANCEL_IS_TIMEOUT_AFTER_S:
             attempts.note_timeout()
         raise
     attempts.note_response()

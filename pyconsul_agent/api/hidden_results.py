@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     Send = Callable[[Call[Any], str, float | None], Awaitable[Reply]]
 
 PATHS_MAX = 1024
-PROBE_S = 1.0
+PROBE_TIMEOUT_S = 1.0
 _SERVICE_LIST_PATHS = ("/v1/health/service/", "/v1/health/connect/", "/v1/health/checks/", "/v1/catalog/service/")
 _RESOURCE_BY_PATH = {
     "/v1/catalog/services": "service",
@@ -70,7 +70,7 @@ async def _lacks_permission(send: Send, call: Call[Any]) -> bool:
     if not questions:
         return False
     query = replace(authorize(questions), token=call.token).with_query({"dc": call.query.get("dc")})
-    timeout_s = PROBE_S if call.timeout_s is None else min(PROBE_S, call.timeout_s)
+    timeout_s = PROBE_TIMEOUT_S if call.timeout_s is None else min(PROBE_TIMEOUT_S, call.timeout_s)
     try:
         reply = await send(query, query.target(), timeout_s)
         return reply.status == HTTPStatus.OK and not all(row["Allow"] for row in reply.json())

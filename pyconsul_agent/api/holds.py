@@ -48,16 +48,16 @@ LOCK_DELAY_S_MIN, LOCK_DELAY_S_MAX = 15.0, 60.0
 """Consul's default and maximum lock delay."""
 RENEWALS = 3
 """How many times the session is renewed during the period for which one renewal is valid."""
-REQUEST_S = 10.0
+REQUEST_TIMEOUT_S = 10.0
 """The request timeout while acquiring. Consul waits 7 s for a leader before it reports that there is none."""
-GOODBYE_S = 5.0
-GRACE_S = 5.0
-LATE_S = 2.0
+RELEASE_TIMEOUT_S = 5.0
+SIGTERM_GRACE_S = 5.0
+WAIT_OVERRUN_MAX_S = 2.0
 """How long a blocking query may overrun its wait time while the lock is held.
 
 This is also the minimum request timeout when the deadline for acquiring is near.
 """
-DELAYED_S = 1.0
+RETRY_DELAY_S = 1.0
 """The pause between attempts during an outage or a lock delay."""
 
 
@@ -86,7 +86,7 @@ class LockSettings:
     """Whether to add a random suffix to the session name, so that it can be found if the create response is lost."""
     retries_release: bool = False
     """Whether a release that cannot reach Consul is retried later (see `releases.py`)."""
-    grace_s: float = GRACE_S
+    grace_s: float = SIGTERM_GRACE_S
     """How long the holder may keep working after SIGTERM (see `termination.py`)."""
 
     def __post_init__(self) -> None:
@@ -164,7 +164,7 @@ class Hold(ABC):
         try:
             await self._wait_to_acquire()
         except BaseException:
-            await shielded(self._caller, self.give_up(LATE_S))
+            await shielded(self._caller, self.give_up(WAIT_OVERRUN_MAX_S))
             raise
         self._loss_reason = ""
 
@@ -184,7 +184,7 @@ class Hold(ABC):
                 if errors == 1:
                     LOG.warning("the lock %s is waiting for Consul: %s", self.key, error)
                 wait_s, self._renew_at = 0, -math.inf  # the session may have ended
-                await caller.pause(max(min(DELAYED_S, self._acquire_deadline - caller.now()), 0))
+                await caller.pause(max(min(RETRY_DELAY_S, self._acquire_deadline - caller.now()), 0))
             if caller.now() >= self._acquire_deadline:
                 text = f"the lock {self.key} could not be acquired within {self._terms.timeout_s:g} s"
                 kind = LockUnanswered if isinstance(failure, NoAnswer) else LockTimeout
@@ -209,7 +209,7 @@ class Hold(ABC):
         if not token and await shielded(caller, self._try_acquire(entries), IN_FLIGHT_S):
             entries = await self._read_keys(caller, 0, self._limit_s())
             token = self._fencing_token(entries)
-            wait_s = self._contention.delay_s(caller.now(), is_free=self._has_room(entries)) or DELAYED_S
+            wait_s = self._contention.delay_s(caller.now(), is_free=self._has_room(entries)) or RETRY_DELAY_S
         if token and await self._renew_if_due() and caller.now() < self._renewed_at + self._valid_s:
             self.fencing_token = token
             return None
@@ -217,7 +217,7 @@ class Hold(ABC):
 
     def _limit_s(self, after_s: float = 0.0) -> float:
         """Return the timeout for a request while acquiring. For a blocking query, this is added to its wait time."""
-        return min(REQUEST_S, max(self._acquire_deadline - self._caller.now() - after_s, LATE_S))
+        return min(REQUEST_TIMEOUT_S, max(self._acquire_deadline - self._caller.now() - after_s, WAIT_OVERRUN_MAX_S))
 
     def _is_waited_out(self, error: RequestFailed, errors: int) -> bool:
         if not is_passing(error) or isinstance(error, PermissionDenied):
@@ -299,7 +299,7 @@ class Hold(ABC):
                         f"the lock could not be {'watched' if error.method != 'PUT' else 'renewed'}: {error}"
                     )
                     return
-                await caller.pause(DELAYED_S)
+                await caller.pause(RETRY_DELAY_S)
             except ConsulError as error:  # a conflict, or the client has been closed
                 self._mark_lost(str(error))
                 return
@@ -307,16 +307,18 @@ class Hold(ABC):
     async def _confirm_held(self, caller: Caller) -> None:
         if caller.now() >= self._renew_at:
             left_s = self._renewed_at + self._valid_s - caller.now()
-            if not await self._renew(caller, min(max(left_s / 2, DELAYED_S), REQUEST_S)):  # leave time for a retry
+            if not await self._renew(
+                caller, min(max(left_s / 2, RETRY_DELAY_S), REQUEST_TIMEOUT_S)
+            ):  # leave time for a retry
                 self._mark_lost("its session expired or was destroyed")
                 return
-        entries = await self._read_keys(caller, self._renew_at - caller.now(), LATE_S)
+        entries = await self._read_keys(caller, self._renew_at - caller.now(), WAIT_OVERRUN_MAX_S)
         if not self._fencing_token(entries):
             self._mark_lost(self._describe_loss(entries))
 
     # --- releasing -------------------------------------------------------------------------------------------------
 
-    async def release(self, limit_s: float = GOODBYE_S) -> None:
+    async def release(self, limit_s: float = RELEASE_TIMEOUT_S) -> None:
         """Release the lock and destroy the session. The holder must have stopped working. Raises ConsulError.
 
         `limit_s` is the timeout for each request. After a timeout, no further requests are sent.
@@ -342,7 +344,7 @@ class Hold(ABC):
             raise
         await self._destroy(self.session, limit_s)
 
-    async def give_up(self, limit_s: float = GOODBYE_S) -> None:
+    async def give_up(self, limit_s: float = RELEASE_TIMEOUT_S) -> None:
         """Release the lock and clean up leftover keys and sessions.
 
         Failures are logged, and retried if `LockSettings.retries_release` is set.
@@ -400,7 +402,7 @@ class Hold(ABC):
             await self._destroy(session, limit_s)
         self._unanswered_creates = 0
 
-    async def clean_up(self, limit_s: float = GOODBYE_S) -> bool:
+    async def clean_up(self, limit_s: float = RELEASE_TIMEOUT_S) -> bool:
         """Delete the key if the lock is not in use, and return False if it is. Raises ConsulError."""
         entry = self._own_key(await self._read_keys_for_release(limit_s))
         if entry is None:

@@ -24,13 +24,13 @@ if TYPE_CHECKING:
 
 S = TypeVar("S", bound="BaseModel")
 
-START_S = 3.0
+INITIAL_LOAD_TIMEOUT_S = 3.0
 """The timeout for each request of the initial load."""
 AFTER_FORK_S = 1.0
 """The timeout for each request of the first load in a forked child, which can fall back on its parent's value."""
 RETRY_S = 2.0
 """The pause between reads while the token is denied. A watch would not notice newly granted permissions."""
-SAVE_S = 1.0
+SAVE_TIMEOUT_S = 1.0
 """How long a change waits for the local copy to be written."""
 SAVE_POLL_S = 0.005
 
@@ -94,14 +94,14 @@ class _LiveSettingsBase(Generic[S]):
         from starting.
         """
         try:
-            await self._read({"timeout": START_S})
+            await self._read({"timeout": INITIAL_LOAD_TIMEOUT_S})
         except (RequestFailed, ConfigError) as error:
             if self._load_copy():
                 self._record_error(error)
             elif isinstance(error, ConfigError) or not is_passing(error):
                 raise
             else:
-                await self._read({"timeout": START_S, "stale": True})
+                await self._read({"timeout": INITIAL_LOAD_TIMEOUT_S, "stale": True})
 
     async def _read(self, options: ReadOptions) -> bool:
         call = read_tree(self._keys.folder, options)
@@ -150,10 +150,12 @@ class _LiveSettingsBase(Generic[S]):
         if not unsaved.put((texts, replaces)):
             return
         threading.Thread(target=save_all, name=f"settings {self._keys.folder}: local copy", daemon=True).start()
-        end = caller.now() + SAVE_S
+        end = caller.now() + SAVE_TIMEOUT_S
         while unsaved.has_worker:
             if caller.now() >= end:
-                LOG.warning("the local copy %s has not been saved after %g s: check its disk", copy.path, SAVE_S)
+                LOG.warning(
+                    "the local copy %s has not been saved after %g s: check its disk", copy.path, SAVE_TIMEOUT_S
+                )
                 return
             await caller.pause(SAVE_POLL_S)
 
@@ -184,7 +186,7 @@ class _LiveSettingsBase(Generic[S]):
             self._watch = watch = watch or Watch(caller, call)
             try:
                 entries = await watch.next()
-                if await self._accept(caller, entries, watch.is_filtered, {"timeout": START_S}):
+                if await self._accept(caller, entries, watch.is_filtered, {"timeout": INITIAL_LOAD_TIMEOUT_S}):
                     self._report_change()
             except ConfigError as error:
                 self._record_error(error)

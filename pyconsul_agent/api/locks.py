@@ -16,14 +16,14 @@ from typing import Self
 from pyconsul_agent.api.caller import BackgroundThread, BlockingCaller, Caller, run_blocking
 from pyconsul_agent.api.durations import Duration, to_seconds
 from pyconsul_agent.api.errors import LockLost
-from pyconsul_agent.api.holds import GOODBYE_S, Hold
+from pyconsul_agent.api.holds import RELEASE_TIMEOUT_S, Hold
 from pyconsul_agent.api.interrupts import TICK_S, LockInterrupt, TaskBlock, ThreadBlock, uninterrupted
 from pyconsul_agent.api.log import LOG
 from pyconsul_agent.api.shielding import retry_if_interrupted, shielded
 from pyconsul_agent.api.termination import AT_SIGTERM
 from pyconsul_agent.env.timeouts import sleep
 
-JOIN_S = 1.0
+THREAD_JOIN_TIMEOUT_S = 1.0
 OnLost = Callable[[], object]
 
 
@@ -280,11 +280,11 @@ class BlockingLock(_LockBase):
             run_blocking(hold.give_up(limit_s))
 
         try:
-            retry_if_interrupted(give_back, GOODBYE_S)
+            retry_if_interrupted(give_back, RELEASE_TIMEOUT_S)
         finally:
             self._in_use.release()
             for thread in threads:
-                thread.stop(JOIN_S)  # the release has woken up the blocking query
+                thread.stop(THREAD_JOIN_TIMEOUT_S)  # the release has woken up the blocking query
         return lost
 
 

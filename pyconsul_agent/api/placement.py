@@ -13,7 +13,7 @@ from pyconsul_agent.api.failover import (
     FAILOVER_TIMEOUT_S,
     HOME_POSITION,
     LEADER_PATH,
-    PROBE_S,
+    PROBE_TIMEOUT_S,
     knows_leader,
     pin_to_agent,
 )
@@ -83,7 +83,7 @@ class Placement:
             return False
         try:
             with pin_to_agent(HOME_POSITION):
-                return knows_leader(await caller.send("GET", LEADER_PATH, b"", min(timeout_s, PROBE_S)))
+                return knows_leader(await caller.send("GET", LEADER_PATH, b"", min(timeout_s, PROBE_TIMEOUT_S)))
         except NoAnswer:
             return False
 
@@ -104,7 +104,7 @@ class Placement:
             self._agents_with_copy = others if is_removed else [*others, position]
 
     async def _remove_copy(self, caller: Caller, position: int, timeout_s: float) -> bool:
-        timeout_s = min(timeout_s, PROBE_S)
+        timeout_s = min(timeout_s, PROBE_TIMEOUT_S)
         try:
             with pin_to_agent(position):
                 if position == HOME_POSITION or await self._is_own_instance(caller, timeout_s):

@@ -31,8 +31,8 @@ if TYPE_CHECKING:
 
 RENEWALS = 3
 """The number of heartbeats sent per TTL."""
-GOODBYE_S = 5.0
-START_S = 3.0
+REQUEST_TIMEOUT_S = 5.0
+STARTUP_TIMEOUT_S = 3.0
 """How long a starting web application waits for its first registration."""
 POLL_S = 1.0
 """The interval between retries while the agent is unavailable, and between checks for a new token."""
@@ -120,15 +120,15 @@ class _RegistrationBase:
         """
         try:
             try:
-                await self._register(self._caller, START_S)
+                await self._register(self._caller, STARTUP_TIMEOUT_S)
             except PermissionDenied as error:
                 if workers.is_first and await self._has_leader():
-                    await self._register(self._caller, START_S)
+                    await self._register(self._caller, STARTUP_TIMEOUT_S)
                 else:
                     self._note_failure(error)
                     return
             # An existing entry keeps its status and may be critical. This worker may be replaced before it renews.
-            await self._renew(self._caller, START_S)
+            await self._renew(self._caller, STARTUP_TIMEOUT_S)
         except RequestFailed as error:
             if not is_passing(error):
                 raise
@@ -136,7 +136,7 @@ class _RegistrationBase:
 
     async def _has_leader(self) -> bool:
         try:
-            return await self._caller.perform(read_call(LEADER_PATH, bool, {"timeout": START_S}))
+            return await self._caller.perform(read_call(LEADER_PATH, bool, {"timeout": STARTUP_TIMEOUT_S}))
         except RequestFailed:
             return False
 
@@ -182,7 +182,7 @@ class _RegistrationBase:
             await self._deregister(self._caller)
 
     async def _keep_registered(self, caller: Caller) -> None:
-        timeout_s = min(self._interval_s, GOODBYE_S)
+        timeout_s = min(self._interval_s, REQUEST_TIMEOUT_S)
         while True:
             await self._wait_for_renewal(caller)
             try:
@@ -240,7 +240,9 @@ class _RegistrationBase:
             await shielded(self._caller, self._register_again(self._caller, None), IN_FLIGHT_S)
         await self._renew(self._caller)
 
-    async def _deregister(self, caller: Caller, timeout_s: float = GOODBYE_S, level: int = logging.WARNING) -> None:
+    async def _deregister(
+        self, caller: Caller, timeout_s: float = REQUEST_TIMEOUT_S, level: int = logging.WARNING
+    ) -> None:
         if self._is_handed_over and self._workers is not None:
             self._workers.leave()
             return
@@ -319,7 +321,7 @@ class BlockingRegistration(_RegistrationBase):
 
         try:
             if pid == os.getpid():
-                retry_if_interrupted(give_back, GOODBYE_S)
+                retry_if_interrupted(give_back, REQUEST_TIMEOUT_S)
         finally:
             AT_SIGTERM.leave(self)
 

@@ -16,7 +16,7 @@ from pyconsul_agent.api.log import LOG
 from pyconsul_agent.errors import ConsulError
 
 PAUSE_S = 0.5
-REQUEST_S = 3.0
+REQUEST_TIMEOUT_S = 3.0
 RETRY_S_MAX = 24 * 3600.0
 RETRIES_MAX = 64
 """The maximum number of releases that one client retries at a time. Any further sessions are left to expire."""
@@ -89,7 +89,7 @@ async def _retry_release(hold: UnreleasedLock, caller: Caller) -> None:
     while hold.session in _UNRELEASED_LOCKS and caller.now() < end:
         await caller.pause(PAUSE_S)
         try:
-            await complete_release(hold, caller, REQUEST_S)
+            await complete_release(hold, caller, REQUEST_TIMEOUT_S)
         except RequestFailed as error:
             LOG.debug("the lock %s still cannot be released: %r", hold.key, error)
         except ConsulError as error:  # the client was closed, or the key is now used for something else

@@ -20,7 +20,7 @@ from multidict import CIMultiDict
 from pyconsul_agent.api.caller import Caller
 from pyconsul_agent.api.directory import Directory, Stoppable, Work
 from pyconsul_agent.api.discovery import (
-    ABANDONED_S,
+    CANCEL_IS_TIMEOUT_AFTER_S,
     IDEMPOTENT_METHODS,
     NONE_PASSING,
     Destination,
@@ -140,7 +140,7 @@ def _tracking_response_class(base: Any) -> Any:
                 name_instance(error, result["hostname"], destination)
                 raise
             except asyncio.CancelledError:
-                if boot_clock.now() - started_at >= ABANDONED_S:
+                if boot_clock.now() - started_at >= CANCEL_IS_TIMEOUT_AFTER_S:
                     found.note_timeout(destination)
                 raise
             found.note_response(destination)

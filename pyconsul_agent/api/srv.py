@@ -11,7 +11,7 @@ from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import ConsulError
 from pyconsul_agent.hostport import endpoint
 
-ANSWER_S = 5.0
+LOOKUP_TIMEOUT_S = 5.0
 
 
 async def targets(server: tuple[str, int], name: str) -> list[tuple[tuple[str, int], int]]:
@@ -20,7 +20,7 @@ async def targets(server: tuple[str, int], name: str) -> list[tuple[tuple[str, i
     The host is an IP address if the response includes one.
     """
     try:
-        async with timeout(ANSWER_S):
+        async with timeout(LOOKUP_TIMEOUT_S):
             answer = DNSRecord.parse(await _exchange(server, DNSRecord.question(name, "SRV").pack()))
     except (OSError, EOFError, DNSError) as error:
         raise NoAnswer(f"DNS at {endpoint(*server)} did not respond: {str(error) or 'timed out'}") from error

@@ -13,20 +13,20 @@ from pyconsul_agent.api.errors import PermissionDenied, RequestFailed, RequestTi
 from pyconsul_agent.api.local_copy import LocalCopy
 from pyconsul_agent.api.log import LOG
 from pyconsul_agent.api.seen_changes import SEEN_CHANGES
-from pyconsul_agent.api.transport import CONNECT_S, JITTER, Reply
+from pyconsul_agent.api.transport import CONNECT_TIMEOUT_S, JITTER, Reply
 from pyconsul_agent.api.watching import PAUSE_S, POLL_S, WAIT_S, longest_wait_s, wait_text
 from pyconsul_agent.backoff import backoff_s
 
 T = TypeVar("T")
 
-OUTAGE_S = 3600.0
+USABLE_IN_OUTAGE_S = 3600.0
 """How long a cached result remains usable after Consul's last response."""
-UNUSED_S = 600.0
+IDLE_TIMEOUT_S = 600.0
 """How long a table can go unused before its watch stops."""
-ANSWER_S = WAIT_S * JITTER + CONNECT_S
+BLOCKING_TIMEOUT_S = WAIT_S * JITTER + CONNECT_TIMEOUT_S
 """The longest timeout of a blocking query."""
 PAUSE_S_MAX = 5.0
-BRIEF_S = 1.0
+LEADER_READ_TIMEOUT_S = 1.0
 """The timeout for a read from the leader. It also applies to other servers if there is a cached result to use."""
 EMPTY_READS_MAX = 5
 """How many requests per second may query Consul again while the table is empty."""
@@ -76,21 +76,21 @@ class Table(Generic[T]):
                 await self._refresh(caller, end)
         if (
             self._value is None
-            or now - self._confirmed_at >= OUTAGE_S
+            or now - self._confirmed_at >= USABLE_IN_OUTAGE_S
             or (self._last_error is not None and not self._value)
         ):
             raise self._error()
         return self._value
 
     def _is_in_doubt(self, now: float, seen: int) -> bool:
-        if self._value is None or not self._watch_owner or now - self._confirmed_at >= OUTAGE_S:
+        if self._value is None or not self._watch_owner or now - self._confirmed_at >= USABLE_IN_OUTAGE_S:
             return True
         if self._seen != seen:
             datacenter, peer = (str(self._call.query.get(name) or "") for name in ("dc", "peer"))
             if SEEN_CHANGES.outdates(self._seen, self._service, datacenter, self._index, peer):
                 return True
             self._seen = seen
-        if self._last_error is None and (not self._is_watch_healthy or now - self._confirmed_at > ANSWER_S):
+        if self._last_error is None and (not self._is_watch_healthy or now - self._confirmed_at > BLOCKING_TIMEOUT_S):
             return True  # a response can be overdue if the process was suspended
         if self._value:
             return False  # during an outage, leave it to the watch to detect recovery
@@ -104,12 +104,12 @@ class Table(Generic[T]):
         now, seen = caller.now(), SEEN_CHANGES.latest
         if not self._index and self._last_error is None:
             self._load_shared(now)
-        if self._value is not None and now - self._confirmed_at < OUTAGE_S:
-            end = min(end, now + 2 * BRIEF_S)
-        self._reading_until = min(end, now + CONNECT_S)
+        if self._value is not None and now - self._confirmed_at < USABLE_IN_OUTAGE_S:
+            end = min(end, now + 2 * LEADER_READ_TIMEOUT_S)
+        self._reading_until = min(end, now + CONNECT_TIMEOUT_S)
         try:
             try:
-                await self._read(caller, min(BRIEF_S, (end - now) / 2))
+                await self._read(caller, min(LEADER_READ_TIMEOUT_S, (end - now) / 2))
             except RequestFailed as error:
                 if not is_passing(error):
                     raise
@@ -153,9 +153,11 @@ class Table(Generic[T]):
         """
         failures, index = 0, self._index if self._is_watch_healthy else 0
         wait_s = longest_wait_s(caller)
-        while (started_at := caller.now()) - self._used_at < UNUSED_S:
+        while (started_at := caller.now()) - self._used_at < IDLE_TIMEOUT_S:
             try:
-                found = await self._read(caller, CONNECT_S + (wait_s * JITTER if index else 0), index=index, stale=True)
+                found = await self._read(
+                    caller, CONNECT_TIMEOUT_S + (wait_s * JITTER if index else 0), index=index, stale=True
+                )
             except RequestFailed as error:
                 self._is_watch_healthy = False
                 self._record_failure(error)
@@ -187,7 +189,8 @@ class Table(Generic[T]):
             self._mark_fresh(caller.now())  # a concurrent read stored the same or a newer result
         elif stale and reply.index < self._index:  # the server is lagging or the index was reset; ask the leader
             return await self._read(
-                caller, min(CONNECT_S, max(started_at + (limit_s or math.inf) - caller.now(), BRIEF_S))
+                caller,
+                min(CONNECT_TIMEOUT_S, max(started_at + (limit_s or math.inf) - caller.now(), LEADER_READ_TIMEOUT_S)),
             )
         else:
             self._store(value, reply, caller.now())
@@ -232,5 +235,8 @@ class Table(Generic[T]):
         elif self._value and not self._has_warned:
             self._has_warned = True
             LOG.warning(
-                "using the last known result of %s for up to %d minutes: %s", self._call.path, OUTAGE_S // 60, error
+                "using the last known result of %s for up to %d minutes: %s",
+                self._call.path,
+                USABLE_IN_OUTAGE_S // 60,
+                error,
             )

@@ -28,10 +28,10 @@ from pyconsul_agent.api.log import LOG
 from pyconsul_agent.api.transports.blocking import HTTPTransport
 from pyconsul_agent.errors import ConsulError
 
-GRACE_S = 5.0
+DEFAULT_SIGTERM_GRACE_S = 5.0
 """The grace period of a program that has a registration, but no lock or election to set one."""
-REQUEST_S = 1.0
-RELEASE_S = 3.0
+REQUEST_TIMEOUT_S = 1.0
+RELEASE_TIMEOUT_S = 3.0
 """How long the releases at the end of the grace period may delay the kill."""
 
 
@@ -87,10 +87,12 @@ class _ActiveBlocks:
             signal.raise_signal(number)
             return
         self._is_terminating = True
-        grace_s = max((block.hold().grace_s for block in self._blocks.values() if block.hold), default=GRACE_S)
+        grace_s = max(
+            (block.hold().grace_s for block in self._blocks.values() if block.hold), default=DEFAULT_SIGTERM_GRACE_S
+        )
         # `threading` takes locks that the interrupted code may hold.
         _thread.start_new_thread(self._release_and_kill, (grace_s,))
-        _thread.start_new_thread(_kill_after, (grace_s + RELEASE_S,))
+        _thread.start_new_thread(_kill_after, (grace_s + RELEASE_TIMEOUT_S,))
         for task in tasks:
             if task is not None and not task.get_loop().is_closed():
                 task.get_loop().call_soon_threadsafe(task.cancel)
@@ -116,7 +118,7 @@ def _release(hold: Hold, caller: Caller) -> None:
     hold.revoke("the grace period after SIGTERM has ended")
     for agent in (connection, *connection.fallbacks):
         try:
-            run_blocking(hold.release_through(BlockingCaller(HTTPTransport(agent)), REQUEST_S))
+            run_blocking(hold.release_through(BlockingCaller(HTTPTransport(agent)), REQUEST_TIMEOUT_S))
         except ConsulError as error:
             LOG.warning("the lock %s could not be released: %r", hold.key, error)
         else:

@@ -16,10 +16,10 @@ from pyconsul_agent.error_codes import CODE_HEADER
 
 NOT_FOUND = 404
 STREAMING_PATHS = ("/v1/agent/monitor", "/v1/agent/metrics/stream")
-CONNECT_S = 5.0
-SILENCE_S = 75.0
+CONNECT_TIMEOUT_S = 5.0
+READ_TIMEOUT_S = 75.0
 """How long to wait for data from Consul if the call has no `timeout`."""
-BLOCKING_S = 300.0
+DEFAULT_WAIT_S = 300.0
 """Consul's default `wait` for blocking queries."""
 JITTER = 17 / 16
 """The factor by which Consul's jitter can extend a blocking query's wait time."""
@@ -113,7 +113,7 @@ def request_timeout(target: str, timeout: Duration | None, default_s: float | No
 def wait_s(target: str) -> float:
     """Return how long a blocking query asks Consul to wait."""
     try:
-        return to_seconds(query_parameter(target, "wait") or 0) or BLOCKING_S
+        return to_seconds(query_parameter(target, "wait") or 0) or DEFAULT_WAIT_S
     except ValueError:  # Consul rejects an invalid wait immediately
         return 0
 
@@ -140,7 +140,7 @@ def with_remaining_wait(target: str, elapsed_s: float) -> str:
 
 def silence_s(target: str) -> float:
     """Return how long to wait for data from Consul, allowing for a blocking query's `wait`."""
-    return max(SILENCE_S, blocked_s(target) + CONNECT_S)
+    return max(READ_TIMEOUT_S, blocked_s(target) + CONNECT_TIMEOUT_S)
 
 
 def is_quiet(kept: socket.socket) -> bool:

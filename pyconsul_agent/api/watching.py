@@ -8,7 +8,7 @@ from typing import Generic, TypeVar
 from pyconsul_agent.api.caller import Caller
 from pyconsul_agent.api.calls import Call
 from pyconsul_agent.api.errors import RequestFailed, RequestTimeout, is_passing
-from pyconsul_agent.api.transport import CONNECT_S, JITTER
+from pyconsul_agent.api.transport import CONNECT_TIMEOUT_S, JITTER
 from pyconsul_agent.backoff import backoff_s
 
 T = TypeVar("T")
@@ -90,7 +90,7 @@ class Watch(Generic[T]):
     async def _read(self, index: int, left_s: float) -> tuple[T, int]:
         call, wait_s = self._call, max(min(self._wait_s, left_s), 0)
         target = call.target(index=index, wait=wait_text(wait_s)) if index else call.target()
-        limit_s = wait_s * JITTER + (CONNECT_S if left_s > self._wait_s else POLL_S)
+        limit_s = wait_s * JITTER + (CONNECT_TIMEOUT_S if left_s > self._wait_s else POLL_S)
         reply = await self._caller.send_call(call, target, limit_s)
         self.is_filtered = reply.is_filtered
         return await self._caller.result(call, reply), reply.index if call.is_blocking else 0

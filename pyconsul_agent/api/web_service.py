@@ -39,7 +39,7 @@ else:
 T = TypeVar("T")
 ASGI = Callable[[Any, Any, Any], Awaitable[None]]
 
-WITHDRAWAL_S = 2.0
+DEREGISTER_TIMEOUT_S = 2.0
 """How long deregistration may delay a stop signal if the agent does not respond."""
 _CLIENT_SWAP_LOCK = threading.Lock()
 
@@ -295,6 +295,6 @@ def _deregister_on_signal(
 
     def withdraw() -> None:
         with blocking.Consul.of(connection) as own:  # the interrupted code may be using the client
-            registration.withdraw(BlockingCaller(own), WITHDRAWAL_S)
+            registration.withdraw(BlockingCaller(own), DEREGISTER_TIMEOUT_S)
 
     return StopSignals(withdraw, with_quit=workers.is_supervised)

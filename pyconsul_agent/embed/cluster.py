@@ -12,7 +12,7 @@ from pyconsul_agent.api.durations import Duration, to_seconds
 from pyconsul_agent.api.seen_changes import SEEN_CHANGES
 from pyconsul_agent.embed.agent import Agent
 from pyconsul_agent.embed.faults import Faults
-from pyconsul_agent.embed.member import READY_S, Member, check_descriptors
+from pyconsul_agent.embed.member import READY_TIMEOUT_S, Member, check_descriptors
 from pyconsul_agent.env.loop_thread import LoopThread
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import ConfigError, ConsulError
@@ -234,7 +234,7 @@ class Cluster:
         except TimeoutError:
             living = sum(agent.is_running for agent in self.agents)
             raise ConsulError(
-                f"no leader within {READY_S:g} s; {living} of {len(self.agents)} agents are running"
+                f"no leader within {READY_TIMEOUT_S:g} s; {living} of {len(self.agents)} agents are running"
             ) from None
 
     async def _poll_leader(self) -> Agent:

@@ -42,7 +42,7 @@ T = TypeVar("T")
 LOG_LINES_MAX = 2000
 RETRY_S = 0.01
 WAIT_S = 1.0
-SILENCE_S = 3.0
+ATTEMPT_TIMEOUT_S = 3.0
 """How long to wait for a server before retrying, in case the request went to a server that is cut off."""
 GOSSIP = {"gossip_interval": "1s", "probe_interval": "1s", "probe_timeout": "500ms"}
 DEFAULTS: Mapping[str, Any] = {
@@ -257,7 +257,7 @@ class Instance:
                 token=token,
             )
             try:
-                async with timeout(SILENCE_S):
+                async with timeout(ATTEMPT_TIMEOUT_S):
                     reply = await self._agent.delegate.call(HEALTH_NODE_CHECKS, request)
             except (RPCError, NetError, TimeoutError):
                 await sleep(RETRY_S)

@@ -23,7 +23,7 @@ from pyconsul_agent.errors import ConsulError
 
 T = TypeVar("T")
 
-READY_S = 60.0
+READY_TIMEOUT_S = 60.0
 """How long to wait for a leader, on the agents' clock.
 
 That clock is fast-forwarded during startup unless the agent joins external agents.
@@ -125,7 +125,7 @@ class Member:
         try:
             await self.quickly(instance.registered(token))
         except TimeoutError:
-            raise ConsulError(f"{self.name} found no leader within {READY_S:g} s") from None
+            raise ConsulError(f"{self.name} found no leader within {READY_TIMEOUT_S:g} s") from None
         if instance.failure:
             raise ConsulError(instance.failure)
         self.running()
@@ -158,9 +158,9 @@ class Member:
     async def quickly(self, work: Coroutine[Any, Any, T]) -> T:
         """Run `work` with the clock fast-forwarded, unless external agents require real time. Raises TimeoutError."""
         if OUTSIDE & self.config.keys():
-            async with timeout(READY_S):
+            async with timeout(READY_TIMEOUT_S):
                 return await work
-        return await _loop().fast_forward_during(work, READY_S)
+        return await _loop().fast_forward_during(work, READY_TIMEOUT_S)
 
     async def _clean_up_on_exit(self, instance: Instance) -> None:
         """Clean up when the agent stops on its own, for example after a leave request or a disk failure."""

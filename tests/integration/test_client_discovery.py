@@ -37,7 +37,7 @@ ACL = {
 @pytest.fixture(autouse=True)
 def patient(monkeypatch):
     """A slow machine is no outage."""
-    monkeypatch.setattr(tables, "BRIEF_S", PATIENCE_S)
+    monkeypatch.setattr(tables, "LEADER_READ_TIMEOUT_S", PATIENCE_S)
 
 
 @pytest.fixture
@@ -194,7 +194,7 @@ async def test_cached_instances_are_used_for_one_hour_with_one_warning(consul, c
         assert await call() == 200
         await consul.kill()
         await until(lambda: caplog.records)
-        clock(tables.OUTAGE_S - 10 * PATIENCE_S)
+        clock(tables.USABLE_IN_OUTAGE_S - 10 * PATIENCE_S)
         assert [await call() for _ in range(3)] == [200] * 3
         clock(10 * PATIENCE_S)
         assert "did not respond" in str(await fails(call))
@@ -220,7 +220,7 @@ async def test_discovery_survives_quorum_loss_with_few_requests(port, monkeypatc
             statuses += await asyncio.gather(*(client() for _ in range(200)))
             assert Counter(status for each in statuses for status in each) == {200: 2000}
             assert reads(agent) <= 3  # the table, its watch, and one more watch if the server's health changed
-        monkeypatch.setattr(tables, "BRIEF_S", 0.05)
+        monkeypatch.setattr(tables, "LEADER_READ_TIMEOUT_S", 0.05)
         async with library("requests", agent.url) as newcomer:
             assert await newcomer() == 200
 
@@ -263,7 +263,7 @@ def test_failing_watch_backs_off_and_warns_once(caplog):
     caller, table = Streaming(), tables.Table(read_call("/v1/health/service/web", list, {}))
     assert run_blocking(table.value(caller, PATIENCE_S)) == [1]
     run_blocking(table.follow(caller))
-    assert caller.time_s >= tables.UNUSED_S > caller.asked and len(caplog.records) == 1
+    assert caller.time_s >= tables.IDLE_TIMEOUT_S > caller.asked and len(caplog.records) == 1
 
 
 @pytest.mark.parametrize(("version", "is_told"), [("1.10.11", False), ("1.16.4", True)])
@@ -314,7 +314,7 @@ async def test_selection_honors_weights(consul, monkeypatch):
 
 async def test_refusing_instance_is_avoided(consul, calling, port, monkeypatch):
     avoided, avoid = [], Destinations.avoid
-    monkeypatch.setattr(discovery, "AVOIDED_S", 10 * PATIENCE_S)
+    monkeypatch.setattr(discovery, "AVOID_AFTER_FAILURE_S", 10 * PATIENCE_S)
     monkeypatch.setattr(Destinations, "avoid", lambda found, place: (avoided.append(place[1]), avoid(found, place)))
     monkeypatch.setattr(
         Destinations, "_weighted_order", lambda found: sorted(found._all, key=lambda each: each[1] == port)
@@ -334,7 +334,7 @@ def test_avoided_instance_is_last_resort_and_recovers(clock):
     found = Destinations([(("a", 1), 1), (("b", 1), 1)], is_ordered=True)
     assert Attempts(found, "POST", is_replayable=False).advance(was_connected=False)
     assert list(found) == [("b", 1), ("a", 1)]
-    clock(discovery.AVOIDED_S)
+    clock(discovery.AVOID_AFTER_FAILURE_S)
     assert list(found) == [("a", 1), ("b", 1)]
 
 

@@ -290,7 +290,7 @@ def assert_nothing_left(agent, runs):
 @pytest.fixture(autouse=True)
 def without_real_time(monkeypatch):
     """Pauses after a failure are short, and a cancelled caller waits for its write however slow the machine is."""
-    monkeypatch.setattr(holds, "DELAYED_S", 0.001)
+    monkeypatch.setattr(holds, "RETRY_DELAY_S", 0.001)
     monkeypatch.setattr(watching, "PAUSE_S", 0.001)
     for module in (holds, registration):
         monkeypatch.setattr(module, "IN_FLIGHT_S", PATIENCE_S)

@@ -87,7 +87,7 @@ async def test_lifespan_starts_without_consul_and_registers_later(consul):
 
 
 def test_hung_agent_does_not_block_startup(monkeypatch, caplog):
-    monkeypatch.setattr(registration, "START_S", 0.05)
+    monkeypatch.setattr(registration, "STARTUP_TIMEOUT_S", 0.05)
     listener = socket.create_server(("127.0.0.1", 0))
     with WebService("web", url=f"127.0.0.1:{listener.getsockname()[1]}").running(), listener:
         assert "timed out" in caplog.text
@@ -272,7 +272,7 @@ def test_write_with_unknown_outcome_does_not_fail_over(consul, silent):
 def test_watches_and_instance_tables_fail_over_from_frozen_agent(start, net, consul, monkeypatch):
     monkeypatch.setattr(watching, "FAILOVER_WAIT_S", 0.1)
     for module in (watching, tables):
-        monkeypatch.setattr(module, "CONNECT_S", 1.0)
+        monkeypatch.setattr(module, "CONNECT_TIMEOUT_S", 1.0)
     frozen = start(OURS, "frozen", f"{net}.1", "-dev")
     wait_for(lambda: leader_known(frozen), "a leader")
     consul.service("db", address="10.0.0.2", port=2)

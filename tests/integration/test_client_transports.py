@@ -220,7 +220,7 @@ async def test_handshake_dropped_by_overloaded_agent_is_retried(connect, monkeyp
         writer.write(b"" if len(hellos) < 3 else OK)  # the third is no TLS, which no waiting mends
         writer.close()
 
-    monkeypatch.setattr(delivery, "CONNECT_S", PATIENCE_S)
+    monkeypatch.setattr(delivery, "CONNECT_TIMEOUT_S", PATIENCE_S)
     async with await asyncio.start_server(turn_away, "127.0.0.1", 0) as listener:
         with pytest.raises(NoAnswer) as raised:
             await connect(f"https://127.0.0.1:{listener.sockets[0].getsockname()[1]}").ask("PUT", "/write")

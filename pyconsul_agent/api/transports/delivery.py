@@ -11,8 +11,8 @@ from pyconsul_agent.api.connection import Connection
 from pyconsul_agent.api.durations import Duration, to_seconds
 from pyconsul_agent.api.errors import RequestTimeout, no_response_error
 from pyconsul_agent.api.transport import (
-    CONNECT_S,
-    SILENCE_S,
+    CONNECT_TIMEOUT_S,
+    READ_TIMEOUT_S,
     Reply,
     blocked_s,
     silence_s,
@@ -20,16 +20,16 @@ from pyconsul_agent.api.transport import (
     with_remaining_wait,
     with_wait,
 )
-from pyconsul_agent.api.transports.lanes import HALVED_S, Lanes
+from pyconsul_agent.api.transports.lanes import REDUCED_LIMIT_TTL_S, Lanes
 from pyconsul_agent.backoff import backoff_s
 from pyconsul_agent.env import boot_clock
 from pyconsul_agent.error_codes import ErrorCode, find_code
 
 TIMEOUT_S_MIN = 0.001
 """The minimum timeout. A timeout of 0 would disable it in aiohttp, and would make a socket non-blocking."""
-TURN_S = SILENCE_S
+POOL_TIMEOUT_S = READ_TIMEOUT_S
 """How long a call without a `timeout` waits for a free connection."""
-LIMITED_S = 30.0
+RATE_LIMIT_TIMEOUT_S = 30.0
 """How long a call without a `timeout` is retried while the agent responds with 429."""
 PAUSE_S = 0.02
 PAUSE_S_MAX = 1.0
@@ -37,7 +37,7 @@ LAST_ATTEMPT_S = 0.1
 """The part of the timeout that is reserved for the last attempt after a 429."""
 POLL_S = 1.0
 """The polling interval for blocking queries that exceed the watch limit."""
-WARNING_S = 60.0
+WARNING_INTERVAL_S = 60.0
 """The minimum interval between warnings that the watch limit has been reached."""
 _HANDSHAKE_EOF_ERRORS = (ConnectionResetError, ssl.SSLEOFError, ssl.SSLZeroReturnError)
 
@@ -70,8 +70,8 @@ class Delivery:
         self._started_at = boot_clock.now()
         self._deadline = None if timeout is None else self._started_at + max(to_seconds(timeout), TIMEOUT_S_MIN)
         self.silence_s = silence_s(target) if timeout is None else None
-        self.connect_s = CONNECT_S if patience_s is None else min(CONNECT_S, patience_s)
-        self._queue_deadline = self._deadline or self._started_at + TURN_S
+        self.connect_s = CONNECT_TIMEOUT_S if patience_s is None else min(CONNECT_TIMEOUT_S, patience_s)
+        self._queue_deadline = self._deadline or self._started_at + POOL_TIMEOUT_S
         if patience_s is not None and method == "GET":
             self.silence_s = blocked_s(target) + patience_s
             self._queue_deadline = min(self._queue_deadline, self._started_at + patience_s)
@@ -103,7 +103,7 @@ class Delivery:
         lanes = self._lanes
         if self.lane is not lanes.watches or len(self.lane.turns) < (most := lanes.watches_max(self._started_at)):
             return 0
-        if lanes.warned_at is None or self._started_at >= lanes.warned_at + WARNING_S:
+        if lanes.warned_at is None or self._started_at >= lanes.warned_at + WARNING_INTERVAL_S:
             lanes.warned_at = self._started_at
             _warn(
                 "more than %d watches and locks are waiting at %s: the others poll every second; "
@@ -126,7 +126,7 @@ class Delivery:
             return None
         if _reply_has_error_code(reply, ErrorCode.TOO_MANY_CONNECTIONS):
             self._lower_watch_limit()
-        return self._next_pause_s((self._deadline or self._started_at + LIMITED_S) - boot_clock.now())
+        return self._next_pause_s((self._deadline or self._started_at + RATE_LIMIT_TIMEOUT_S) - boot_clock.now())
 
     def pause_after_failure(self, cause: Exception) -> float:
         """Return how long to wait before the next attempt. Raises NoAnswer if the request should not be retried.
@@ -148,7 +148,7 @@ class Delivery:
             _warn(
                 "%s is refusing new connections from this host: for %d minutes, this process is limited to %d watches",
                 self._url,
-                HALVED_S // 60,
+                REDUCED_LIMIT_TTL_S // 60,
                 self._lanes.watches_max(now),
             )
 

@@ -22,9 +22,9 @@ IDLE_MAX = 4
 """How many idle connections a blocking client keeps for ordinary calls. It has no timer to close them later."""
 WATCHES_MIN = 8
 """How many blocking queries a process may keep open even if the agent is at its connection limit."""
-HALVING_S = 70.0
+HALVING_INTERVAL_S = 70.0
 """The minimum interval between halvings of the watch limit, long enough for the excess blocking queries to finish."""
-HALVED_S = 3600.0
+REDUCED_LIMIT_TTL_S = 3600.0
 """How long a reduced watch limit remains in effect."""
 _RELEASE_PATHS = ("/v1/session/destroy/", "/v1/agent/service/deregister/")
 _CHECK_UPDATE_PATHS = tuple(f"/v1/agent/check/{verb}/" for verb in ("update", "pass", "warn", "fail"))
@@ -88,7 +88,7 @@ class Lanes:
 
     def watches_max(self, now: float) -> int:
         """Return the current limit on concurrent blocking queries."""
-        return self._halved_to if now < self._halved_at + HALVED_S else self.watches.size
+        return self._halved_to if now < self._halved_at + REDUCED_LIMIT_TTL_S else self.watches.size
 
     def halve_watches(self, now: float) -> bool:
         """Limit blocking queries to half their current number, because the agent is out of connections.
@@ -96,7 +96,7 @@ class Lanes:
         Returns False if the limit was not changed.
         """
         present = min(len(self.watches.turns), self.watches_max(now))
-        if present <= WATCHES_MIN or now < self._halved_at + HALVING_S:
+        if present <= WATCHES_MIN or now < self._halved_at + HALVING_INTERVAL_S:
             return False
         self._halved_at, self._halved_to = now, max(present // 2, WATCHES_MIN)
         return True

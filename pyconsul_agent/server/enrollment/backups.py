@@ -26,7 +26,7 @@ from pyconsul_agent.structs.observations import BackupStatus
 from pyconsul_agent.wire.backup import FORMAT_1, without_checksum
 
 FIRST_AFTER_S = 5.0
-GRACE_S = 120.0
+STARTUP_GRACE_S = 120.0
 """The grace period after startup during which a backup is not reported as overdue."""
 RETRY_S, RETRY_S_MAX = 5.0, 60.0
 CATCH_UP_S_MAX, CATCH_UP_LOOK_S = 10.0, 0.05
@@ -80,7 +80,7 @@ class Backups:
     def status(self) -> BackupStatus:
         """Return the backup status for use in diagnostic findings."""
         age_s = None if self._saved_at is None else self._now() - self._saved_at
-        is_watched = self._interval_s > 0 and self._now() - self._started_at > GRACE_S
+        is_watched = self._interval_s > 0 and self._now() - self._started_at > STARTUP_GRACE_S
         is_overdue = is_watched and (age_s is None or age_s > 2 * self._interval_s + RETRY_S_MAX)
         return BackupStatus(
             age_s=age_s,

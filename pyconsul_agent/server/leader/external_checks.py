@@ -30,7 +30,7 @@ from pyconsul_agent.wire.external_checks import NOT_RUN_PREFIX, REPORTS_PREFIX, 
 
 T = TypeVar("T")
 
-GRACE_S = 60.0
+UNATTENDED_TIMEOUT_S = 60.0
 """How long a check may go without a runner. This allows time for a failover, or for the only runner to restart."""
 REPORT_KEPT_S = 3600.0
 """How long a departed agent's report is kept while other agents are running checks."""
@@ -50,7 +50,7 @@ class UnattendedChecks:
         self._runner_gone_since: dict[str, float] = {}
 
     async def fail_unattended(self) -> None:
-        """Fail checks that were unattended for `GRACE_S`, and delete old reports.
+        """Fail checks that were unattended for `UNATTENDED_TIMEOUT_S`, and delete old reports.
 
         Failed writes are retried next time.
         """
@@ -61,7 +61,11 @@ class UnattendedChecks:
         self._runner_gone_since = self._update_start_times(
             self._runner_gone_since, runners.gone if runners.agents else ()
         )
-        due = [unattended[key] for key, since in self._unattended_since.items() if self._now() - since >= GRACE_S]
+        due = [
+            unattended[key]
+            for key, since in self._unattended_since.items()
+            if self._now() - since >= UNATTENDED_TIMEOUT_S
+        ]
         try:
             for start in range(0, len(due), OPERATIONS_MAX):
                 await self._write(tuple(self._failure_ops(due[start : start + OPERATIONS_MAX])))

@@ -23,7 +23,7 @@ from pyconsul_agent.wire.raft import decode_chunk_info, single_chunk_extensions
 
 IDLE_POLL_S = 1.0
 POLL_S = 0.2
-GRACE_S = 0.1
+EXPIRY_MARGIN_S = 0.1
 """Extra time before an expired key is deleted.
 
 The timer starts just before the writer receives its response, and the key must last its full duration from then.
@@ -85,7 +85,7 @@ class KeyReaper:
         keeps its index. Such a write may be in the log and not applied yet. So keys with an unapplied write are left
         out, and the deletion is appended in the same turn of the loop, before any other write can be.
         """
-        due = self._store.expiries.due(self._now() - GRACE_S, BATCH_KEYS_MAX)
+        due = self._store.expiries.due(self._now() - EXPIRY_MARGIN_S, BATCH_KEYS_MAX)
         if not due or not self._raft.settled:
             return False
         unapplied = self._raft.unapplied(UNAPPLIED_BYTES_MAX)

@@ -45,7 +45,7 @@ class Faulty(Caller):
 
     async def pause(self, seconds):
         self.is_watching.set()
-        await super().pause(0 if seconds == holds.DELAYED_S else seconds)
+        await super().pause(0 if seconds == holds.RETRY_DELAY_S else seconds)
 
 
 class ByAsyncio:

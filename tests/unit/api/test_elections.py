@@ -24,7 +24,7 @@ KEY = "service/jobs/leader"
 def quick(monkeypatch):
     monkeypatch.setattr(elections, "POLL_S", 0.005)
     monkeypatch.setattr(elections, "RETRY_S", 0.01)
-    monkeypatch.setattr(holds, "DELAYED_S", 0.01)
+    monkeypatch.setattr(holds, "RETRY_DELAY_S", 0.01)
 
 
 @pytest.fixture

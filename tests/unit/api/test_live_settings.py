@@ -31,8 +31,8 @@ class Shop(BaseModel):
 
 @pytest.fixture(autouse=True)
 def patient(monkeypatch):
-    monkeypatch.setattr(live_settings, "START_S", PATIENCE_S)
-    monkeypatch.setattr(live_settings, "SAVE_S", PATIENCE_S)
+    monkeypatch.setattr(live_settings, "INITIAL_LOAD_TIMEOUT_S", PATIENCE_S)
+    monkeypatch.setattr(live_settings, "SAVE_TIMEOUT_S", PATIENCE_S)
     monkeypatch.setattr(live_settings, "RETRY_S", 0.01)
 
 
@@ -194,7 +194,7 @@ async def test_hung_disk_blocks_neither_reloads_nor_loop(consul, tmp_path, monke
 
     saved, disk_works, changes = queue.SimpleQueue(), threading.Event(), asyncio.Queue()
     monkeypatch.setattr(live_settings.LocalCopy, "save", save_late)
-    monkeypatch.setattr(live_settings, "SAVE_S", 0.05)
+    monkeypatch.setattr(live_settings, "SAVE_TIMEOUT_S", 0.05)
     async with (
         Consul(consul.url) as client,
         client.live_settings(Shop, "shop", local_copy=tmp_path / "copy", on_change=changes.put),
