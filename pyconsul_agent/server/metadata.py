@@ -6,12 +6,13 @@ tables are declared in `metadata_tables.py`. This is the only module that propos
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Generic, TypeVar
 
 from pyconsul_agent.record import Record
 from pyconsul_agent.server.endpoints.shared import propose
 from pyconsul_agent.server.protocols import Proposer
+from pyconsul_agent.state.recorder import ReplacedRow
 from pyconsul_agent.state.schema import Tables
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.system import SYSTEM_METADATA
@@ -154,6 +155,14 @@ class MetadataOperation(Record, kw_only=True):
         entry = SystemMetadataEntry(value=value, modify_index=index) if value or index else None
         request = SystemMetadataRequest(op=self.name, entry=entry)
         await propose(proposer, CommandType.SYSTEM_METADATA | IGNORE_UNKNOWN, request)
+
+
+def written_entry(tables: Tables, replaced: Sequence[ReplacedRow]) -> SystemMetadataEntry | None:
+    """Return the row that a commit has just created or replaced, or None. A metadata command writes one row."""
+    for table, key, _ in replaced:
+        if table is tables.system_metadata:
+            return tables.system_metadata.get(key)
+    return None
 
 
 def metadata_version(store: Store) -> tuple[int, int]:
