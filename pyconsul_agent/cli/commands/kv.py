@@ -281,7 +281,7 @@ def run_export(context: Context, arguments: Sequence[str]) -> int:
 
 def _warn_of_lost_expiries(context: Context, api: API, prefix: str, pairs: Sequence[Pair]) -> None:
     """Warn if exported keys expire, because Consul's export format has no field for that."""
-    from pyconsul_agent.cli.settings.cluster import expiring_keys
+    from pyconsul_agent.cli.expiries import expiring_keys
 
     try:
         expiring = expiring_keys(api, [prefix]).intersection(pair["Key"] for pair in pairs)

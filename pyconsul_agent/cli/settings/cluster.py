@@ -50,20 +50,6 @@ def key_names(api: API, prefix: str) -> list[str]:
     return api.json(call(read_names, prefix, "/", {}), absent=404) or []
 
 
-def expiring_keys(api: API, prefixes: Sequence[str]) -> set[str]:
-    """Return the names of the keys under these prefixes that expire.
-
-    The result is empty if the agent or the leader does not support expiry.
-    """
-    reads = (command_calls.key_expiries(prefix) for prefix in prefixes)
-    try:
-        return {row["Key"] for read in reads for row in api.json(read)}
-    except APIError as error:
-        if error.status in (404, 501):
-            return set()
-        raise
-
-
 def runtime_state_reason(pair: Document, expiring: set[str]) -> str | None:
     """Return why a stored key is runtime state, or None if it is a setting."""
     key = pair["Key"]

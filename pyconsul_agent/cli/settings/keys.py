@@ -11,6 +11,7 @@ from pyconsul_agent.api import command_calls
 from pyconsul_agent.api.kv_calls import read_key, replace_any_key
 from pyconsul_agent.cli.commands.kv_import import oversized_keys
 from pyconsul_agent.cli.diffs import printable
+from pyconsul_agent.cli.expiries import expiring_keys
 from pyconsul_agent.cli.http_api import API, APIError, call, decode_body, expect_ok
 from pyconsul_agent.cli.rights import check_permissions, may_read_all
 from pyconsul_agent.cli.settings import cluster
@@ -116,9 +117,9 @@ def plan_keys(api: API, directory: Directory, scope: Scope, plan: Plan, *, prune
 def read_with_expiries(api: API, roots: Sequence[str], scope: Scope) -> tuple[StoredKeys, set[str]]:
     """Return the keys that `cluster.read_keys` finds, and the names of those that expire. Raises APIError."""
     # Read the expiries twice, so that a key that is written or expires in between is not mistaken for a permanent key.
-    expiring = cluster.expiring_keys(api, roots)
+    expiring = expiring_keys(api, roots)
     stored = cluster.read_keys(api, roots, scope)
-    return stored, expiring | cluster.expiring_keys(api, roots)
+    return stored, expiring | expiring_keys(api, roots)
 
 
 def _top_level_names(directory: Directory) -> set[str]:

@@ -1,0 +1,22 @@
+"""Finds the keys that expire, for the commands that copy keys. Raises APIError."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from pyconsul_agent.api import command_calls
+from pyconsul_agent.cli.http_api import API, APIError
+
+
+def expiring_keys(api: API, prefixes: Sequence[str]) -> set[str]:
+    """Return the names of the keys under these prefixes that expire.
+
+    The result is empty if the agent or the leader does not support expiry.
+    """
+    reads = (command_calls.key_expiries(prefix) for prefix in prefixes)
+    try:
+        return {row["Key"] for read in reads for row in api.json(read)}
+    except APIError as error:
+        if error.status in (404, 501):
+            return set()
+        raise
