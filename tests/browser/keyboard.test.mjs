@@ -68,12 +68,32 @@ browse("an instance is taken out for maintenance, and a dialog gives the focus b
   const button = page.getByRole("button", { name: "Take out for maintenance" });
   await pressUntil(page, "Tab", button);
   await page.keyboard.press("Enter");
-  await page.getByLabel("Reason").waitFor();
+  // The dialog opens only after the page has read the service's health. Earlier keys would go to the button.
+  const reason = page.getByRole("textbox", { name: "Reason" });
+  await reason.waitFor();
   await page.keyboard.press("Escape");
   assert.ok(await button.evaluate((element) => element === document.activeElement));
   await page.keyboard.press("Enter");
+  await reason.waitFor();
   await page.keyboard.type("new disk");
   await page.keyboard.press("Enter");
   await page.getByRole("button", { name: "Bring back into service" }).waitFor();
+  assert.equal((await ask("/v1/agent/checks"))["_service_maintenance:by-keyboard"].Notes, "new disk");
   await ask("/v1/agent/service/deregister/by-keyboard", "PUT");
+});
+
+browse("a button pressed twice while the agent is slow opens one dialog", async (page) => {
+  await ask("/v1/agent/service/register", "PUT", { ID: "pressed-twice", Name: "pressed-twice", Port: 7001 });
+  await open(page, "services/pressed-twice/instances");
+  await settled(page);
+  const held = [];
+  await page.route("**/v1/catalog/node-services/*", (route) => held.push(route));
+  await page.getByRole("button", { name: "Take out for maintenance" }).focus();
+  await page.keyboard.press("Enter");
+  await page.keyboard.press("Enter");
+  await until(() => held.length === 2, "both presses have sent a request");
+  await Promise.all(held.map((route) => route.fallback()));
+  await settled(page);
+  assert.equal(await page.locator("dialog[open]").count(), 1);
+  await ask("/v1/agent/service/deregister/pressed-twice", "PUT");
 });
