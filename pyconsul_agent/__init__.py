@@ -249,9 +249,9 @@ def _import_name(name: str) -> Any:
     from pyconsul_agent.env.gc_pause import pause_gc
 
     with pause_gc(), require_dependencies(f"{__name__}.{name}"):
-        found = getattr(import_module(f"{__name__}.{_MODULE_BY_NAME[name]}"), name)
-    globals()[name] = found
-    return found
+        attribute = getattr(import_module(f"{__name__}.{_MODULE_BY_NAME[name]}"), name)
+    globals()[name] = attribute
+    return attribute
 
 
 if not TYPE_CHECKING:  # a type checker would accept every misspelt name

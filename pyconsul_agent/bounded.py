@@ -28,7 +28,7 @@ class BoundedCache(OrderedDict[KeyT, ValueT]):
 
     def get_and_touch(self, key: KeyT) -> ValueT | None:
         """Return the value for `key` and mark it as most recently used. Returns None if the key is missing."""
-        found = self.get(key)
-        if found is not None:
+        value = self.get(key)
+        if value is not None:
             self.move_to_end(key)
-        return found
+        return value

@@ -149,13 +149,13 @@ def capabilities_of(tags: Mapping[str, str]) -> frozenset[Capability]:
 @lru_cache(maxsize=64)
 def _derive_capabilities(release: str | None, announced: str, build: str, has_proof: bool) -> frozenset[Capability]:
     own_release = None if release is None else parse_version(release) or OLDEST_RELEASE
-    presented = parse_version(build) or (0, 0, 0)
+    consul_version = parse_version(build) or (0, 0, 0)
 
     def has(capability: Capability) -> bool:
         support = capability.value
         if capability is Capability.SIGNED_NONCES:
             return has_proof
-        if support.consul is not None and presented >= support.consul:
+        if support.consul is not None and consul_version >= support.consul:
             return True
         if support.tag:
             return support.tag in announced.split(",")
@@ -202,16 +202,16 @@ class VersionGate(NamedTuple):
         The result does not depend on the version that this agent presents.
         """
         for server in self.servers():
-            if not server.is_ours and not getattr(theirs := presented_for_release(server.build), row):
-                return f"{what} is not supported by server {server.name}, which is Consul {theirs.version}"
+            if not server.is_ours and not getattr(server_release := presented_for_release(server.build), row):
+                return f"{what} is not supported by server {server.name}, which is Consul {server_release.version}"
             if server.is_ours and row in ROWS_WITH_MESH_FIELDS and Capability.MESH_FIELDS not in server.capabilities:
                 return f"{what} is not supported by server {server.name}, which is an older pyconsul; upgrade it first"
         return None
 
     def own_refusal(self, what: str) -> str | None:
         """Return an error message if `what`, which only pyconsul servers can store, is unavailable, or else None."""
-        theirs = next((server.name for server in self.servers() if not server.is_ours), "")
-        return f"{what} is not supported by server {theirs}, which is Consul" if theirs else None
+        consul_server = next((server.name for server in self.servers() if not server.is_ours), "")
+        return f"{what} is not supported by server {consul_server}, which is Consul" if consul_server else None
 
 
 REFERENCE_GATE = VersionGate()

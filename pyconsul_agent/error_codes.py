@@ -163,8 +163,8 @@ def find_code(message: str, code: ErrorCode) -> re.Match[str] | None:
 
 def has_code(error: BaseException, code: ErrorCode) -> bool:
     """Return whether an error has this cause: by the code that was sent with it, or else by its message."""
-    if sent := sent_code(error):
-        return sent == code.value
+    if received_code := sent_code(error):
+        return received_code == code.value
     return find_code(str(error), code) is not None
 
 

@@ -100,8 +100,8 @@ class RPCError(ConsulError):
 
     def __new__(cls, *arguments: object, **named: object) -> Self:
         kind: Any = _class_for_message(str(arguments[0])) if cls is RPCError and arguments else cls
-        made: Self = ConsulError.__new__(kind, *arguments)
-        return made
+        error: Self = ConsulError.__new__(kind, *arguments)
+        return error
 
     def may_retry(self, *, is_read: bool) -> bool:
         """Return whether the call can be retried, because it either had no effect or is safe to repeat."""

@@ -21,5 +21,5 @@ class _LazyPattern:
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_"):  # introspection, for example by doctest
             raise AttributeError(name)
-        found = vars(self)[name] = getattr(re.compile(self.pattern, self._flags), name)
-        return found
+        attribute = vars(self)[name] = getattr(re.compile(self.pattern, self._flags), name)
+        return attribute

@@ -88,9 +88,9 @@ def pytest_load_initial_conftests(
 
 def _add_aliases(parser: pytest.Parser) -> None:
     groups = [parser._anonymous, *parser._groups]  # pytest has no public list of its options
-    taken = {name for group in groups for option in group.options for name in option.names()}
+    used_names = {name for group in groups for option in group.options for name in option.names()}
     for name, details in OPTIONS.items():
-        if f"--consul-{name}" not in taken:
+        if f"--consul-{name}" not in used_names:
             parser.getgroup("pyconsul").addoption(f"--consul-{name}", dest=f"pyconsul_{name}", default=None, **details)
 
 
@@ -107,9 +107,9 @@ def _option_flag(config: pytest.Config, name: str) -> str:
 
 def pytest_sessionstart(session: pytest.Session) -> None:
     """Release the aliases, so that pytest 9 lets a conftest.py found during collection define the same options."""
-    known = getattr(getattr(session.config._parser, "optparser", None), "_option_string_actions", {})
+    option_actions = getattr(getattr(session.config._parser, "optparser", None), "_option_string_actions", {})
     for name in _option_aliases(session.config):
-        known.pop(name, None)
+        option_actions.pop(name, None)
 
 
 def pytest_collection_finish(session: pytest.Session) -> None:
@@ -213,23 +213,25 @@ def consul_env(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) 
 def _agent_of_the_test(request: pytest.FixtureRequest) -> Any:
     """Return the test's agent. In a cluster, choose a client or else a follower, in case the test kills the leader."""
     name = next((name for name in FIXTURES if name in request.fixturenames), "consul")
-    started = request.node.funcargs[name] = request.getfixturevalue(name)  # stored for the failure report
+    fixture_value = request.node.funcargs[name] = request.getfixturevalue(name)  # stored for the failure report
     if name == "consul":
-        return started
-    if not _plugin_fixtures({name: started}):  # the project's own fixture of that name
+        return fixture_value
+    if not _plugin_fixtures({name: fixture_value}):  # the project's own fixture of that name
         return request.getfixturevalue("consul")
     if name == "consul_session":
-        return started
-    return next(iter(started.clients), None) or min(started.servers, key=lambda server: server.is_leader)
+        return fixture_value
+    return next(iter(fixture_value.clients), None) or min(fixture_value.servers, key=lambda server: server.is_leader)
 
 
 @pytest.hookimpl(trylast=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
     """Fail a test whose `consul` marker would not apply to any of the fixtures it uses."""
     arguments = getattr(item, "funcargs", None) or {}
-    ours = _plugin_fixtures(arguments)
-    if ours and "consul" not in arguments and any(marker.kwargs for marker in item.iter_markers("consul")):
-        pytest.fail(f"@pytest.mark.consul configures the fixture `consul`, not `{next(iter(ours))}`", pytrace=False)
+    plugin_fixtures = _plugin_fixtures(arguments)
+    if plugin_fixtures and "consul" not in arguments and any(marker.kwargs for marker in item.iter_markers("consul")):
+        pytest.fail(
+            f"@pytest.mark.consul configures the fixture `consul`, not `{next(iter(plugin_fixtures))}`", pytrace=False
+        )
 
 
 def _agent(config: pytest.Config, keys: dict[str, Any]) -> Iterator[sync.Agent]:
@@ -250,22 +252,22 @@ def _agent(config: pytest.Config, keys: dict[str, Any]) -> Iterator[sync.Agent]:
 def _run_for_fixture(started: Any) -> Iterator[Any]:
     """Run an agent or cluster for the lifetime of a fixture."""
     with started:
-        lent = {id(lent) for lent in (started, *getattr(started, "agents", ()))}
-        _RUNNING_IDS.update(lent)
+        running_ids = {id(agent) for agent in (started, *getattr(started, "agents", ()))}
+        _RUNNING_IDS.update(running_ids)
         try:
             yield started
         finally:
-            _RUNNING_IDS.difference_update(lent)
+            _RUNNING_IDS.difference_update(running_ids)
 
 
 def _marker_arguments(request: pytest.FixtureRequest, name: str) -> dict[str, Any]:
     """Merge the keyword arguments of a test's markers. The closest marker takes precedence."""
-    found: dict[str, Any] = {}
+    arguments: dict[str, Any] = {}
     for marker in reversed(list(request.node.iter_markers(name))):
         if marker.args:
             raise pytest.UsageError(f"@pytest.mark.{name} accepts only keyword arguments")
-        found.update(marker.kwargs)
-    return found
+        arguments.update(marker.kwargs)
+    return arguments
 
 
 # --- async or blocking fixtures ---------------------------------------------------------------------------------------
@@ -353,11 +355,11 @@ def pytest_runtest_call(item: pytest.Item) -> Iterator[None]:
     """Pass the async versions of agents and clusters to an async test."""
     arguments = getattr(item, "funcargs", None) or {}
     function = getattr(item, "obj", None)
-    awaited = _async_arguments(arguments, function) if _is_async(function) else {}
-    given = {name: arguments[name] for name in awaited}
-    arguments.update(awaited)
+    async_arguments = _async_arguments(arguments, function) if _is_async(function) else {}
+    original_arguments = {name: arguments[name] for name in async_arguments}
+    arguments.update(async_arguments)
     yield
-    arguments.update(given)
+    arguments.update(original_arguments)
 
 
 def _is_async(function: Any) -> bool:
@@ -378,15 +380,15 @@ def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) ->
     report = (yield).get_result()
     if not report.failed or report.when == "teardown":
         return
-    loaded = sys.modules.get("pyconsul_agent.embed.running_agent")
-    if loaded and call.excinfo and isinstance(call.excinfo.value, loaded.NotOurs):
+    module = sys.modules.get("pyconsul_agent.embed.running_agent")
+    if module and call.excinfo and isinstance(call.excinfo.value, module.NotOurs):
         report.outcome = "skipped"
         reason = f"{_option_flag(item.config, 'url')}: {call.excinfo.value}"
         report.longrepr = (str(item.path), (item.location[1] or 0) + 1, reason)
         return
-    for name, started in _plugin_fixtures(getattr(item, "funcargs", None) or {}).items():
+    for name, fixture_value in _plugin_fixtures(getattr(item, "funcargs", None) or {}).items():
         try:
-            report.sections.extend(_report_sections(name, started, _option_flag(item.config, "seed")))
+            report.sections.extend(_report_sections(name, fixture_value, _option_flag(item.config, "seed")))
         except (
             Exception,
             pytest.fail.Exception,
@@ -409,5 +411,5 @@ def _report_sections(fixture: str, started: sync.Agent | sync.Cluster, seed_opti
             yield f"{fixture}: last requests to {agent.name}", "\n".join(map(str, agent.requests[-REQUESTS:]))
     if is_embedded:
         yield f"{fixture}: seed and faults", "\n".join([f"{seed_option}={started.seed}", *agents[0].faults])
-    asked = max(agents, key=lambda agent: (is_embedded and agent.is_leader, agent.is_running))
-    yield f"{fixture}: catalog of {asked.name}", "\n".join(run_blocking(catalog(asked.awaited.client)))
+    source_agent = max(agents, key=lambda agent: (is_embedded and agent.is_leader, agent.is_running))
+    yield f"{fixture}: catalog of {source_agent.name}", "\n".join(run_blocking(catalog(source_agent.awaited.client)))

@@ -61,20 +61,24 @@ class _RecordType(msgspec.StructMeta):
     """A metaclass that stores field declarations, passes their defaults to msgspec, and makes `kw_only` inheritable."""
 
     def __new__(cls, name: str, bases: tuple[type, ...], body: dict[str, Any], **options: Any) -> Any:
-        declared: dict[str, Field] = {}
+        declared_fields: dict[str, Field] = {}
         for base in reversed(bases):
-            declared |= getattr(base, "_declared", {})
+            declared_fields |= getattr(base, "_declared", {})
         for key, hint in body.get("__annotations__", {}).items():
             if "ClassVar[" in str(hint):
                 continue
-            given = body.get(key, msgspec.NODEFAULT)
-            declared[key] = each = replace(given if isinstance(given, Field) else Field(given), name=key, type=hint)
-            if each.default_factory is not None:
-                body[key] = msgspec.field(default_factory=each.default_factory, name=each.metadata.get("wire"))
-            elif isinstance(given, Field):
-                body[key] = msgspec.field(default=each.default, name=each.metadata.get("wire"))
+            default = body.get(key, msgspec.NODEFAULT)
+            declared_fields[key] = declaration = replace(
+                default if isinstance(default, Field) else Field(default), name=key, type=hint
+            )
+            if declaration.default_factory is not None:
+                body[key] = msgspec.field(
+                    default_factory=declaration.default_factory, name=declaration.metadata.get("wire")
+                )
+            elif isinstance(default, Field):
+                body[key] = msgspec.field(default=declaration.default, name=declaration.metadata.get("wire"))
         options.setdefault("kw_only", any(getattr(base, "_kw_only", False) for base in bases))
-        body |= {"_declared": declared, "_kw_only": options["kw_only"]}
+        body |= {"_declared": declared_fields, "_kw_only": options["kw_only"]}
         return super().__new__(cls, name, bases, body, **options)
 
 

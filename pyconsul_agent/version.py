@@ -357,4 +357,4 @@ def introduced_in(row: str) -> tuple[int, ...]:
 
 def first_version_with(row: str) -> str:
     """Return the earliest `present_version` that has the given `Presented` feature."""
-    return next(name for name, presented in PRESENTABLE_VERSIONS.items() if getattr(presented, row))
+    return next(name for name, version in PRESENTABLE_VERSIONS.items() if getattr(version, row))
