@@ -49,8 +49,8 @@ class NameRules(Generic[NameT]):
 
     def level(self, name: NameT) -> int:
         """Return the access level for a name."""
-        found = self._exact.get(name)
-        return self.prefix_level(name) if found is None else found
+        exact_level = self._exact.get(name)
+        return self.prefix_level(name) if exact_level is None else exact_level
 
     def prefix_level(self, name: NameT) -> int:
         """Return the level of the longest matching prefix rule, or the default level.
@@ -58,11 +58,11 @@ class NameRules(Generic[NameT]):
         The matching rule is either the last one that sorts before the name, or a prefix of that rule.
         """
         prefixes = self._prefixes
-        at = bisect_right(prefixes, name) - 1
-        while at >= 0:
-            if name.startswith(prefixes[at]):
-                return self._prefix_levels[at]
-            at = self._parent_prefix_indexes[at]
+        index = bisect_right(prefixes, name) - 1
+        while index >= 0:
+            if name.startswith(prefixes[index]):
+                return self._prefix_levels[index]
+            index = self._parent_prefix_indexes[index]
         return self.default
 
     def lowest_below(self, start: NameT) -> int:
@@ -79,18 +79,18 @@ class NameRules(Generic[NameT]):
 
     def as_bytes(self: NameRules[str]) -> NameRules[bytes]:
         """Return a case-sensitive copy of these rules that matches UTF-8 encoded names."""
-        exact = {_encode_name(name): level for name, level in self._exact.items()}
+        exact_levels = {_encode_name(name): level for name, level in self._exact.items()}
         return NameRules(
-            exact, dict(zip(map(_encode_name, self._prefixes), self._prefix_levels, strict=True)), self.default
+            exact_levels, dict(zip(map(_encode_name, self._prefixes), self._prefix_levels, strict=True)), self.default
         )
 
     def _levels_below(self, start: NameT) -> list[int]:
-        inside: list[int] = [level for name, level in self._exact.items() if name.startswith(start)]
-        at = bisect_right(self._prefixes, start)
-        while at < len(self._prefixes) and self._prefixes[at].startswith(start):
-            inside.append(self._prefix_levels[at])
-            at += 1
-        return [self.prefix_level(start), *inside]
+        nested_levels: list[int] = [level for name, level in self._exact.items() if name.startswith(start)]
+        index = bisect_right(self._prefixes, start)
+        while index < len(self._prefixes) and self._prefixes[index].startswith(start):
+            nested_levels.append(self._prefix_levels[index])
+            index += 1
+        return [self.prefix_level(start), *nested_levels]
 
 
 class CaselessRules(NameRules[str]):
@@ -108,32 +108,32 @@ class CaselessRules(NameRules[str]):
         self._casefolded_rules = None if is_folded else NameRules(_casefolded(exact), _casefolded(prefixes), default)
 
     def level(self, name: str) -> int:
-        found = self._exact.get(name)
-        if found is None:
-            found = self.prefix_level(name)
-        folded = name.casefold()
+        access_level = self._exact.get(name)
+        if access_level is None:
+            access_level = self.prefix_level(name)
+        folded_name = name.casefold()
         if self._casefolded_rules is not None:
-            return min(found, self._casefolded_rules.level(folded))
-        return found if folded == name else min(found, NameRules.level(self, folded))
+            return min(access_level, self._casefolded_rules.level(folded_name))
+        return access_level if folded_name == name else min(access_level, NameRules.level(self, folded_name))
 
 
 def _casefolded(levels: Mapping[str, int]) -> dict[str, int]:
     """Merge rules whose names differ only in case, in the same way as rules from different policies."""
-    found: dict[str, int] = {}
+    folded_levels: dict[str, int] = {}
     for name, level in levels.items():
-        known = found.get(name.casefold(), level)
-        found[name.casefold()] = DENY if DENY in (known, level) else max(known, level)
-    return found
+        existing_level = folded_levels.get(name.casefold(), level)
+        folded_levels[name.casefold()] = DENY if DENY in (existing_level, level) else max(existing_level, level)
+    return folded_levels
 
 
 def _longest_prefix_indexes(names: Sequence[NameT]) -> list[int]:
     """Return, for each of the sorted names, the index of its longest proper prefix in the list, or -1."""
     result: list[int] = []
     for name in names:
-        at = len(result) - 1
-        while at >= 0 and not name.startswith(names[at]):
-            at = result[at]
-        result.append(at)
+        index = len(result) - 1
+        while index >= 0 and not name.startswith(names[index]):
+            index = result[index]
+        result.append(index)
     return result
 
 
@@ -186,12 +186,12 @@ class Authorizer:
             {_encode_name(rule.name): _parse_level(rule.policy) for rule in rules.named.get("key_prefix", ())},
             default,
         )
-        unnamed = rules.unnamed
-        self.acl = _parse_level(unnamed["acl"]) if "acl" in unnamed else acl_default
-        self.keyring = _parse_level(unnamed["keyring"]) if "keyring" in unnamed else default
-        self.operator = _parse_level(unnamed["operator"]) if "operator" in unnamed else default
-        self.mesh = _parse_level(unnamed["mesh"]) if "mesh" in unnamed else self.operator
-        self.peering = _parse_level(unnamed["peering"]) if "peering" in unnamed else self.operator
+        unnamed_levels = rules.unnamed
+        self.acl = _parse_level(unnamed_levels["acl"]) if "acl" in unnamed_levels else acl_default
+        self.keyring = _parse_level(unnamed_levels["keyring"]) if "keyring" in unnamed_levels else default
+        self.operator = _parse_level(unnamed_levels["operator"]) if "operator" in unnamed_levels else default
+        self.mesh = _parse_level(unnamed_levels["mesh"]) if "mesh" in unnamed_levels else self.operator
+        self.peering = _parse_level(unnamed_levels["peering"]) if "peering" in unnamed_levels else self.operator
 
     def acl_read(self) -> bool:
         """Return whether policies, roles, auth methods, binding rules and tokens (without secrets) may be read."""
@@ -332,18 +332,18 @@ def merge_policies(policies: Iterable[Rules]) -> Rules:
     compat: levels are compared as written, and only lowercase is recognized. `operator = "WRITE"` therefore grants
     nothing, and a service's `policy = "Write"` grants no access to intentions (as recorded from Consul 1.10.11).
     """
-    named: dict[str, dict[str, Rule]] = {}
-    unnamed: dict[str, str] = {}
+    named_rules: dict[str, dict[str, Rule]] = {}
+    unnamed_levels: dict[str, str] = {}
     for policy in policies:
         for kind, rules in policy.named.items():
-            known = named.setdefault(kind, {})
+            rules_by_name = named_rules.setdefault(kind, {})
             for rule in rules:
-                before = known.get(rule.name)
-                known[rule.name] = rule if before is None else _merge_rules(before, rule)
+                before = rules_by_name.get(rule.name)
+                rules_by_name[rule.name] = rule if before is None else _merge_rules(before, rule)
         for kind, level in policy.unnamed.items():
-            if _PRECEDENCE.get(level, 0) > _PRECEDENCE.get(unnamed.get(kind, ""), 0):
-                unnamed[kind] = level
-    return Rules({kind: tuple(rules.values()) for kind, rules in named.items()}, unnamed)
+            if _PRECEDENCE.get(level, 0) > _PRECEDENCE.get(unnamed_levels.get(kind, ""), 0):
+                unnamed_levels[kind] = level
+    return Rules({kind: tuple(rules.values()) for kind, rules in named_rules.items()}, unnamed_levels)
 
 
 def _merge_rules(one: Rule, other: Rule) -> Rule:

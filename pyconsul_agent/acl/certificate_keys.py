@@ -30,11 +30,14 @@ def _uses_certificate(gateway: ConfigEntry, certificate: str) -> bool:
     Bound gateways are included, because an agent serves a certificate until the leader removes it from the binding.
     """
     if isinstance(gateway, APIGatewayConfigEntry):
-        used = [reference for listener in gateway.listeners or () for reference in listener.tls.certificates or ()]
+        references = [
+            reference for listener in gateway.listeners or () for reference in listener.tls.certificates or ()
+        ]
     elif isinstance(gateway, BoundAPIGatewayConfigEntry):
-        used = [reference for listener in gateway.listeners or () for reference in listener.certificates or ()]
+        references = [reference for listener in gateway.listeners or () for reference in listener.certificates or ()]
     else:
         return False
     return any(
-        reference.kind == INLINE_CERTIFICATE and reference.name.lower() == certificate.lower() for reference in used
+        reference.kind == INLINE_CERTIFICATE and reference.name.lower() == certificate.lower()
+        for reference in references
     )

@@ -26,10 +26,10 @@ def explain_denial(error: ErrorT, caller: ResolvedToken | None) -> ErrorT | Perm
     if not isinstance(error, PermissionDenied) or not error.lacks or caller is None:
         return error
     name = error.on if isinstance(error.on, str) else error.on.decode("utf-8", "surrogateescape")
-    lack = f"lacks permission '{error.lacks}'" + (f" on {quote(name)}" if name else "")
+    reason = f"lacks permission '{error.lacks}'" + (f" on {quote(name)}" if name else "")
     if caller.is_anonymous:
-        return PermissionDenied(f"Permission denied: anonymous token {lack}{IMPLICIT}")
-    return PermissionDenied(f"Permission denied: token with AccessorID '{caller.accessor_id or caller.alias}' {lack}")
+        return PermissionDenied(f"Permission denied: anonymous token {reason}{IMPLICIT}")
+    return PermissionDenied(f"Permission denied: token with AccessorID '{caller.accessor_id or caller.alias}' {reason}")
 
 
 def missing_permission(

@@ -88,8 +88,8 @@ def _list_filter(field: str, sees: Callable[[Authorizer, Any], bool], *kinds: st
         if kinds and _can_read_all(authorizer, kinds):
             return reply, False
         rows = getattr(reply, field)
-        found = visible_rows(rows, authorizer, sees)
-        return (reply, False) if found is rows else (replace(reply, **{field: found}), True)
+        allowed_rows = visible_rows(rows, authorizer, sees)
+        return (reply, False) if allowed_rows is rows else (replace(reply, **{field: allowed_rows}), True)
 
     return filter_rows
 
@@ -106,11 +106,11 @@ def _chain_filters(*filters: Filter) -> Filter:
     """Combine filters so that they run in order."""
 
     def filter_all(reply: Any, authorizer: Authorizer) -> tuple[Any, bool]:
-        vanished = False
+        was_filtered = False
         for apply_filter in filters:
-            reply, more = apply_filter(reply, authorizer)
-            vanished |= more
-        return reply, vanished
+            reply, has_removed_rows = apply_filter(reply, authorizer)
+            was_filtered |= has_removed_rows
+        return reply, was_filtered
 
     return filter_all
 
@@ -140,8 +140,10 @@ def _filter_services(reply: IndexedServices, authorizer: Authorizer) -> tuple[In
     if authorizer.service_read_all():
         return reply, False
     services = reply.services or {}
-    found = {name: tags for name, tags in services.items() if authorizer.service_read(name)}
-    return (reply, False) if len(found) == len(services) else (replace(reply, services=found), True)
+    visible_services = {name: tags for name, tags in services.items() if authorizer.service_read(name)}
+    return (
+        (reply, False) if len(visible_services) == len(services) else (replace(reply, services=visible_services), True)
+    )
 
 
 def _filter_node_services(reply: IndexedNodeServices, authorizer: Authorizer) -> tuple[IndexedNodeServices, bool]:
@@ -149,50 +151,50 @@ def _filter_node_services(reply: IndexedNodeServices, authorizer: Authorizer) ->
 
     compat: Consul 1.10.11 authorizes these services by ID, which reveals a denied service if its ID is allowed.
     """
-    found = reply.node_services
-    if found is None or _can_read_all(authorizer, ("nodes", "services")):
+    node_services = reply.node_services
+    if node_services is None or _can_read_all(authorizer, ("nodes", "services")):
         return reply, False
-    if found.node is not None and not authorizer.node_read(found.node.node):
+    if node_services.node is not None and not authorizer.node_read(node_services.node.node):
         return replace(reply, node_services=None), True
-    services = found.services or {}
-    seen = {key: service for key, service in services.items() if can_see_node_service(authorizer, service)}
-    if len(seen) == len(services):
+    services = node_services.services or {}
+    visible_services = {key: service for key, service in services.items() if can_see_node_service(authorizer, service)}
+    if len(visible_services) == len(services):
         return reply, False
-    return replace(reply, node_services=replace(found, services=seen)), True
+    return replace(reply, node_services=replace(node_services, services=visible_services)), True
 
 
 def _node_service_list(reply: IndexedNodeServiceList, authorizer: Authorizer) -> tuple[IndexedNodeServiceList, bool]:
-    found = reply.node_services
-    if found.node is not None and not authorizer.node_read(found.node.node):
+    node_services = reply.node_services
+    if node_services.node is not None and not authorizer.node_read(node_services.node.node):
         return replace(reply, node_services=NodeServiceList()), True
-    services = visible_rows(found.services, authorizer, can_see_node_service)
-    if services is found.services:
+    services = visible_rows(node_services.services, authorizer, can_see_node_service)
+    if services is node_services.services:
         return reply, False
-    return replace(reply, node_services=replace(found, services=services)), True
+    return replace(reply, node_services=replace(node_services, services=services)), True
 
 
 def _filter_node_dump(reply: IndexedNodeDump, authorizer: Authorizer) -> tuple[IndexedNodeDump, bool]:
     """Filter the nodes, and the services and checks on each."""
     if _can_read_all(authorizer, ("nodes", "services")):
         return reply, False
-    vanished = False
-    found: list[NodeInfo] = []
+    was_filtered = False
+    visible_nodes: list[NodeInfo] = []
     for node in reply.dump or ():
         if not authorizer.node_read(node.node):
-            vanished = True
+            was_filtered = True
             continue
         services = visible_rows(node.services, authorizer, can_see_node_service)
         checks = visible_rows(node.checks, authorizer, can_see_check)
         if services is not node.services or checks is not node.checks:
-            vanished = True
+            was_filtered = True
             node = replace(node, services=services, checks=checks)
-        found.append(node)
-    return (replace(reply, dump=tuple(found)), True) if vanished else (reply, False)
+        visible_nodes.append(node)
+    return (replace(reply, dump=tuple(visible_nodes)), True) if was_filtered else (reply, False)
 
 
 def _filter_topology(reply: IndexedServiceTopology, authorizer: Authorizer) -> tuple[IndexedServiceTopology, bool]:
-    found = reply.service_topology
-    if found is None:
+    topology = reply.service_topology
+    if topology is None:
         return reply, False
 
     def readable(by_service: Mapping[str, Any] | None) -> Mapping[str, Any] | None:
@@ -200,18 +202,18 @@ def _filter_topology(reply: IndexedServiceTopology, authorizer: Authorizer) -> t
             name: instances for name, instances in by_service.items() if authorizer.service_read(name)
         }
 
-    seen = replace(
-        found,
-        upstreams=visible_rows(found.upstreams, authorizer, can_see_instance),
-        downstreams=visible_rows(found.downstreams, authorizer, can_see_instance),
-        upstream_decisions=readable(found.upstream_decisions),
-        downstream_decisions=readable(found.downstream_decisions),
-        upstream_sources=readable(found.upstream_sources),
-        downstream_sources=readable(found.downstream_sources),
+    visible_topology = replace(
+        topology,
+        upstreams=visible_rows(topology.upstreams, authorizer, can_see_instance),
+        downstreams=visible_rows(topology.downstreams, authorizer, can_see_instance),
+        upstream_decisions=readable(topology.upstream_decisions),
+        downstream_decisions=readable(topology.downstream_decisions),
+        upstream_sources=readable(topology.upstream_sources),
+        downstream_sources=readable(topology.downstream_sources),
     )
-    if seen == found:
+    if visible_topology == topology:
         return reply, False
-    return replace(reply, service_topology=seen, filtered_by_acls=True), True
+    return replace(reply, service_topology=visible_topology, filtered_by_acls=True), True
 
 
 def _filter_mesh_gateways(
@@ -265,8 +267,8 @@ def _filter_tokens(reply: Any, authorizer: Authorizer) -> tuple[Any, bool]:
     if not reply.tokens or authorizer.acl_write():
         return reply, False
     tokens = tuple([redacted_token(token, authorizer) for token in reply.tokens])
-    more = {"redacted": True} if isinstance(reply, ACLTokenBatchResponse) else {}
-    return replace(reply, tokens=tokens, **more), False
+    extra_fields = {"redacted": True} if isinstance(reply, ACLTokenBatchResponse) else {}
+    return replace(reply, tokens=tokens, **extra_fields), False
 
 
 _INSTANCE_FILTER = _list_filter("nodes", can_see_instance, "nodes", "services")

@@ -41,7 +41,7 @@ def service_identities(
     valid everywhere only if none of its entries lists a datacenter. `owner` is "token" or "role", and `local` indicates
     a local token.
     """
-    found: dict[str, set[str] | None] = {}
+    datacenters_by_name: dict[str, set[str] | None] = {}
     for identity in given or ():
         name, datacenters = identity.service_name, identity.datacenters or ()
         if not name:
@@ -53,13 +53,13 @@ def service_identities(
                 f"Service identity {quote(name)} has an invalid name. "
                 f"{ALLOWED_CHARACTERS_REWORDED if reworded else ALLOWED_CHARACTERS_MESSAGE}"
             )
-        known = found.setdefault(name, set())
-        if known is not None:
-            found[name] = {*known, *datacenters} if datacenters or narrowed else None
+        prior_datacenters = datacenters_by_name.setdefault(name, set())
+        if prior_datacenters is not None:
+            datacenters_by_name[name] = {*prior_datacenters, *datacenters} if datacenters or narrowed else None
     return (
         tuple(
             ACLServiceIdentity(service_name=name, datacenters=tuple(sorted(datacenters)) if datacenters else None)
-            for name, datacenters in (found.items() if narrowed else sorted(found.items()))
+            for name, datacenters in (datacenters_by_name.items() if narrowed else sorted(datacenters_by_name.items()))
         )
         or None
     )
@@ -98,7 +98,7 @@ def validate_template(name: str, variable: str) -> Template:
 
 def templated_policies(given: Iterable[ACLTemplatedPolicy] | None) -> tuple[ACLTemplatedPolicy, ...] | None:
     """Validate and deduplicate templated policies, keeping their order. Raises RPCError."""
-    found = tuple(dict.fromkeys(given or ()))
-    for identity in found:
+    unique_policies = tuple(dict.fromkeys(given or ()))
+    for identity in unique_policies:
         validate_template(identity.template_name, identity.variable)
-    return found or None
+    return unique_policies or None

@@ -84,8 +84,8 @@ def _writes_config_entry(authorizer: Authorizer, request: ConfigEntryRequest) ->
     if entry is None:
         return True  # the endpoint refuses it
     kind, name = entry_kind(entry), entry_name(entry)
-    related = related_services(entry) - {name} if rights_for_kind(kind) is Rights.OF_SERVICE else ()
-    return can_write_config_name(authorizer, kind, name) and all(map(authorizer.service_read, related))
+    related_names = related_services(entry) - {name} if rights_for_kind(kind) is Rights.OF_SERVICE else ()
+    return can_write_config_name(authorizer, kind, name) and all(map(authorizer.service_read, related_names))
 
 
 def _reads_requested_gateway(authorizer: Authorizer, request: IntentionQueryRequest) -> bool:

@@ -68,9 +68,9 @@ class OwnTokens:
 
     def is_recovery(self, secret: str) -> bool:
         """Return whether a secret is one of this agent's two recovery secrets."""
-        given = secret.encode("utf-8", "surrogateescape")
-        for known in self._recovery_secrets:  # noqa: SIM110  # `any` with a generator takes twice as long
-            if compare_digest(given, known):
+        secret_bytes = secret.encode("utf-8", "surrogateescape")
+        for recovery_secret in self._recovery_secrets:  # noqa: SIM110  # `any` with a generator takes twice as long
+            if compare_digest(secret_bytes, recovery_secret):
                 return True
         return False
 
@@ -140,5 +140,5 @@ class OwnTokens:
         change()
         self.default, self._recovery_secrets = self._secret("default"), self._encode_recovery_secrets()
         if before != [self._secret(kind) for kind in KINDS]:
-            for changed in self._watchers:
-                changed()
+            for on_change in self._watchers:
+                on_change()

@@ -53,8 +53,8 @@ class AuthorizerCache:
     def build_in_steps(self, policies: Iterable[PolicyText]) -> Steps[Authorizer]:
         """Build the authorizer for these policies, yielding periodically so that other work can run."""
         texts = tuple(dict.fromkeys(policies))
-        if (known := self._authorizers.get_and_touch(texts)) is not None:
-            return known
+        if (cached_authorizer := self._authorizers.get_and_touch(texts)) is not None:
+            return cached_authorizer
         parsed = []
         for count, policy in enumerate(texts, start=1):
             parsed.append(self._parse(policy.rules, legacy=policy.legacy))
@@ -78,11 +78,11 @@ def effective_policies(
 
     `role` and `policy` look rows up by ID. Links to deleted rows are ignored.
     """
-    found: list[PolicyText] = []
+    policy_texts: list[PolicyText] = []
     if token.type == MANAGEMENT:
-        found.append(PolicyText(MANAGEMENT_POLICY.rules))
+        policy_texts.append(PolicyText(MANAGEMENT_POLICY.rules))
     elif token.rules:
-        found.append(PolicyText(token.rules, legacy=True))
+        policy_texts.append(PolicyText(token.rules, legacy=True))
     roles = [role(link.id) for link in token.roles or ()]
     for owner in (token, *roles):
         if owner is None:
@@ -90,24 +90,24 @@ def effective_policies(
         for link in owner.policies or ():
             row = policy(link.id)
             if row is not None and (not row.datacenters or datacenter in row.datacenters):
-                found.append(PolicyText(row.rules))
-        found += [
+                policy_texts.append(PolicyText(row.rules))
+        policy_texts += [
             PolicyText(service_identity_rules(service.service_name))
             for service in owner.service_identities or ()
             if not service.datacenters or datacenter in service.datacenters
         ]
-        found += [
+        policy_texts += [
             PolicyText(node_identity_rules(node.node_name))
             for node in owner.node_identities or ()
             if node.datacenter == datacenter
         ]
-        found += [
-            PolicyText(render(TEMPLATES[templated.template_name], templated.variable))
-            for templated in owner.templated_policies or ()
-            if templated.template_name in TEMPLATES
-            and (not templated.datacenters or datacenter in templated.datacenters)
+        policy_texts += [
+            PolicyText(render(TEMPLATES[templated_policy.template_name], templated_policy.variable))
+            for templated_policy in owner.templated_policies or ()
+            if templated_policy.template_name in TEMPLATES
+            and (not templated_policy.datacenters or datacenter in templated_policy.datacenters)
         ]
-    return found
+    return policy_texts
 
 
 def recovery_authorizer(node: str) -> Authorizer:
@@ -124,7 +124,7 @@ NEVER_NS = 2**63
 
 def expires_ns(token: ACLToken) -> int:
     """Return a token's expiration time in Unix nanoseconds. An expired token is treated as unknown."""
-    ends = token.expiration_time
-    if ends is None or ends.is_zero:
+    expiration_time = token.expiration_time
+    if expiration_time is None or expiration_time.is_zero:
         return NEVER_NS
-    return unix_ns(ends)
+    return unix_ns(expiration_time)

@@ -23,38 +23,43 @@ def lint_policy(text: str, *, legacy: bool = False, stored: bool = False) -> lis
 
     Set `stored` if the policy already has these rules. A rule that sets two levels is then only a warning.
     """
-    odd = ParseWarnings()
-    rules = parse_rules(text, legacy=legacy, odd=odd)
-    twice = (
+    parse_warnings = ParseWarnings()
+    rules = parse_rules(text, legacy=legacy, odd=parse_warnings)
+    duplicates = (
         f"{_rule_label(kind, name)} sets {field or 'its level'} twice, to {_quote(first)} and to {_quote(last)}"
-        for kind, name, field, first, last in odd.set_twice
+        for kind, name, field, first, last in parse_warnings.set_twice
     )
-    if odd.set_twice and not stored:
+    if parse_warnings.set_twice and not stored:
         # compat: Consul 1.16 uses the last level, which silently overrides an earlier `deny`.
-        raise RPCError(f"Invalid ACL rules: {next(twice)}")
-    found = (
-        (f"{repeat}; the last value is used" for repeat in twice),
-        _ignored_rule_warnings(odd),
+        raise RPCError(f"Invalid ACL rules: {next(duplicates)}")
+    warning_groups = (
+        (f"{repeat}; the last value is used" for repeat in duplicates),
+        _ignored_rule_warnings(parse_warnings),
         _duplicate_block_warnings(rules),
         _not_lower_case(rules),
     )
-    warnings = list(islice((line for lines in found for line in lines), WARNINGS_MAX + 1))
+    warnings = list(islice((line for lines in warning_groups for line in lines), WARNINGS_MAX + 1))
     return [*warnings[:WARNINGS_MAX], "and more"] if len(warnings) > WARNINGS_MAX else warnings
 
 
 def has_effect(text: str) -> bool:
     """Return whether a policy has at least one rule that grants or denies something. Raises RPCError."""
-    odd = ParseWarnings()
-    rules = parse_rules(text, odd=odd)
-    named = {(kind, rule.name) for kind, found in rules.named.items() for rule in found}
-    return bool(named.difference(odd.nameless_rules)) or any(level in LEVELS for level in rules.unnamed.values())
+    parse_warnings = ParseWarnings()
+    rules = parse_rules(text, odd=parse_warnings)
+    rule_keys = {(kind, rule.name) for kind, kind_rules in rules.named.items() for rule in kind_rules}
+    return bool(rule_keys.difference(parse_warnings.nameless_rules)) or any(
+        level in LEVELS for level in rules.unnamed.values()
+    )
 
 
 def _ignored_rule_warnings(odd: ParseWarnings) -> Iterator[str]:
     for kind in odd.unknown_kinds:
         yield f"unknown kind of rule {_quote(kind)} has no effect{_suggestion(kind, odd.known_kinds)}"
-    for kind, name, field, known in odd.unknown_fields:
-        yield f"unknown attribute {_quote(field)} of {_rule_label(kind, name)} has no effect{_suggestion(field, known)}"
+    for kind, name, field, valid_fields in odd.unknown_fields:
+        yield (
+            f"unknown attribute {_quote(field)} of {_rule_label(kind, name)} has no "
+            f"effect{_suggestion(field, valid_fields)}"
+        )
     for kind, name in odd.nameless_rules:
         yield f'a {kind} block without a name is a rule for the name {_quote(name)}; write {kind} "NAME" {{ ... }}'
 
@@ -74,12 +79,12 @@ def _not_lower_case(rules: Rules) -> Iterator[str]:
     for kind, level in rules.unnamed.items():
         if level != level.lower():
             yield f"{kind} = {_quote(level)} has no effect; write {_quote(level.lower())}"
-    for kind, named in rules.named.items():
-        for rule in named:
+    for kind, kind_rules in rules.named.items():
+        for rule in kind_rules:
             for level in (rule.policy, rule.intentions):
                 if level != level.lower():
-                    where = _rule_label(kind, rule.name)
-                    yield f"{_quote(level)} in {where} is overridden by any other rule; write {_quote(level.lower())}"
+                    label = _rule_label(kind, rule.name)
+                    yield f"{_quote(level)} in {label} is overridden by any other rule; write {_quote(level.lower())}"
 
 
 def _suggestion(word: str, known: Iterable[str]) -> str:

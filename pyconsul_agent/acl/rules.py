@@ -71,13 +71,13 @@ def parse_rules(text: str, *, legacy: bool = False, odd: ParseWarnings | None = 
     Raises RPCError with Consul's text.
     """
     try:
-        found = _decode_rules(text, legacy, odd or ParseWarnings())
+        parsed_rules = _decode_rules(text, legacy, odd or ParseWarnings())
     except DecodeError as error:
         raise RPCError(f"Failed to parse ACL rules: {error}") from None
-    _validate_levels(found, legacy)
+    _validate_levels(parsed_rules, legacy)
     if legacy:
-        return Rules({f"{kind}_prefix": rules for kind, rules in found.named.items()}, found.unnamed)
-    return found
+        return Rules({f"{kind}_prefix": rules for kind, rules in parsed_rules.named.items()}, parsed_rules.unnamed)
+    return parsed_rules
 
 
 def _validate_levels(found: Rules, legacy: bool) -> None:
@@ -140,17 +140,17 @@ def _decode_rules(text: str, legacy: bool, odd: ParseWarnings) -> Rules:
     for item in json_to_hcl_items(text) if is_json else parse(text).items:
         by_kind.setdefault(item.keys[0].lower(), []).append(item)
     kinds = NAMED_RESOURCES if legacy else [kind for base in NAMED_RESOURCES for kind in (base, f"{base}_prefix")]
-    named = {kind: reader.rules(kind, by_kind[kind]) for kind in kinds if kind in by_kind}
-    unnamed = {
+    named_rules = {kind: reader.rules(kind, by_kind[kind]) for kind in kinds if kind in by_kind}
+    unnamed_levels = {
         kind: reader.text(f"root.{kind}", by_kind[kind], (kind, None, ""))
         for kind in UNNAMED_RESOURCES
         if kind in by_kind
     }
     if legacy:
-        unnamed.pop("acl", None)
+        unnamed_levels.pop("acl", None)
     odd.known_kinds = [*kinds, *(UNNAMED_RESOURCES[1:] if legacy else UNNAMED_RESOURCES)]
     odd.unknown_kinds = [items[0].keys[0] for kind, items in by_kind.items() if kind not in odd.known_kinds]
-    return Rules(named, unnamed)
+    return Rules(named_rules, unnamed_levels)
 
 
 class _RuleReader:
@@ -165,18 +165,20 @@ class _RuleReader:
 
     def rules(self, kind: str, items: Iterable[Item]) -> list[Rule]:
         """Read the rules of one kind, written as `kind "name" { ... }` or `kind { "name" { ... } }`."""
-        labelled: list[Item] = []
-        inside: list[Item] = []
+        labelled_items: list[Item] = []
+        nested_items: list[Item] = []
         for item in items:
             if len(item.keys) > 1:
-                labelled.append(Item(item.keys[1:], item.value, item.offset, item.value_offset))
+                labelled_items.append(Item(item.keys[1:], item.value, item.offset, item.value_offset))
             elif isinstance(item.value, Block):
-                inside += item.value.items
+                nested_items += item.value.items
             elif not isinstance(item.value, list):
                 raise self.fail(item, "unknown slice type: *ast.LiteralType")
             elif item.value:
                 raise self.fail(item, f'root.{kind}[0]: a rule needs a name, as in {kind} "name" {{ ... }}')
-        return [self.rule(kind, f"root.{kind}[{index}]", item) for index, item in enumerate(labelled + inside)]
+        return [
+            self.rule(kind, f"root.{kind}[{index}]", item) for index, item in enumerate(labelled_items + nested_items)
+        ]
 
     def rule(self, kind: str, path: str, item: Item) -> Rule:
         name = item.keys[0]
@@ -189,18 +191,18 @@ class _RuleReader:
         else:
             fields = [item]  # compat: `key { policy = "read" }` is a rule for the key named `policy`
             self.warnings.nameless_rules.append((kind, name))
-        wanted = ("policy", "intentions") if path.startswith("root.service") else ("policy",)
-        given: dict[str, list[Item]] = {field_name: [] for field_name in wanted}
+        valid_fields = ("policy", "intentions") if path.startswith("root.service") else ("policy",)
+        items_by_field: dict[str, list[Item]] = {field_name: [] for field_name in valid_fields}
         for field_name in fields:
-            if field_name.keys[0].lower() in given:
-                given[field_name.keys[0].lower()].append(field_name)
+            if field_name.keys[0].lower() in items_by_field:
+                items_by_field[field_name.keys[0].lower()].append(field_name)
             else:
-                self.warnings.unknown_fields.append((kind, name, field_name.keys[0], wanted))
+                self.warnings.unknown_fields.append((kind, name, field_name.keys[0], valid_fields))
         return Rule(
             name,
             *(
-                self.text(f"{path}.{field_name.title()}", given[field_name], (kind, name, field_name))
-                for field_name in wanted
+                self.text(f"{path}.{field_name.title()}", items_by_field[field_name], (kind, name, field_name))
+                for field_name in valid_fields
             ),
         )
 
@@ -208,17 +210,17 @@ class _RuleReader:
         """Return the value of the last assignment, or an empty string if there is none."""
         result = ""
         for item in items:
-            found = item.value
-            if isinstance(found, Block) or len(item.keys) > 1:
+            value = item.value
+            if isinstance(value, Block) or len(item.keys) > 1:
                 raise self.fail(item, f"{path}: unknown type for string *ast.ObjectList")
-            if isinstance(found, list):
+            if isinstance(value, list):
                 raise self.fail(item, f"{path}: unknown type for string *ast.ListType")
-            if isinstance(found, bool | float):
+            if isinstance(value, bool | float):
                 raise self.fail(item, f"{path}: unknown type for string *ast.LiteralType")
-            if found is not None:
-                if result and result.lower() != str(found).lower():
-                    self.warnings.set_twice.append((*of, result, str(found)))
-                result = str(found)
+            if value is not None:
+                if result and result.lower() != str(value).lower():
+                    self.warnings.set_twice.append((*of, result, str(value)))
+                result = str(value)
         return result
 
 
@@ -233,9 +235,9 @@ def json_to_hcl_items(text: str) -> Sequence[Item]:
     `{"key": {"a": {"policy": "read"}}}` becomes `key "a" { policy = "read" }`, and each object in a list is converted
     separately. Trailing commas are allowed.
     """
-    whole = _TEXT_OR_SPARE_COMMA.sub(lambda found: found[1] or "", text)
+    strict_json = _TEXT_OR_SPARE_COMMA.sub(lambda found: found[1] or "", text)
     try:
-        parsed = json.loads(whole, object_pairs_hook=_pairs_to_block)
+        parsed = json.loads(strict_json, object_pairs_hook=_pairs_to_block)
     except json.JSONDecodeError as error:
         raise DecodeError(f"At {error.lineno}:{error.colno}: {error.msg}") from None
     except (RecursionError, ValueError):
@@ -244,7 +246,7 @@ def json_to_hcl_items(text: str) -> Sequence[Item]:
 
 
 def _pairs_to_block(members: list[tuple[str, Any]]) -> Block:
-    return Block(tuple(Item((name,), found, 0) for name, found in members))
+    return Block(tuple(Item((name,), value, 0) for name, value in members))
 
 
 def _flatten(block: Block, depth: int) -> Block:
@@ -263,12 +265,12 @@ def _flatten(block: Block, depth: int) -> Block:
 def _split_item(item: Item, depth: int) -> Iterator[Item]:
     if depth > DEPTH_MAX:
         raise DecodeError("the rules are nested too deeply")
-    found = item.value
-    if isinstance(found, Block) and found.items and all(isinstance(child.value, Block) for child in found.items):
-        for member in found.items:
+    value = item.value
+    if isinstance(value, Block) and value.items and all(isinstance(child.value, Block) for child in value.items):
+        for member in value.items:
             yield from _split_item(Item(item.keys + member.keys, member.value, 0), depth + 1)
-    elif isinstance(found, list) and found and all(isinstance(child, Block) for child in found):
-        for child in found:
+    elif isinstance(value, list) and value and all(isinstance(child, Block) for child in value):
+        for child in value:
             yield from _split_item(Item(item.keys, child, 0), depth + 1)
     else:
         yield item

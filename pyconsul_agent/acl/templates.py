@@ -107,8 +107,8 @@ def render(template: Template, name: str) -> str:
     if not name:
         raise RPCError(f"{template.name}: the variable name is required")
     # Whatever the name is, it stays inside its quotes: `${` would begin an interpolation.
-    inside = quote(name).replace("${", "\\x24{")[:-1]
-    return template.text.replace(_NAME_PLACEHOLDER, inside)
+    escaped_name = quote(name).replace("${", "\\x24{")[:-1]
+    return template.text.replace(_NAME_PLACEHOLDER, escaped_name)
 
 
 def service_identity_rules(name: str) -> str:

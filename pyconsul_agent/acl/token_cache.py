@@ -23,16 +23,16 @@ class RowCache(Generic[ValueT]):
 
     def get(self, key: str) -> ValueT | None:
         """Return the cached value regardless of its age, or None."""
-        found = self._entries.get(key)
-        return None if found is None else found[0]
+        entry = self._entries.get(key)
+        return None if entry is None else entry[0]
 
     def get_fresh(self, key: str, now: float) -> ValueT | None:
         """Return the cached value if it has not expired, or None."""
-        found = self._entries.get(key)
-        if found is None or found[1] <= now:
+        entry = self._entries.get(key)
+        if entry is None or entry[1] <= now:
             return None
         self._entries.move_to_end(key)
-        return found[0]
+        return entry[0]
 
     def put(self, key: str, value: ValueT, now: float, ttl_s: float | None = None) -> None:
         """Cache a value. `ttl_s` overrides the default TTL."""

@@ -70,39 +70,41 @@ def _format_hcl(item: Item) -> str:
 
 def _tokens(text: str) -> Iterator[tuple[str, str, int, int]]:
     """Yield the kind, text, first line and last line of each lexical token."""
-    line, at = 0, 0
-    for found in _HCL_TOKEN_PATTERN.finditer(text):
-        line += text.count("\n", at, found.start())
-        last = line + found.group().count("\n")
-        yield str(found.lastgroup), found.group().rstrip("\r"), line, last
-        line, at = last, found.end()
+    line, offset = 0, 0
+    for match in _HCL_TOKEN_PATTERN.finditer(text):
+        line += text.count("\n", offset, match.start())
+        last = line + match.group().count("\n")
+        yield str(match.lastgroup), match.group().rstrip("\r"), line, last
+        line, offset = last, match.end()
 
 
 def _parse_block(tokens: Iterator[tuple[str, str, int, int]]) -> list[_Statement]:
     """Parse the contents of a block, consuming its closing brace."""
-    found: list[_Statement] = []
+    statements: list[_Statement] = []
     head: list[str] = []
     first = 0
-    for kind, text, begins, ends in tokens:
+    for kind, text, start_line, end_line in tokens:
         if kind == "comment":
-            if found and not head and found[-1].last == begins and not found[-1].after:
-                found[-1] = replace(found[-1], after=text)
+            if statements and not head and statements[-1].last == start_line and not statements[-1].after:
+                statements[-1] = replace(statements[-1], after=text)
             else:
-                found.append(_Statement(begins, ends, text))
+                statements.append(_Statement(start_line, end_line, text))
         elif text == "}":
             break
         elif text == "{":
             body = _parse_block(tokens)
-            found.append(_Statement(first, max([ends, *(line.last for line in body)]), " ".join(head), body=body))
+            statements.append(
+                _Statement(first, max([end_line, *(line.last for line in body)]), " ".join(head), body=body)
+            )
             head = []
         elif head[-1:] == ["="]:
-            assigned, last = _parse_value(text, ends, tokens)
-            found.append(_Statement(first, last, " ".join(head[:-1]), assigned))
+            value, last = _parse_value(text, end_line, tokens)
+            statements.append(_Statement(first, last, " ".join(head[:-1]), value))
             head = []
         elif text != ",":
-            first = first if head else begins
+            first = first if head else start_line
             head.append(text)
-    return found
+    return statements
 
 
 def _parse_value(begin: str, last: int, tokens: Iterator[tuple[str, str, int, int]]) -> tuple[str, int]:
@@ -121,23 +123,23 @@ def _parse_value(begin: str, last: int, tokens: Iterator[tuple[str, str, int, in
 
 
 def _format_lines(lines: Sequence[_Statement], indent: str) -> str:
-    out = ""
+    text = ""
     width = 0
     for index, line in enumerate(lines):
         if index:
-            out += "\n" if _belong_together(lines[index - 1], line, bool(indent)) else "\n\n"
+            text += "\n" if _belong_together(lines[index - 1], line, bool(indent)) else "\n\n"
         if not index or not _belong_together(lines[index - 1], line, bool(indent)):
             width = _alignment_width(lines[index:], bool(indent))
-        out += indent
+        text += indent
         if line.body is not None:
-            inside = _format_lines(line.body, f"{indent}  ")
-            out += f"{line.head} {{\n{inside}\n{indent}}}" if inside else f"{line.head} {{}}"
+            body_text = _format_lines(line.body, f"{indent}  ")
+            text += f"{line.head} {{\n{body_text}\n{indent}}}" if body_text else f"{line.head} {{}}"
         elif line.assigned:
-            out += f"{line.head.ljust(width)} = {line.assigned}"
+            text += f"{line.head.ljust(width)} = {line.assigned}"
         else:
-            out += line.head
-        out += f" {line.after}" if line.after else ""
-    return out
+            text += line.head
+        text += f" {line.after}" if line.after else ""
+    return text
 
 
 def _belong_together(one: _Statement, other: _Statement, inside: bool) -> bool:

@@ -29,8 +29,8 @@ def visible_rows(
     """Return the visible rows. If all are visible, the same tuple object is returned."""
     if not rows:
         return rows
-    found = tuple([row for row in rows if sees(authorizer, row)])
-    return rows if len(found) == len(rows) else found
+    allowed_rows = tuple([row for row in rows if sees(authorizer, row)])
+    return rows if len(allowed_rows) == len(rows) else allowed_rows
 
 
 def can_see_node(authorizer: Authorizer, row: Node | Coordinate) -> bool:
@@ -85,8 +85,8 @@ def can_see_intention(authorizer: Authorizer, intention: Intention) -> bool:
 
     A source at a peer is not the local service of that name, so it gives no access.
     """
-    ends = ("" if intention.source_peer else intention.source_name, intention.destination_name)
-    return any(end and authorizer.intention_read(end) for end in ends)
+    service_names = ("" if intention.source_peer else intention.source_name, intention.destination_name)
+    return any(end and authorizer.intention_read(end) for end in service_names)
 
 
 def _can_see_service_name(authorizer: Authorizer, name: str) -> bool:
@@ -110,8 +110,10 @@ def can_see_gateway_service(authorizer: Authorizer, row: GatewayService) -> bool
 
 def can_see_gateway_instance(authorizer: Authorizer, row: ServiceInfo) -> bool:
     """Return whether the service behind the gateway is visible, and also its instance's node and service."""
-    served = row.gateway_service
-    return can_see_instance(authorizer, row) and (served is None or can_see_gateway_service(authorizer, served))
+    gateway_service = row.gateway_service
+    return can_see_instance(authorizer, row) and (
+        gateway_service is None or can_see_gateway_service(authorizer, gateway_service)
+    )
 
 
 def can_see_query(authorizer: Authorizer, query: PreparedQuery) -> bool:

@@ -85,40 +85,42 @@ def check_rule(rule: ACLBindingRule, blank: Identity) -> None:
 def _templated_policy(rule: ACLBindingRule, name: str, variables: Mapping[str, str]) -> ACLTemplatedPolicy:
     """Build the templated policy for a binding rule, interpolating its variables. Raises ValueError or RPCError."""
     variable = "" if rule.bind_vars is None else expand_variables(rule.bind_vars.name, variables)
-    filled = ACLTemplatedPolicyVariables(name=variable) if validate_template(name, variable).schema else None
-    return ACLTemplatedPolicy(template_name=name, template_variables=filled)
+    template_variables = (
+        ACLTemplatedPolicyVariables(name=variable) if validate_template(name, variable).schema else None
+    )
+    return ACLTemplatedPolicy(template_name=name, template_variables=template_variables)
 
 
 def apply_binding_rules(rules: Iterable[ACLBindingRule], who: Identity, datacenter: str) -> Bindings:
     """Apply binding rules to an identity. Raises RPCError if interpolation produces an invalid name."""
-    found: dict[str, dict[str, None]] = {kind: {} for kind in BIND_TYPES}
-    templated = []
+    names_by_type: dict[str, dict[str, None]] = {kind: {} for kind in BIND_TYPES}
+    policies = []
     for rule in rules:
         if rule.bind_type not in BIND_TYPES or not selector_matches(rule.selector, _selector_subject(rule, who)):
             continue
         try:
             name = expand_variables(rule.bind_name, who.variables)
             if rule.bind_type == BIND_TEMPLATED_POLICY:
-                templated.append(_templated_policy(rule, name, who.variables))
+                policies.append(_templated_policy(rule, name, who.variables))
         except ValueError as error:
             raise RPCError(f"cannot compute {quote(rule.bind_type)} bind name for bind target: {error}") from None
         if not is_valid_bind_name(rule.bind_type, name):
             kind = quote(rule.bind_type)
             raise RPCError(f"computed {kind} bind name for bind target is invalid: {quote(name)}")
-        found[rule.bind_type][name] = None
+        names_by_type[rule.bind_type][name] = None
     return Bindings(
-        tuple(ACLServiceIdentity(service_name=name) for name in found["service"]),
-        tuple(ACLNodeIdentity(node_name=name, datacenter=datacenter) for name in found["node"]),
-        tuple(found["role"]),
-        tuple(found["policy"]),
-        tuple(templated),
+        tuple(ACLServiceIdentity(service_name=name) for name in names_by_type["service"]),
+        tuple(ACLNodeIdentity(node_name=name, datacenter=datacenter) for name in names_by_type["node"]),
+        tuple(names_by_type["role"]),
+        tuple(names_by_type["policy"]),
+        tuple(policies),
     )
 
 
 def _selector_subject(rule: ACLBindingRule, who: Identity) -> Subject:
     names = rule.bind_name + ("" if rule.bind_vars is None else rule.bind_vars.name)
-    used = {word[1] for part in names.split("${")[1:] if (word := _VARIABLE_PATTERN.match(part))}
-    return Subject(who.fields, {name: value for name, value in who.variables.items() if name in used})
+    used_names = {word[1] for part in names.split("${")[1:] if (word := _VARIABLE_PATTERN.match(part))}
+    return Subject(who.fields, {name: value for name, value in who.variables.items() if name in used_names})
 
 
 # --- names with variables -----------------------------------------------------------------------------------------
@@ -131,14 +133,14 @@ def expand_variables(text: str, variables: Mapping[str, str]) -> str:
 
     Only the variable references of Consul's template language are supported. Raises ValueError with Consul's messages.
     """
-    out: list[str] = []
-    at = 0
-    while (start := text.find("${", at)) >= 0:
-        if start > at and text[start - 1] == "$":
-            out.append(text[at : start - 1] + "${")
-            at = start + 2
+    parts: list[str] = []
+    offset = 0
+    while (start := text.find("${", offset)) >= 0:
+        if start > offset and text[start - 1] == "$":
+            parts.append(text[offset : start - 1] + "${")
+            offset = start + 2
             continue
-        out.append(text[at:start])
+        parts.append(text[offset:start])
         word = _VARIABLE_PATTERN.match(text, start + 2)
         if word is None:
             raise ValueError(_parse_error(text, start + 2, "expression"))
@@ -149,12 +151,12 @@ def expand_variables(text: str, variables: Mapping[str, str]) -> str:
             raise ValueError(_parse_error(text, end, '"}"'))
         if name not in variables:
             raise ValueError(f"1:{word.start(1) + 1}: unknown variable accessed: {name}")
-        out.append(variables[name].lower())
-        at = end + 1
-    out.append(text[at:])
-    return "".join(out)
+        parts.append(variables[name].lower())
+        offset = end + 1
+    parts.append(text[offset:])
+    return "".join(parts)
 
 
 def _parse_error(text: str, at: int, wanted: str) -> str:
-    found = "end of string" if at >= len(text) else quote(text[at])
-    return f"parse error at 1:{at + 1}: expected {wanted} but found {found}"
+    actual = "end of string" if at >= len(text) else quote(text[at])
+    return f"parse error at 1:{at + 1}: expected {wanted} but found {actual}"

@@ -77,8 +77,8 @@ class SignedToken(Record):
                 if family == "RS":
                     key.verify(self.signature, self.signed, padding.PKCS1v15(), digest())
                 elif family == "PS":
-                    salted = padding.PSS(padding.MGF1(digest()), padding.PSS.AUTO)
-                    key.verify(self.signature, self.signed, salted, digest())
+                    pss_padding = padding.PSS(padding.MGF1(digest()), padding.PSS.AUTO)
+                    key.verify(self.signature, self.signed, pss_padding, digest())
                 else:
                     return False
                 return True
@@ -100,29 +100,31 @@ def parse(text: str) -> SignedToken:
     if len(text) > BYTES_MAX:
         raise ValueError(f"the token is longer than {BYTES_MAX} bytes")
     text = "".join(text.split())
-    parts, unprotected = _parts_of_json(text) if text.startswith("{") else (text.split("."), {})
+    parts, unprotected_header = _parts_of_json(text) if text.startswith("{") else (text.split("."), {})
     if len(parts) != 3:
         raise ValueError("square/go-jose: compact JWS format must have three parts")
     head, payload, signature = map(_decode_base64url, parts)
-    protected = parse_json_object(head, unique=True) if head else {}
-    if protected is None:
+    protected_header = parse_json_object(head, unique=True) if head else {}
+    if protected_header is None:
         raise ValueError("square/go-jose: the header is not a JSON object")
-    header = unprotected | {name: value for name, value in protected.items() if value is not None}
+    header = unprotected_header | {name: value for name, value in protected_header.items() if value is not None}
     algorithm, key_id = header.get("alg", ""), header.get("kid", "")
     if header.get("crit", []) not in ([], ["b64"]) or not (isinstance(algorithm, str) and isinstance(key_id, str)):
         raise ValueError("square/go-jose: unsupported header")
-    signed = (
-        _encode_base64url(head) + b"." + (payload if protected.get("b64") is False else _encode_base64url(payload))
+    signing_input = (
+        _encode_base64url(head)
+        + b"."
+        + (payload if protected_header.get("b64") is False else _encode_base64url(payload))
     )  # RFC 7797
-    return SignedToken(algorithm, key_id, payload, signed, signature)
+    return SignedToken(algorithm, key_id, payload, signing_input, signature)
 
 
 def _parts_of_json(text: str) -> tuple[list[str], dict[str, Any]]:
     """Return the three parts of a JSON-serialized token, and its unprotected header."""
-    whole = parse_json_object(text.encode("utf-8", "replace"), unique=True) or {}
-    match whole.get("signatures") or [whole]:
+    document = parse_json_object(text.encode("utf-8", "replace"), unique=True) or {}
+    match document.get("signatures") or [document]:
         case [dict(one)]:
-            parts, header = [one.get("protected", ""), whole.get("payload"), one.get("signature")], one.get("header")
+            parts, header = [one.get("protected", ""), document.get("payload"), one.get("signature")], one.get("header")
             if all(isinstance(part, str) for part in parts) and isinstance(header, dict | None):
                 return parts, header or {}
     raise ValueError("square/go-jose: a JWS in JSON format must have a payload and one signature")
@@ -134,7 +136,7 @@ def parse_json_object(data: bytes, *, unique: bool = False) -> dict[str, Any] | 
     The data is read as UTF-8, and numbers must be finite. With `unique`, duplicate keys are rejected.
     """
     try:
-        found = json.loads(
+        document = json.loads(
             data.decode("utf-8", "replace"),
             parse_constant=_parse_finite_float,
             parse_float=_parse_finite_float,
@@ -142,7 +144,7 @@ def parse_json_object(data: bytes, *, unique: bool = False) -> dict[str, Any] | 
         )
     except (ValueError, RecursionError):
         return None
-    return found if isinstance(found, dict) else None
+    return document if isinstance(document, dict) else None
 
 
 def _parse_finite_float(text: str) -> float:
@@ -152,9 +154,9 @@ def _parse_finite_float(text: str) -> float:
 
 
 def _reject_duplicate_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    if len(found := dict(pairs)) < len(pairs):
+    if len(members := dict(pairs)) < len(pairs):
         raise ValueError("duplicate key")
-    return found
+    return members
 
 
 def _encode_base64url(data: bytes) -> bytes:
@@ -165,11 +167,13 @@ _BASE64URL_ALPHABET = frozenset("ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstu
 
 
 def _decode_base64url(text: str) -> bytes:
-    wrong = next((position for position, character in enumerate(text) if character not in _BASE64URL_ALPHABET), None)
-    if wrong is None and len(text) % 4 == 1:
-        wrong = len(text) - 1
-    if wrong is not None:
-        raise ValueError(f"illegal base64 data at input byte {wrong}")
+    bad_offset = next(
+        (position for position, character in enumerate(text) if character not in _BASE64URL_ALPHABET), None
+    )
+    if bad_offset is None and len(text) % 4 == 1:
+        bad_offset = len(text) - 1
+    if bad_offset is not None:
+        raise ValueError(f"illegal base64 data at input byte {bad_offset}")
     return base64.urlsafe_b64decode(text + "=" * (-len(text) % 4))
 
 
@@ -181,11 +185,11 @@ def parse_pem_key(text: str) -> Key:
     block = _PEM.search(text)
     for read in (load_der_public_key, lambda der: x509.load_der_x509_certificate(der).public_key()):
         try:
-            found = read(base64.b64decode("".join(block[2].split()) if block else "", validate=True))
+            public_key = read(base64.b64decode("".join(block[2].split()) if block else "", validate=True))
         except (ValueError, UnsupportedAlgorithm, x509.InvalidVersion):
             continue
-        if isinstance(found, PublicKey) and _is_usable_key(found):
-            return Key(found)
+        if isinstance(public_key, PublicKey) and _is_usable_key(public_key):
+            return Key(public_key)
     raise ValueError("data does not contain any valid RSA, ECDSA, or ED25519 public keys")
 
 
@@ -200,15 +204,15 @@ def parse_key_set(body: bytes) -> list[Key]:
     rows = (parse_json_object(body) or {}).get("keys")
     if not isinstance(rows, list):
         raise ValueError("the response is not a JSON Web Key Set")
-    found = []
+    keys = []
     for row in rows:
         try:
             public = _key_of_row(row)
         except (ValueError, KeyError, TypeError, AttributeError, binascii.Error):
             continue
         if public is not None and _is_usable_key(public):
-            found.append(Key(public, str(row.get("kid") or "")))
-    return found
+            keys.append(Key(public, str(row.get("kid") or "")))
+    return keys
 
 
 _CURVES_OF_KEYS: Mapping[str, ec.EllipticCurve] = {

@@ -34,9 +34,9 @@ KEY_SOURCE_ERROR = (
 def decode_config(form: type[Any], given: Mapping[str, Any] | None) -> Any:
     """Decode an auth method's `Config` into a struct. Raises ValueError."""
     try:
-        config, unused = decode(form, dict(given or {}))
-        if unused:
-            raise ValueError(f"1 error(s) decoding:\n\n* '' has invalid keys: {', '.join(sorted(unused))}")
+        config, unused_keys = decode(form, dict(given or {}))
+        if unused_keys:
+            raise ValueError(f"1 error(s) decoding:\n\n* '' has invalid keys: {', '.join(sorted(unused_keys))}")
     except ValueError as error:
         raise ValueError(f"error decoding config: {error}") from None
     return config
@@ -100,17 +100,17 @@ def _time_problem(config: JWTConfig, claims: Mapping[str, Any], now_s: float) ->
 
     One time claim is enough, because the others are derived from the leeway settings.
     """
-    issued, begins, ends = (_time_claim(claims.get(name), name) for name in ("iat", "nbf", "exp"))
-    if not (issued or begins or ends):
+    issued_at, not_before, expires_at = (_time_claim(claims.get(name), name) for name in ("iat", "nbf", "exp"))
+    if not (issued_at or not_before or expires_at):
         raise ValueError("no issue time, notbefore, or expiration time encoded in token")
-    ends = ends or max(issued, begins) + _leeway(config.expiration_leeway, CLAIM_LEEWAY_S)
-    begins = begins or issued or ends - _leeway(config.not_before_leeway, CLAIM_LEEWAY_S)
+    expires_at = expires_at or max(issued_at, not_before) + _leeway(config.expiration_leeway, CLAIM_LEEWAY_S)
+    not_before = not_before or issued_at or expires_at - _leeway(config.not_before_leeway, CLAIM_LEEWAY_S)
     skew = _leeway(config.clock_skew_leeway, CLOCK_LEEWAY_S)
-    if now_s + skew < begins:
+    if now_s + skew < not_before:
         return f"{VALIDATION_FAILED}, token not valid yet (nbf)"
-    if now_s - skew > ends:
+    if now_s - skew > expires_at:
         return f"{VALIDATION_FAILED}, token is expired (exp)"
-    if now_s + skew < issued:
+    if now_s + skew < issued_at:
         return "square/go-jose/jwt: validation field, token issued in the future (iat)"
     return None
 
@@ -134,8 +134,8 @@ def _id_token_time_problem(claims: Mapping[str, Any], now_s: float) -> str | Non
 
 
 def _audiences(claims: Mapping[str, Any], *, may_be_null: bool) -> list[str]:
-    given = claims.get("aud", [])
-    audiences = given if isinstance(given, list) else [given]
+    claim = claims.get("aud", [])
+    audiences = claim if isinstance(claim, list) else [claim]
     if not all(isinstance(audience, str) or (audience is None and may_be_null) for audience in audiences):
         raise ValueError("failed to unmarshal claims: aud must be a string or a list of strings")
     return [audience or "" for audience in audiences]
@@ -179,14 +179,14 @@ def identity_from_claims(config: JWTConfig, claims: Mapping[str, Any]) -> Identi
     """
     mappings = config.claim_mappings or {}
     values = {
-        target: _claim_to_string(found, source)
+        target: _claim_to_string(claim, source)
         for source, target in mappings.items()
-        if (found := _look_up_claim(claims, source)) is not None
+        if (claim := _look_up_claim(claims, source)) is not None
     }
     lists = {}
     for source, target in (config.list_claim_mappings or {}).items():
-        if (found := _look_up_claim(claims, source)) is not None:
-            items = found if isinstance(found, list) else [found]
+        if (claim := _look_up_claim(claims, source)) is not None:
+            items = claim if isinstance(claim, list) else [claim]
             lists[target] = tuple(text for item in items if (text := _claim_to_string(item, source)))
     variables = {f"value.{name}": values.get(name, "") for name in mappings.values()}
     return Identity(JWTFields(value=values, list=lists), variables)
@@ -196,16 +196,16 @@ def _look_up_claim(claims: Mapping[str, Any], source: str) -> Any:
     """Look up a claim by name, or by JSON pointer (RFC 6901) if `source` starts with `/`. Returns None if absent."""
     if not source.startswith("/"):
         return claims.get(source)
-    found: Any = claims
+    claim: Any = claims
     for part in source[1:].split("/"):
         step = part.replace("~1", "/").replace("~0", "~")
-        if isinstance(found, dict):
-            found = found.get(step)
-        elif isinstance(found, list) and step.isascii() and step.isdigit() and int(step) < len(found):
-            found = found[int(step)]
+        if isinstance(claim, dict):
+            claim = claim.get(step)
+        elif isinstance(claim, list) and step.isascii() and step.isdigit() and int(step) < len(claim):
+            claim = claim[int(step)]
         else:
             return None
-    return found
+    return claim
 
 
 def _claim_to_string(value: Any, source: str) -> str:

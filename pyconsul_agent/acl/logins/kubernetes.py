@@ -40,8 +40,8 @@ def check_config(config: KubernetesConfig) -> None:
 
 def token_review_body(credential: str) -> bytes:
     """Return the body of a TokenReview request for the credential."""
-    asked = {"kind": "TokenReview", "apiVersion": "authentication.k8s.io/v1", "spec": {"token": credential}}
-    return json.dumps(asked).encode()
+    review = {"kind": "TokenReview", "apiVersion": "authentication.k8s.io/v1", "spec": {"token": credential}}
+    return json.dumps(review).encode()
 
 
 def parse_service_account(reply: bytes) -> ServiceAccount:

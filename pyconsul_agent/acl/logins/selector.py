@@ -68,8 +68,8 @@ def _evaluate(tree: Expression, who: Subject, *, excludes: bool) -> bool:
         return True
     if not excludes or name not in who.bound or tree.value is None:
         return False
-    wanted = _with_small_letters(tree.value) if tree.operator == "Matches" else tree.value.lower()
-    return _comparison_matches(Match(("text",), tree.operator, wanted), _TextRow(text=who.bound[name].lower()))
+    operand = _with_small_letters(tree.value) if tree.operator == "Matches" else tree.value.lower()
+    return _comparison_matches(Match(("text",), tree.operator, operand), _TextRow(text=who.bound[name].lower()))
 
 
 def _with_small_letters(pattern: str) -> str:
