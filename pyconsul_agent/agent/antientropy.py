@@ -125,8 +125,8 @@ class AntiEntropy:
     def refusals(self) -> dict[str, str]:
         """Return the servers' error for each item (`service "web"`, `its node`) whose last write was refused."""
         self._prune_refusals(lambda entry: True)
-        found = sorted(self._refusals.items(), reverse=True)
-        return {f'{kind} "{name}"' if name else OWN_NODE: error for (kind, name), error in found}
+        entries = sorted(self._refusals.items(), reverse=True)
+        return {f'{kind} "{name}"' if name else OWN_NODE: error for (kind, name), error in entries}
 
     def _prune_refusals(self, stays: Callable[[ServiceEntry | CheckEntry], bool]) -> None:
         """Drop the refusals of entries that no longer exist or for which `stays` returns False."""
@@ -146,8 +146,8 @@ class AntiEntropy:
         elif not write.is_deregistration:
             self.is_node_denied |= write.node and isinstance(error, Refused)
             of_refused = any(("service", self._service_of(id_)) in self._refusals for id_ in write.checks)
-            named = [NODE_ENTRY] if write.node else services or ([] if of_refused else checks)
-            self._refusals.update(dict.fromkeys(named, strip_error_prefixes(str(error))))
+            entry_keys = [NODE_ENTRY] if write.node else services or ([] if of_refused else checks)
+            self._refusals.update(dict.fromkeys(entry_keys, strip_error_prefixes(str(error))))
 
     def _service_of(self, check_id: str) -> str:
         return check.service_id if (check := self._state.check(check_id)) else ""
@@ -166,14 +166,14 @@ class AntiEntropy:
 
         After a timeout, later calls return immediately until a sync succeeds.
         """
-        ended = self._latest_sync_done
-        if ended is None or ended.is_set() or self._is_stalled:
+        sync_done = self._latest_sync_done
+        if sync_done is None or sync_done.is_set() or self._is_stalled:
             return
         try:
             async with timeout(SYNC_WAIT_MAX_S):
-                await ended.wait()
+                await sync_done.wait()
         except TimeoutError:
-            self._is_stalled = not ended.is_set()
+            self._is_stalled = not sync_done.is_set()
 
     def on_server_joined(self) -> None:
         """Schedule a full sync, because a server that has just joined may not know this node."""
@@ -238,12 +238,12 @@ class AntiEntropy:
     @contextmanager
     def _syncing(self) -> Iterator[None]:
         """Wrap one sync. On exit, wake the callers that wait for changes made before it began."""
-        ended, self._next_sync_done = self._next_sync_done, asyncio.Event()
+        sync_done, self._next_sync_done = self._next_sync_done, asyncio.Event()
         try:
             yield
             self._is_stalled = False
         finally:
-            ended.set()
+            sync_done.set()
 
     def _stagger(self, seconds: float) -> float:
         return self._random.uniform(0, seconds * scale_factor(self._cluster_size()))
@@ -305,12 +305,14 @@ class AntiEntropy:
 
     async def _remote_services(self, asked: NodeSpecificRequest) -> tuple[Node | None, list[NodeService]]:
         try:
-            listed = (await self._caller.call(CATALOG_NODE_SERVICE_LIST, asked)).node_services
+            service_list = (await self._caller.call(CATALOG_NODE_SERVICE_LIST, asked)).node_services
         except UnknownMethod:
             # compat: servers before 1.7 know only the map form
-            found = (await self._caller.call(CATALOG_NODE_SERVICES, asked)).node_services
-            return (None, []) if found is None else (found.node, list((found.services or {}).values()))
-        return listed.node, list(listed.services or ())
+            service_map = (await self._caller.call(CATALOG_NODE_SERVICES, asked)).node_services
+            return (
+                (None, []) if service_map is None else (service_map.node, list((service_map.services or {}).values()))
+            )
+        return service_list.node, list(service_list.services or ())
 
     async def _write(self, *, is_full: bool = False) -> None:
         """Write the node, then services, then checks, because each depends on the ones before.
@@ -318,7 +320,7 @@ class AntiEntropy:
         Writes of the same kind are sent concurrently. A refused service does not block the other services and their
         checks: its error is raised at the end.
         """
-        failed: list[tuple[SyncRequest, RPCError]] = []
+        failures: list[tuple[SyncRequest, RPCError]] = []
         over_quota: list[tuple[SyncRequest, RPCError]] = []
 
         async def attempt(write: SyncRequest) -> None:
@@ -333,18 +335,18 @@ class AntiEntropy:
                 may_be_its_own = type(error) is RPCError or isinstance(error, NotRegistered | Unsent | Disconnected)
                 if write.node or not may_be_its_own:  # the remaining writes would fail too
                     raise
-                failed.append((write, error))
+                failures.append((write, error))
 
         for _, kind in groupby(self._state.plan(), lambda write: (write.node, bool(write.services))):
             writes = list(kind)
             for start in range(0, len(writes), WRITES_AT_ONCE):
-                before = len(failed)
+                before = len(failures)
                 await run_all([attempt(write) for write in writes[start : start + WRITES_AT_ONCE]])
                 # A whole batch failed, so the servers are probably unreachable.
-                if len(failed) - before == WRITES_AT_ONCE:
+                if len(failures) - before == WRITES_AT_ONCE:
                     break
-        if over_quota or failed:
-            write, error = (over_quota or failed)[0]
+        if over_quota or failures:
+            write, error = (over_quota or failures)[0]
             self._log.warn("Registration failed", write=_describe_write(write), error=str(error))
             raise error
 
@@ -363,8 +365,8 @@ class AntiEntropy:
             self._record_outcome(write, error)
             # A scheduler logs out a token just before it removes the service. If the service remains, the next full
             # sync logs a warning.
-            say = self._log.info if isinstance(error, UnknownToken) and not is_full else self._log.warn
-            say("Registration blocked by ACLs", write=_describe_write(write), error=str(error))
+            log_method = self._log.info if isinstance(error, UnknownToken) and not is_full else self._log.warn
+            log_method("Registration blocked by ACLs", write=_describe_write(write), error=str(error))
             return
         except NotRegistered:
             if not write.is_deregistration:

@@ -34,21 +34,23 @@ def read_gateway(name: str, read: ReadEntry, report: Callable[[str], None]) -> A
             report(f"{reference.kind} {reference.name}: the gateway's token needs mesh:read")
         return answer.value.entry if answer.value else None
 
-    own, bound = read(API_GATEWAY, name).value, read(BOUND_API_GATEWAY, name).value
-    if own is None or bound is None:
+    gateway_reply, bound = read(API_GATEWAY, name).value, read(BOUND_API_GATEWAY, name).value
+    if gateway_reply is None or bound is None:
         return None
-    if own.entry is None:
+    if gateway_reply.entry is None:
         report(f"the gateway has no listeners, because the config entry {API_GATEWAY}/{name} does not exist")
-    entry = own.entry if isinstance(own.entry, APIGatewayConfigEntry) else APIGatewayConfigEntry()
+    entry = gateway_reply.entry if isinstance(gateway_reply.entry, APIGatewayConfigEntry) else APIGatewayConfigEntry()
     binding = bound.entry if isinstance(bound.entry, BoundAPIGatewayConfigEntry) else BoundAPIGatewayConfigEntry()
     references = {listener.name: listener.routes or () for listener in binding.listeners or ()}
     routes: dict[str, list[Route]] = {}
     certificates: dict[ResourceReference, Certificate] = {}
-    served = []
+    served_listeners = []
     for listener in entry.listeners or ():
-        found = map(referenced, references.get(listener.name, ()))
+        referenced_entries = map(referenced, references.get(listener.name, ()))
         routes[listener.name] = [
-            route for route in found if isinstance(route, Route) and _matches_listener(route, entry, listener)
+            route
+            for route in referenced_entries
+            if isinstance(route, Route) and _matches_listener(route, entry, listener)
         ]
         missing = []
         for reference in listener.tls.certificates or ():
@@ -59,8 +61,8 @@ def read_gateway(name: str, read: ReadEntry, report: Callable[[str], None]) -> A
         if missing:
             report(f"listener {listener.name} is closed, because the {missing[0]} does not exist")
         else:
-            served.append(listener)
-    return APIGateway(replace(entry, listeners=tuple(served)), routes, certificates)
+            served_listeners.append(listener)
+    return APIGateway(replace(entry, listeners=tuple(served_listeners)), routes, certificates)
 
 
 def _matches_listener(route: Route, gateway: APIGatewayConfigEntry, listener: APIGatewayListener) -> bool:

@@ -215,17 +215,17 @@ class Cache:
         self._remove_slots(self._table.expire(now))
         entry = self._table.find(key, now)
         if entry is not None and entry.satisfies(request, now, first=True):
-            found = _to_cache_result(entry, hit=True, age_s=entry.age_s(now))
+            cached_result = _to_cache_result(entry, hit=True, age_s=entry.age_s(now))
             if not entry.refreshed or entry.lost_contact_at is not None:  # the entry's age keeps changing
-                return found
-            return replace(found, is_current=partial(self._is_current, entry, entry.rendering))
+                return cached_result
+            return replace(cached_result, is_current=partial(self._is_current, entry, entry.rendering))
         slot = self._ensure_fetch(kind, request, key, now, rights)
-        fetched = self._wait_for_fetch(slot, slot.fetches.version, slot.entry.index, kind, request)
+        pending_fetch = self._wait_for_fetch(slot, slot.fetches.version, slot.entry.index, kind, request)
         if tokens is None or not request.min_query_index:
-            return await fetched
+            return await pending_fetch
         try:
             return await tokens.run_while_authorized(
-                request.token, lambda caller: _may_use_entry(caller, rights), fetched
+                request.token, lambda caller: _may_use_entry(caller, rights), pending_fetch
             )
         except PermissionRevoked:
             return await self.get(kind, replace(request, min_query_index=0))
@@ -292,9 +292,9 @@ class Cache:
         """Return the slot for `key`, creating it and starting a fetch if necessary."""
         slot = self._slots.get(key)
         if slot is None:
-            entry, out = self._table.add(key, now, refreshed=kind.refreshed)
+            entry, evicted_entries = self._table.add(key, now, refreshed=kind.refreshed)
             slot = self._slots[key] = _FetchSlot(entry, rights)
-            self._remove_slots(out)
+            self._remove_slots(evicted_entries)
         if slot.task is None:
             slot.task = asyncio.get_running_loop().create_task(self._fetch_loop(slot, kind, request))
             slot.task.add_done_callback(lambda task: self._on_fetch_done(slot, task))
@@ -353,7 +353,7 @@ class Cache:
         except ValueError:
             return  # fall back to an RPC, so that a server reports the invalid filter
         while self._subscriber is not None and self._may_stream(entry, request) and failures < STREAM_FAILURES_MAX:
-            connected = asyncio.get_running_loop().call_later(CONNECTED_AFTER_S, _mark_connected, entry)
+            connected_timer = asyncio.get_running_loop().call_later(CONNECTED_AFTER_S, _mark_connected, entry)
             try:
                 failures = 0 if await self._consume_subscription(self._subscriber, slot, view) else failures + 1
             except TimeoutError:
@@ -380,28 +380,31 @@ class Cache:
                     entry.lost_contact_at = self._clock.monotonic()
                 await sleep(self._random.random() * backoff_s(failures, STREAM_PAUSE_S))
             finally:
-                connected.cancel()
+                connected_timer.cancel()
 
     async def _consume_subscription(self, subscriber: Subscriber, slot: _FetchSlot, view: HealthView) -> bool:
         """Consume one subscription, and return whether it updated the entry.
 
         Raises TimeoutError if no snapshot arrives or the stream is idle for too long.
         """
-        entry, loop, news = slot.entry, asyncio.get_running_loop(), False
-        async with timeout(SNAPSHOT_TIMEOUT_S) as limit, aclosing(subscriber.subscribe(view.subscribe_request)) as told:
+        entry, loop, has_updates = slot.entry, asyncio.get_running_loop(), False
+        async with (
+            timeout(SNAPSHOT_TIMEOUT_S) as limit,
+            aclosing(subscriber.subscribe(view.subscribe_request)) as messages,
+        ):
             if view.complete:
                 limit.reschedule(loop.time() + STREAM_IDLE_S)
-            async for message in told:
+            async for message in messages:
                 if not view.apply(EVENT.decode(message)):
                     continue
-                news = True
+                has_updates = True
                 limit.reschedule(loop.time() + STREAM_IDLE_S)
                 self._remove_slots(self._table.store_value(entry, view.reply(), view.index, self._clock.monotonic()))
                 slot.retry_now.clear()
                 slot.fetches.notify()
                 if entry.gone:
                     break
-        return news
+        return has_updates
 
     def _may_stream(self, entry: CacheEntry, request: ServiceSpecificRequest) -> bool:
         if entry.gone or self._closed or self._clock.monotonic() < self._stream_retry_at:
@@ -417,15 +420,15 @@ class Cache:
             return REFRESH_WAIT_S
         if not isinstance(request, ServiceSpecificRequest) or not can_be_followed(request):
             return REFRESH_WAIT_S
-        left = self._stream_retry_at - self._clock.monotonic()
-        return max(left, STREAM_CALL_S) if left > 0 else STREAM_RETRY_S
+        remaining_s = self._stream_retry_at - self._clock.monotonic()
+        return max(remaining_s, STREAM_CALL_S) if remaining_s > 0 else STREAM_RETRY_S
 
     async def _fetch(self, slot: _FetchSlot, kind: CacheType[RequestT, ReplyT], request: RequestT) -> None:
         """Make one RPC and store its reply or error in the entry."""
         entry, loop = slot.entry, asyncio.get_running_loop()
         # After an error we may reach different servers with lower indexes, so read without blocking first.
         blocking = kind.refreshed and entry.valid and entry.error is None
-        connected = loop.call_later(CONNECTED_AFTER_S, _mark_connected, entry) if blocking else None
+        connected_timer = loop.call_later(CONNECTED_AFTER_S, _mark_connected, entry) if blocking else None
         try:
             wait_s = self._call_wait_s(kind, request)
             reply = await self._caller.call(
@@ -439,8 +442,8 @@ class Cache:
             index = reply.index if isinstance(reply, QueryMeta) else 1
             self._remove_slots(self._table.store_value(entry, reply, index, self._clock.monotonic()))
         finally:
-            if connected is not None:
-                connected.cancel()
+            if connected_timer is not None:
+                connected_timer.cancel()
 
 
 def _may_use_entry(caller: ResolvedToken, rights: Authorizer | None) -> bool:
@@ -485,7 +488,7 @@ def _build_request(request: RequestT, index: int, wait_s: float) -> RequestT:
 
 def cache_key(kind: CacheType[RequestT, ReplyT], request: RequestT) -> bytes:
     """Return a 16-byte key for the request and its token, ignoring the freshness options."""
-    plain = replace(
+    key_request = replace(
         request,
         min_query_index=0,
         max_query_time=Duration(0),
@@ -497,7 +500,7 @@ def cache_key(kind: CacheType[RequestT, ReplyT], request: RequestT) -> bytes:
         must_revalidate=False,
         stale_if_error=Duration(0),
     )
-    if isinstance(plain, PreparedQueryExecuteRequest):
+    if isinstance(key_request, PreparedQueryExecuteRequest):
         # As in Consul, ignore the request's origin. Otherwise each DNS client would get its own entries.
-        plain = replace(plain, source=QuerySource(node=plain.source.node), agent=QuerySource())
-    return hashlib.blake2b(encode((kind.name, encode(plain))), digest_size=16).digest()
+        key_request = replace(key_request, source=QuerySource(node=key_request.source.node), agent=QuerySource())
+    return hashlib.blake2b(encode((kind.name, encode(key_request))), digest_size=16).digest()

@@ -88,8 +88,8 @@ class CacheEntry(MutableRecord, eq=False):
 
     def age_s(self, now: float) -> float:
         """Return the value's age. A refreshed value ages only while its refresh is failing."""
-        since = self.lost_contact_at if self.refreshed else self.fetched_at
-        return 0.0 if since is None else max(0.0, now - since)
+        start_time = self.lost_contact_at if self.refreshed else self.fetched_at
+        return 0.0 if start_time is None else max(0.0, now - start_time)
 
     def satisfies(self, asked: QueryOptions, now: float, *, first: bool) -> bool:
         """Return whether the value satisfies the request. `first` is False once the caller has waited for a fetch."""
@@ -184,22 +184,22 @@ class CacheTable:
 
     def expire(self, now: float) -> list[CacheEntry]:
         """Remove and return the entries that have not been used for `LAST_GET_TTL_S`."""
-        out: list[CacheEntry] = []
+        expired_entries: list[CacheEntry] = []
         for entry in self._entries.values():
             if now - entry.used_at < LAST_GET_TTL_S:
                 break
-            out.append(entry)
-        for entry in out:
+            expired_entries.append(entry)
+        for entry in expired_entries:
             self.drop(entry)
-        return out
+        return expired_entries
 
     def _evict_entries(self, now: float) -> list[CacheEntry]:
-        out = self.expire(now)
+        evicted_entries = self.expire(now)
         while len(self._entries) > self._limits.entries_max or self.size_bytes > self._limits.bytes_max:
             oldest = next(iter(self._entries.values()))
             self.drop(oldest)
-            out.append(oldest)
-        return out
+            evicted_entries.append(oldest)
+        return evicted_entries
 
     def fetch_delay_s(self, entry: CacheEntry, now: float) -> float:
         """Return how long `entry_fetch_rate` delays a fetch. 0.0 means that it may start and has been counted."""

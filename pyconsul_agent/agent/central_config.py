@@ -74,19 +74,19 @@ class CentralConfig:
 
     def as_registered(self, service: NodeService) -> NodeService:
         """Return a local service as it was registered, without the merged defaults."""
-        found = self._registrations.get(service.id)
-        return service if found is None else found.service
+        registration = self._registrations.get(service.id)
+        return service if registration is None else registration.service
 
     def is_pending(self, identity: str) -> bool:
         """Return whether the local state may still lack this service's defaults."""
-        found = self._registrations.get(identity)
-        return found is not None and not found.is_current
+        registration = self._registrations.get(identity)
+        return registration is not None and not registration.is_current
 
     async def wait_for_defaults(self) -> None:
         """Wait for the first attempt to read the defaults of each registration. Each one is waited for only once."""
-        if waiting := dict(self._pending_defaults):
-            await asyncio.wait(waiting.values(), timeout=FIRST_ANSWER_WAIT_S)
-            for identity, future in waiting.items():
+        if futures := dict(self._pending_defaults):
+            await asyncio.wait(futures.values(), timeout=FIRST_ANSWER_WAIT_S)
+            for identity, future in futures.items():
                 if self._pending_defaults.get(identity) is future:
                     self._release_waiters(identity)
 
@@ -114,10 +114,10 @@ class CentralConfig:
 
     def _forget_registration(self, identity: str) -> _Registration | None:
         self._release_waiters(identity)
-        found = self._registrations.pop(identity, None)
-        if found is not None and found.task is not None:
-            found.task.cancel()
-        return found
+        registration = self._registrations.pop(identity, None)
+        if registration is not None and registration.task is not None:
+            registration.task.cancel()
+        return registration
 
     def _release_waiters(self, identity: str) -> None:
         if (future := self._pending_defaults.pop(identity, None)) is not None:
@@ -130,13 +130,13 @@ class CentralConfig:
 
     async def _watch_defaults(self, registration: _Registration) -> None:
         service, state = registration.service, self._state
-        asked = replace(request_for(service), datacenter=state.node.datacenter)
-        index, failures, logged = 0, 0, ""
+        request = replace(request_for(service), datacenter=state.node.datacenter)
+        index, failures, logged_error = 0, 0, ""
         while (entry := state.services.get(service.id)) is not None:
             token = state.secret_of(entry.token, from_config=entry.from_config)
             try:
                 defaults = await self._caller.call(
-                    CONFIG_ENTRY_RESOLVE_SERVICE_CONFIG, replace(asked, token=token, min_query_index=index)
+                    CONFIG_ENTRY_RESOLVE_SERVICE_CONFIG, replace(request, token=token, min_query_index=index)
                 )
             except ConsulError as error:
                 # Join failures are logged elsewhere, and a scheduler logs a token out just before it removes the
@@ -144,15 +144,15 @@ class CentralConfig:
                 is_passing = isinstance(error, NoServers) or (
                     isinstance(error, UnknownToken) and failures < UNKNOWN_TOKEN_FAILURES_MAX
                 )
-                if str(error) != logged and not is_passing:
-                    logged = str(error)
-                    self._log.warn("Cannot read central configuration", service=service.id, error=logged)
+                if str(error) != logged_error and not is_passing:
+                    logged_error = str(error)
+                    self._log.warn("Cannot read central configuration", service=service.id, error=logged_error)
                 index, failures = 0, failures + 1
                 # A denial may persist, so the proxy must not keep waiting with outdated intentions.
                 if isinstance(error, Refused):
                     self._apply_defaults(registration)
             else:
-                index, failures, logged = max(defaults.index, 1), 0, ""
+                index, failures, logged_error = max(defaults.index, 1), 0, ""
                 registration.defaults = defaults
                 self._apply_defaults(registration)
             self._release_waiters(service.id)

@@ -35,8 +35,8 @@ class Event(Record):
 
     def encode(self) -> bytes:
         """Encode this event as the payload of a serf event."""
-        shared = {name: getattr(self, name) for name in _SHARED_FIELDS}
-        return encode_consul_event(ConsulEvent(payload=self.payload or b"", **shared))
+        shared_fields = {name: getattr(self, name) for name in _SHARED_FIELDS}
+        return encode_consul_event(ConsulEvent(payload=self.payload or b"", **shared_fields))
 
     @property
     def index(self) -> int:
@@ -50,9 +50,9 @@ class Event(Record):
 
 def decode(serf_event: UserEvent) -> Event:
     """Decode an event that was delivered by gossip. Raises DecodeError."""
-    sent = decode_consul_event(serf_event.payload)
-    shared = {name: getattr(sent, name) for name in _SHARED_FIELDS}
-    return Event(payload=sent.payload or None, ltime=serf_event.lamport_time, **shared)
+    consul_event = decode_consul_event(serf_event.payload)
+    shared_fields = {name: getattr(consul_event, name) for name in _SHARED_FIELDS}
+    return Event(payload=consul_event.payload or None, ltime=serf_event.lamport_time, **shared_fields)
 
 
 def filter_problem(event: Event) -> str | None:

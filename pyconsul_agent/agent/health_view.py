@@ -42,13 +42,13 @@ class HealthView:
     @property
     def subscribe_request(self) -> SubscribeRequest:
         """The subscription request, which resumes from the last index if there is one."""
-        asked = self._request
-        topic = Topic.SERVICE_HEALTH_CONNECT if asked.connect else Topic.SERVICE_HEALTH
+        request = self._request
+        topic = Topic.SERVICE_HEALTH_CONNECT if request.connect else Topic.SERVICE_HEALTH
         return SubscribeRequest(
             topic=topic,
-            key=asked.service_name,
-            token=asked.token,
-            datacenter=asked.datacenter,
+            key=request.service_name,
+            token=request.token,
+            datacenter=request.datacenter,
             index=self.index if self.complete else 0,
         )
 
@@ -100,8 +100,8 @@ class HealthView:
         meta = instance.node.meta or {}
         if any(meta.get(name) != value for name, value in (self._request.node_meta_filters or {}).items()):
             return False
-        have = {tag.lower() for tag in instance.service.tags or ()}
-        if any(tag not in have for tag in self._tags):
+        instance_tags = {tag.lower() for tag in instance.service.tags or ()}
+        if any(tag not in instance_tags for tag in self._tags):
             return False
         try:
             return self._filter is None or bool(self._filter.select([instance]))

@@ -89,13 +89,13 @@ async def join_once(join: Join, addresses: Sequence[str], log: Log, *, pool: str
 
 async def join_in_time(join: Join, addresses: Sequence[str], log: Log, *, pool: str) -> None:
     """Perform the first join. Raises JoinFailed if it fails for `FIRST_JOIN_S` or this node's ID is taken."""
-    ends = asyncio.get_running_loop().time() + FIRST_JOIN_S
+    deadline = asyncio.get_running_loop().time() + FIRST_JOIN_S
     while True:
         try:
             await join_once(join, addresses, log, pool=pool)
             return
         except JoinFailed as error:
-            if isinstance(error.__cause__, IDTaken) or asyncio.get_running_loop().time() >= ends:
+            if isinstance(error.__cause__, IDTaken) or asyncio.get_running_loop().time() >= deadline:
                 raise
         await sleep(FIRST_JOIN_INTERVAL_S)
 

@@ -92,22 +92,22 @@ class LeafCertificates:
         deadline = self._clock.monotonic() + seconds(asked.max_query_time or WAIT_MAX)
         for_roots = DCSpecificRequest(datacenter=asked.datacenter)
         key = (asked.datacenter, asked.token, service, dns_names)
-        known = self._ensure_entry(key).leaf
+        cached_leaf = self._ensure_entry(key).leaf
         while True:
             entry = self._ensure_entry(key)
             async with entry.lock:
                 roots = (await self._cache.get(CA_ROOTS, for_roots)).value
                 leaf = await self._current_leaf(entry, service, asked, roots)
-                seen = entry.renewals.version
+                seen_version = entry.renewals.version
             left_s = deadline - self._clock.monotonic()
             if leaf.modify_index != asked.min_query_index or left_s <= 0:
                 # As in Consul, only a blocking query that did not have to wait counts as a hit.
-                hit = leaf is known and asked.min_query_index not in (0, leaf.modify_index)
+                hit = leaf is cached_leaf and asked.min_query_index not in (0, leaf.modify_index)
                 return CacheResult(leaf, hit, age_s=self._clock.monotonic() - entry.fetched_at)
             wait_s = max(WAIT_MIN_S, min(left_s, ROOTS_WAIT_S, entry.renew_at - self._now()))
             for_news = replace(for_roots, min_query_index=roots.index, max_query_time=duration(wait_s))
             await run_until_first_done(
-                self._wait_for_roots(for_news), entry.renewals.after(seen)
+                self._wait_for_roots(for_news), entry.renewals.after(seen_version)
             )  # another caller may renew it first
 
     def _ensure_entry(self, key: _Key) -> _Entry:

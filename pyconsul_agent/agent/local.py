@@ -254,8 +254,8 @@ class LocalState:
         for identity, before in services.items():
             entry = self.services.get(identity)
             if entry is not None and not entry.deleted:
-                same = entry.token == before.token and same_service(entry.service, before.service)
-                entry.in_sync = before.in_sync and same
+                is_same = entry.token == before.token and same_service(entry.service, before.service)
+                entry.in_sync = before.in_sync and is_same
                 entry.has_new_tags = before.has_new_tags or before.defined_tags != entry.defined_tags
         for identity, old in checks.items():
             check = self.checks.get(identity)
@@ -265,8 +265,8 @@ class LocalState:
             check.check = replace(check.check, status=old.check.status, output=output)
             check.critical_since = old.critical_since
             # The timer of a deferred output is gone, so that output must be sent now.
-            known = old.in_sync and not old.deferred and check.token == old.token
-            check.in_sync = known and same_check(check.check, old.check, ignore_output=False)
+            was_in_sync = old.in_sync and not old.deferred and check.token == old.token
+            check.in_sync = was_in_sync and same_check(check.check, old.check, ignore_output=False)
             self._notify(check.check.service_id)
 
     def set_meta(self, meta: Mapping[str, str]) -> None:
@@ -296,14 +296,14 @@ class LocalState:
 
     def critical_too_long(self, limits: Mapping[str, float], now: float) -> list[str]:
         """Return the IDs of services with a check that has been critical beyond its limit (check ID -> seconds)."""
-        found = []
+        service_ids = []
         for check_id, limit in limits.items():
             entry = self.checks.get(check_id)
             if entry is None or entry.deleted or entry.critical_since is None or not entry.check.service_id:
                 continue
-            if now - entry.critical_since > limit and entry.check.service_id not in found:
-                found.append(entry.check.service_id)
-        return found
+            if now - entry.critical_since > limit and entry.check.service_id not in service_ids:
+                service_ids.append(entry.check.service_id)
+        return service_ids
 
     # --- against the catalog ----------------------------------------------------------------------------------
 
@@ -322,32 +322,34 @@ class LocalState:
         for identity, entry in self.services.items():
             if identity not in remote and not entry.deleted:
                 entry.in_sync = False
-        for identity, theirs in remote.items():
-            mine = self.services.get(identity)
-            if mine is None:
+        for identity, remote_service in remote.items():
+            local_entry = self.services.get(identity)
+            if local_entry is None:
                 if identity != SERVER_SERVICE:
-                    self.services[identity] = ServiceEntry(theirs, deleted=True)
+                    self.services[identity] = ServiceEntry(remote_service, deleted=True)
                 continue
-            if mine.deleted:
+            if local_entry.deleted:
                 continue
-            if mine.follows_tags and mine.service.tags != theirs.tags:
-                mine.service = replace(mine.service, tags=theirs.tags)
-            mine.in_sync = same_service(mine.service, without_virtual_ips(theirs, mine.service))
-            mine.has_new_tags = mine.has_new_tags and not mine.in_sync
+            if local_entry.follows_tags and local_entry.service.tags != remote_service.tags:
+                local_entry.service = replace(local_entry.service, tags=remote_service.tags)
+            local_entry.in_sync = same_service(
+                local_entry.service, without_virtual_ips(remote_service, local_entry.service)
+            )
+            local_entry.has_new_tags = local_entry.has_new_tags and not local_entry.in_sync
 
     def _compare_checks(self, remote: dict[str, HealthCheck]) -> None:
         for identity, entry in self.checks.items():
             if identity not in remote and not entry.deleted:
                 entry.in_sync = False
-        for identity, theirs in remote.items():
-            mine = self.checks.get(identity)
-            if mine is None:
+        for identity, remote_check in remote.items():
+            local_entry = self.checks.get(identity)
+            if local_entry is None:
                 if identity != SERF_CHECK:
-                    self.checks[identity] = CheckEntry(theirs, deleted=True)
+                    self.checks[identity] = CheckEntry(remote_check, deleted=True)
                 continue
-            if mine.deleted:
+            if local_entry.deleted:
                 continue
-            mine.in_sync = same_check(mine.check, theirs, ignore_output=mine.deferred)
+            local_entry.in_sync = same_check(local_entry.check, remote_check, ignore_output=local_entry.deferred)
 
     @property
     def must_compare(self) -> bool:
@@ -364,9 +366,9 @@ class LocalState:
             if entry.deleted:
                 writes.append(self._removal_sync_request(entry, service_id=identity))
             elif not entry.in_sync:
-                together = self._unsynced_checks_of(identity, entry.token)
-                done.update(check.check_id for check in together)
-                writes.append(self._service_sync_request(entry, together))
+                service_checks = self._unsynced_checks_of(identity, entry.token)
+                done.update(check.check_id for check in service_checks)
+                writes.append(self._service_sync_request(entry, service_checks))
         for identity, check_entry in self.checks.items():
             if check_entry.deleted:
                 service = self.services.get(check_entry.check.service_id)
@@ -441,7 +443,7 @@ class LocalState:
         if write.is_deregistration:
             # Keep entries that were registered again while their removal was in flight.
             for identity in write.services:
-                if (gone := self.services.get(identity)) is not None and gone.deleted:
+                if (removed_entry := self.services.get(identity)) is not None and removed_entry.deleted:
                     del self.services[identity]
                 for check_id in [k for k, e in self.checks.items() if e.deleted and e.check.service_id == identity]:
                     del self.checks[check_id]
@@ -456,17 +458,19 @@ class LocalState:
             entry = self.services.get(identity)
             if entry is not None and entry.service is request.service:
                 entry.in_sync, entry.has_new_tags = True, False
-        sent = {check.check_id: check for check in (request.checks or ())}
+        sent_checks = {check.check_id: check for check in (request.checks or ())}
         if request.check is not None:
-            sent[request.check.check_id] = request.check
+            sent_checks[request.check.check_id] = request.check
         for identity in write.checks:
             check_entry = self.checks.get(identity)
-            if check_entry is not None and check_entry.check is sent.get(identity):
+            if check_entry is not None and check_entry.check is sent_checks.get(identity):
                 check_entry.in_sync = True
                 check_entry.deferred = False
-            elif check_entry is not None and check_entry.deferred and identity in sent:
+            elif check_entry is not None and check_entry.deferred and identity in sent_checks:
                 # Output that arrived while the write was in flight has its own timer.
-                check_entry.in_sync = replace(check_entry.check, output=sent[identity].output) == sent[identity]
+                check_entry.in_sync = (
+                    replace(check_entry.check, output=sent_checks[identity].output) == sent_checks[identity]
+                )
 
     def accept_denial(self, write: SyncRequest) -> None:
         """Record that ACLs denied `write`, so that it is not retried until the next full sync."""

@@ -73,16 +73,16 @@ class MeshGatewayWatch:
         """
         if (base.service.meta or {}).get(WAN_FEDERATION_KEY) == "1":
             self._report_problem(Unsupported.WAN_FEDERATION.refusal())
-        services, known = self._services(), self._remote_reads.trusts()
-        usable, refused = known or ({}, {})
+        services, peer_trusts = self._services(), self._remote_reads.trusts()
+        usable_trusts, refusals = peer_trusts or ({}, {})
         routes = MeshRoutes(
             services=services or (),
             datacenters=self._datacenter_gateways(),
-            peer_domains=sorted({trust.trust_domain for trust in usable.values()}),
-            imports=self._imports(usable),
+            peer_domains=sorted({trust.trust_domain for trust in usable_trusts.values()}),
+            imports=self._imports(usable_trusts),
             peering_servers=self._peering_servers(base),
         )
-        exports = [] if known is None else self._exports(usable, refused)
+        exports = [] if peer_trusts is None else self._exports(usable_trusts, refusals)
         leaf = None
         if needing_leaf := [export for export in exports if export.resolved.chain.protocol in HTTP_PROTOCOLS]:
             answer = self._leaf()
@@ -96,13 +96,13 @@ class MeshGatewayWatch:
                 self._report_problem(
                     f"the CA has not signed the gateway's certificate, which peers need to call {names}"
                 )
-        if services is None or known is None:
+        if services is None or peer_trusts is None:
             return None
         return replace(base, leaf=leaf, mesh_routes=replace(routes, exports=exports))
 
     def _service_names(self, peer: str = "") -> list[str] | None:
-        what = f"services of peer {peer}" if peer else "services"
-        answer = self._reads.cached(what, SERVICE_LIST, replace(self._base_request, peer_name=peer))
+        description = f"services of peer {peer}" if peer else "services"
+        answer = self._reads.cached(description, SERVICE_LIST, replace(self._base_request, peer_name=peer))
         return None if answer.value is None else [service.name for service in answer.value.services or ()]
 
     def _instances(self, name: str, condition: str = "", *, connect: bool = True) -> tuple[CheckServiceNode, ...]:
@@ -130,40 +130,40 @@ class MeshGatewayWatch:
         }
         services = []
         for name in self._destinations(names):
-            if not (whole := self._instances(name)):
+            if not (all_instances := self._instances(name)):
                 continue
             resolver = resolvers.get(name.lower(), ServiceResolverConfigEntry())
             subsets = {key: self._instances(name, rule.filter) for key, rule in (resolver.subsets or {}).items()}
-            services.append(RoutedService(name, resolver, {"": whole, **subsets}))
+            services.append(RoutedService(name, resolver, {"": all_instances, **subsets}))
         return services
 
     def _destinations(self, names: list[str]) -> list[str]:
         """Return the services that may be in the mesh. Some have only a proxy, and so no name in the catalog."""
-        found = set(names)
+        destinations = set(names)
         for name in names:
-            if name.endswith(SIDECAR_SUFFIX) and name.removesuffix(SIDECAR_SUFFIX) in found:
-                found.remove(name)  # the usual sidecar, which needs no watch of its own
+            if name.endswith(SIDECAR_SUFFIX) and name.removesuffix(SIDECAR_SUFFIX) in destinations:
+                destinations.remove(name)  # the usual sidecar, which needs no watch of its own
             elif not self._instances(name):
                 proxies = (row.service for row in self._instances(name, PROXY_FILTER, connect=False))
-                found.update(proxy.proxy.destination_service_name for proxy in proxies if proxy is not None)
-        return sorted(found)
+                destinations.update(proxy.proxy.destination_service_name for proxy in proxies if proxy is not None)
+        return sorted(destinations)
 
     def _datacenter_gateways(self) -> Instances:
         request = DatacentersRequest(token=self._base_request.token, max_age=duration(QUERY_POLL_S / 2))
         names = self._reads.poll("datacenters", DATACENTERS, request).value or ()
         is_waiting = not self._reads.follow("start", "start", _wait_out_startup, is_needed=False).value
-        others = (name for name in names if name != self._base_request.datacenter)
-        return {name: self._remote_reads.gateways(name, is_needed=is_waiting) or () for name in others}
+        remote_datacenters = (name for name in names if name != self._base_request.datacenter)
+        return {name: self._remote_reads.gateways(name, is_needed=is_waiting) or () for name in remote_datacenters}
 
     def _imports(self, trusts: Mapping[str, PeerTrust]) -> Instances:
-        found = {}
+        instances_by_sni = {}
         for peer, trust in trusts.items():
             for name in self._service_names(peer) or ():
                 if name.endswith(SIDECAR_SUFFIX):
                     instances = self._remote_reads.imported_instances(peer, name.removesuffix(SIDECAR_SUFFIX)) or ()
                     if (meta := peers.imported_meta(instances, trust)) is not None and meta.sni:
-                        found[meta.sni[0]] = instances
-        return found
+                        instances_by_sni[meta.sni[0]] = instances
+        return instances_by_sni
 
     def _exports(self, usable: Mapping[str, PeerTrust], refused: Mapping[str, str]) -> list[ExportedService]:
         reply = self._reads.cached("exported services", EXPORTS, self._base_request).value
@@ -177,8 +177,8 @@ class MeshGatewayWatch:
         exports = []
         for name, trusts in sorted(by_service.items()):
             try:
-                if (resolved := self._resolve_export(name)) is not None:
-                    exports.append(ExportedService(resolved, trusts))
+                if (upstream := self._resolve_export(name)) is not None:
+                    exports.append(ExportedService(upstream, trusts))
             except ValueError as error:
                 self._report_problem(f"exported service {name}: {error}")
         return exports
@@ -198,22 +198,22 @@ class MeshGatewayWatch:
         """Return this cluster's servers and those of the peers that it dials, keyed by TLS server name."""
         if base.mesh.peering is None or not base.mesh.peering.peer_through_mesh_gateways:
             return {}
-        found, answer = {}, self._remote_reads.peerings()
+        servers_by_name, answer = {}, self._remote_reads.peerings()
         if answer.is_denied:
             self._report_problem(
                 'this cluster cannot dial its peers through the gateway: its token needs peering = "read"'
             )
         for peering in sorted(answer.value.peerings or () if answer.value else (), key=lambda each: each.modify_index):
             if addresses := _parse_addresses(peering.dial_addresses):
-                found[peering.peer_server_name.lower()] = PeeringServers(addresses, is_remote=True)
-        own = [
+                servers_by_name[peering.peer_server_name.lower()] = PeeringServers(addresses, is_remote=True)
+        local_addresses = [
             hostport.endpoint(row.node.address, int(port))
             for row in self._instances("consul", connect=False)
             if row.node and row.service and (port := (row.service.meta or {}).get(PORT_TAG, "")).isdecimal()
             if not any(check.status == "critical" for check in row.checks or ())
         ]
         name = server_name(base.datacenter, base.roots.trust_domain).lower()
-        return found | {name: PeeringServers(_parse_addresses(tuple(own)), is_remote=False)}
+        return servers_by_name | {name: PeeringServers(_parse_addresses(tuple(local_addresses)), is_remote=False)}
 
 
 def _parse_addresses(addresses: tuple[str, ...]) -> list[tuple[str, int]]:

@@ -59,8 +59,8 @@ class NodeOperationWorker:
             self._operation_announced.clear()
             request = OrderRequest(datacenter=node.datacenter, node=node.name, token=self._agent_token())
             try:
-                taken = await self._caller.call(ORDER_TAKE, request)
-                await run_all([self._run_operation(order) for order in taken.orders])
+                reply = await self._caller.call(ORDER_TAKE, request)
+                await run_all([self._run_operation(order) for order in reply.orders])
             except ConsulError as error:
                 self._log.warn("failed to exchange an operator request with the leader", error=str(error))
                 self._resync()

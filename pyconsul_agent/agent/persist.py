@@ -90,10 +90,10 @@ def node_id(env: Env, data_dir: str, configured: str, *, of_host: bool = False) 
             return validate_node_id(normalize_text(env.files.read(path)).strip().lower())
         except ConfigError as error:
             raise ConfigError(f"{error} ({path})") from None
-    fresh = (host_node_id(env.files) if of_host else "") or env.uuid()
+    new_id = (host_node_id(env.files) if of_host else "") or env.uuid()
     env.files.make_dirs(data_dir, mode=0o700)
-    env.files.write_atomic(path, fresh.encode(), mode=0o600)
-    return fresh
+    env.files.write_atomic(path, new_id.encode(), mode=0o600)
+    return new_id
 
 
 def validate_node_id(text: str) -> str:
@@ -168,16 +168,16 @@ class Persistence:
 
         If `since` is the current `queued_count`, nothing is raised, even for changes that arrive during the wait.
         """
-        until = self.queued_count
-        if self._written_count >= until and not self._failures:
+        target_count = self.queued_count
+        if self._written_count >= target_count and not self._failures:
             return
         self._waiter_count += 1
         try:
             async with self._write_lock:
-                if self._written_count < until:
+                if self._written_count < target_count:
                     await self._write_batch()
             for change, error in self._failures:
-                if since < until and change.first <= until and change.last > since:
+                if since < target_count and change.first <= target_count and change.last > since:
                     raise error
         finally:
             self._waiter_count -= 1
@@ -187,14 +187,14 @@ class Persistence:
     async def _write_batch(self) -> None:
         """Write all pending changes as one batch."""
         batch, last = dict(self._pending_writes), self.queued_count
-        failed = await self._worker(lambda: _write_files(self._files, batch))
+        errors_by_path = await self._worker(lambda: _write_files(self._files, batch))
         for path, change in batch.items():
             if self._pending_writes.get(path) is change:
                 del self._pending_writes[path]
         self._written_count = last
-        if failed:
+        if errors_by_path:
             self._ttl_states.clear()
-        for path, error in failed.items():
+        for path, error in errors_by_path.items():
             error.filename = error.filename or path
             self._log.error("Cannot save a definition to disk", path=path, error=str(error))
             self._failures.append((batch[path], error))
@@ -307,22 +307,22 @@ class Persistence:
                     self._log.warn("definition has unknown source, purging", path=file, source=str(body["Source"]))
                     self._queue(file, None, sync=False)
                     continue
-                saved = make(body)
-                if not identity(saved):
+                record = make(body)
+                if not identity(record):
                     raise ValueError("the definition has no ID")
-                self._rename_legacy_file(file, self._path(folder, identity(saved)))
+                self._rename_legacy_file(file, self._path(folder, identity(record)))
             except OSError as error:
                 self._log.error("Ignoring unreadable definition file", path=file, error=str(error))
                 continue
             except (ValueError, KeyError, TypeError, AttributeError, RecursionError, DecodeError) as error:
                 self._quarantine_file(file, error)
                 continue
-            yield saved
+            yield record
 
     def _list_paths(self, folder: str) -> list[str]:
         """Return the sorted paths in a directory, as they will be once all pending changes are written."""
-        there = self._files.list_dir(folder) if self._files.is_dir(folder) else ()
-        paths = {f"{folder}/{name}" for name in there}
+        file_names = self._files.list_dir(folder) if self._files.is_dir(folder) else ()
+        paths = {f"{folder}/{name}" for name in file_names}
         for path, change in self._pending_writes.items():
             if change.data is None:
                 paths.discard(path)
@@ -384,8 +384,8 @@ class Persistence:
 
 def _write_files(files: Files, batch: Mapping[str, _PendingWrite]) -> dict[str, OSError]:
     """Apply a batch of changes, continuing after failures, and return the errors by path. Runs on a thread."""
-    failed: dict[str, OSError] = {}
-    touched: dict[str, list[str]] = {}
+    errors_by_path: dict[str, OSError] = {}
+    paths_by_folder: dict[str, list[str]] = {}
     for path, change in batch.items():
         folder = path.rpartition("/")[0]
         try:
@@ -393,19 +393,19 @@ def _write_files(files: Files, batch: Mapping[str, _PendingWrite]) -> dict[str, 
                 _make_directory(files, folder)
                 if change.sync:
                     files.write_atomic(path, change.data, mode=0o600, sync=True, sync_folder=False)
-                    touched.setdefault(folder, []).append(path)
+                    paths_by_folder.setdefault(folder, []).append(path)
                 else:
                     _write_status(files, path, change.data)
             elif files.exists(path):
                 files.remove(path)
         except OSError as error:
-            failed[path] = error
-    for folder, paths in touched.items():
+            errors_by_path[path] = error
+    for folder, paths in paths_by_folder.items():
         try:
             files.sync_dir(folder)
         except OSError as error:
-            failed |= dict.fromkeys(paths, error)
-    return failed
+            errors_by_path |= dict.fromkeys(paths, error)
+    return errors_by_path
 
 
 def _write_status(files: Files, path: str, data: bytes) -> None:
@@ -424,10 +424,10 @@ def _write_status(files: Files, path: str, data: bytes) -> None:
 def _make_directory(files: Files, folder: str) -> None:
     """Create a directory and its parents so that they survive a power failure."""
     if folder and not files.is_dir(folder):
-        above = folder.rpartition("/")[0]
-        _make_directory(files, above)
+        parent = folder.rpartition("/")[0]
+        _make_directory(files, parent)
         files.make_dirs(folder, mode=0o700)
-        files.sync_dir(above or "/")
+        files.sync_dir(parent or "/")
 
 
 def _parse_saved_service(body: Any) -> SavedService:

@@ -59,11 +59,15 @@ def _with_changed_upstreams(snapshot: ProxySnapshot, other: ProxySnapshot) -> Pr
     """Return a snapshot without the upstreams that are the same in `other`."""
     return _with_upstreams(
         snapshot,
-        [ours for ours, theirs in zip(snapshot.upstreams, other.upstreams, strict=True) if ours != theirs],
         [
-            ours
-            for ours, theirs in zip(_inferred_upstreams(snapshot), _inferred_upstreams(other), strict=True)
-            if ours != theirs
+            upstream
+            for upstream, other_upstream in zip(snapshot.upstreams, other.upstreams, strict=True)
+            if upstream != other_upstream
+        ],
+        [
+            upstream
+            for upstream, other_upstream in zip(_inferred_upstreams(snapshot), _inferred_upstreams(other), strict=True)
+            if upstream != other_upstream
         ],
     )
 
@@ -81,7 +85,7 @@ def _without_checks(snapshot: ProxySnapshot) -> ProxySnapshot:
         snapshot,
         [upstream(resolved) for resolved in snapshot.upstreams],
         [
-            InferredUpstream(upstream(inferred.resolved), rows(inferred.instances))
-            for inferred in _inferred_upstreams(snapshot)
+            InferredUpstream(upstream(inferred_upstream.resolved), rows(inferred_upstream.instances))
+            for inferred_upstream in _inferred_upstreams(snapshot)
         ],
     )

@@ -231,7 +231,7 @@ class ProxyReads:
     async def _run(
         self, key: Hashable, answer: LatestResult[T], after: Callable[[T | None], Awaitable[T]], *, is_local: bool
     ) -> None:
-        logged = ""
+        logged_cause = ""
         while True:
             try:
                 value = await after(answer.value)
@@ -239,20 +239,20 @@ class ProxyReads:
                 cause = str(error).rpartition(FORWARDED_ERROR_PREFIX)[2]
                 if isinstance(error, UnknownToken):
                     self._on_change()  # the stream will end and log the error once
-                elif cause != logged and not isinstance(error, NoServers):
+                elif cause != logged_cause and not isinstance(error, NoServers):
                     self._log.warn("Cannot read data for a proxy", proxy=self._proxy_id, data=answer.what, error=cause)
                 self._updated_requests.add(key)
                 answer.failures += 1
                 answer.error = cause
                 answer.is_denied |= isinstance(error, Forbidden)
                 answer.is_in_outage = is_local and isinstance(error, OUTAGE_ERRORS)
-                if cause != logged or answer.failures == FAILURES_MAX:
+                if cause != logged_cause or answer.failures == FAILURES_MAX:
                     self._on_change()
-                logged = cause
+                logged_cause = cause
             else:
                 if value is not answer.value or answer.failures:
                     self._updated_requests.add(key)
                     self._on_change()
                 answer.value, answer.failures, answer.is_denied = value, 0, False
-                logged = ""
+                logged_cause = ""
             await sleep(backoff_s(answer.failures, PAUSE_MIN_S, PAUSE_MAX_S))

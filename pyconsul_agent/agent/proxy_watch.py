@@ -122,9 +122,11 @@ class ProxyWatch:
                 metrics_of_1_16=self._sources.metrics_of_1_16,
             )
             self._remote_reads.begin(service.proxy.destination_service_name or service.service, roots.trust_domain)
-            found = join.get(service.kind, self._sidecar_snapshot)(base)
+            proxy_snapshot = join.get(service.kind, self._sidecar_snapshot)(base)
             return (
-                None if found is None else replace(found, is_complete=self._reads.is_complete, problems=self._problems)
+                None
+                if proxy_snapshot is None
+                else replace(proxy_snapshot, is_complete=self._reads.is_complete, problems=self._problems)
             )
 
     def _report_problem(self, problem: str) -> None:
@@ -139,18 +141,18 @@ class ProxyWatch:
             protocol = Settings(proxy.config).protocol()
         except ValueError:  # the error is reported when the public listener is built
             protocol = ""
-        own = self._destination(proxy.destination_service_name, protocol)
+        destination = self._destination(proxy.destination_service_name, protocol)
         upstreams = self._resolve_upstreams(
             base, (upstream for upstream in proxy.upstreams or () if not upstream.centrally_configured)
         )
         transparent = self._read_transparent_data(base) if proxy.mode == TRANSPARENT else None
         checks = self._sources.exposed_checks(proxy.destination_service_id) if proxy.expose.checks else ()
-        if own is None:
+        if destination is None:
             return None
         return replace(
             base,
-            leaf=own.leaf,
-            destinations=[own],
+            leaf=destination.leaf,
+            destinations=[destination],
             upstreams=upstreams,
             transparent=transparent,
             exposed_checks=checks,
@@ -234,10 +236,12 @@ class ProxyWatch:
 
     def _jwt_providers(self, intentions: Sequence[Intention]) -> dict[str, JWTProviderConfigEntry] | None:
         """Return the readable JWT providers that the intentions refer to, or None while any is pending."""
-        reads = {name: self._config_entry(kinds.JWT_PROVIDER, name) for name in sorted(required_providers(intentions))}
-        if any(read.is_pending for read in reads.values()):
+        provider_reads = {
+            name: self._config_entry(kinds.JWT_PROVIDER, name) for name in sorted(required_providers(intentions))
+        }
+        if any(read.is_pending for read in provider_reads.values()):
             return None
-        entries = {name: read.value.entry for name, read in reads.items() if read.value is not None}
+        entries = {name: read.value.entry for name, read in provider_reads.items() if read.value is not None}
         return {name: entry for name, entry in entries.items() if isinstance(entry, JWTProviderConfigEntry)}
 
     def _linked_destination(self, link: GatewayService) -> Destination | None:
@@ -248,18 +252,22 @@ class ProxyWatch:
         reply = self._config_entry(kinds.SERVICE_RESOLVER, name).value
         entry = reply.entry if reply else None
         resolver = entry if isinstance(entry, ServiceResolverConfigEntry) else ServiceResolverConfigEntry()
-        whole = ServiceSpecificRequest(datacenter=self._datacenter, token=self._token, service_name=name)
-        subsets = {subset: replace(whole, filter=rule.filter) for subset, rule in (resolver.subsets or {}).items()}
-        instances = self._instances({"": whole, **subsets})
-        found = self._destination(name, Settings(defaults.proxy_config if defaults else None).protocol())
-        if defaults is None or reply is None or instances is None or found is None:
+        base_request = ServiceSpecificRequest(datacenter=self._datacenter, token=self._token, service_name=name)
+        subsets = {
+            subset: replace(base_request, filter=rule.filter) for subset, rule in (resolver.subsets or {}).items()
+        }
+        instances = self._instances({"": base_request, **subsets})
+        destination = self._destination(name, Settings(defaults.proxy_config if defaults else None).protocol())
+        if defaults is None or reply is None or instances is None or destination is None:
             return None
-        if required := [extension.name for extension in defaults.envoy_extensions or () if extension.required]:
-            raise ValueError(f"the required {Unsupported.EXTENSION.refusal(required[0])}")
+        if required_extensions := [
+            extension.name for extension in defaults.envoy_extensions or () if extension.required
+        ]:
+            raise ValueError(f"the required {Unsupported.EXTENSION.refusal(required_extensions[0])}")
         for extension in defaults.envoy_extensions or ():
             self._problems.append(f"service {name}: {Unsupported.EXTENSION.refusal(extension.name)}")
         addresses = defaults.destination or DestinationConfig()
-        return replace(found, external=ExternalService(link, resolver, instances, addresses))
+        return replace(destination, external=ExternalService(link, resolver, instances, addresses))
 
     def _linked_services(self, gateway: NodeService) -> list[GatewayService] | None:
         request = ServiceSpecificRequest(datacenter=self._datacenter, token=self._token, service_name=gateway.service)
@@ -288,14 +296,14 @@ class ProxyWatch:
 
     def _instances(self, requests: dict[str, ServiceSpecificRequest]) -> Instances | None:
         """Return the instances for all requests, or None while any is pending."""
-        known = self._known_instances(requests, is_needed=True)
-        return known if len(known) == len(requests) else None
+        instances = self._known_instances(requests, is_needed=True)
+        return instances if len(instances) == len(requests) else None
 
     def _known_instances(self, requests: dict[str, ServiceSpecificRequest], *, is_needed: bool) -> Instances:
         """Return the instances for the requests that are no longer pending."""
         answers = {
-            key: self._reads.cached(f"instances of {asked.service_name}", HEALTH_NODES, asked, is_needed=is_needed)
-            for key, asked in requests.items()
+            key: self._reads.cached(f"instances of {request.service_name}", HEALTH_NODES, request, is_needed=is_needed)
+            for key, request in requests.items()
         }
         return {
             key: (answer.value.nodes if answer.value else None) or ()
@@ -304,25 +312,25 @@ class ProxyWatch:
         }
 
     def _resolve_upstreams(self, base: ProxySnapshot, upstreams: Iterable[Upstream]) -> list[ResolvedUpstream]:
-        found = []
+        resolved_upstreams = []
         for upstream in upstreams:
             name = "upstream", upstream_id(upstream), upstream.local_bind_port
-            resolved, problems = self._reads.memoize(name, self._upstream_and_problems, base, upstream)
-            found.append(resolved)
+            resolved_upstream, problems = self._reads.memoize(name, self._upstream_and_problems, base, upstream)
+            resolved_upstreams.append(resolved_upstream)
             self._problems += problems
-        return list(filter(None, found))
+        return list(filter(None, resolved_upstreams))
 
     def _upstream_and_problems(
         self, base: ProxySnapshot, upstream: Upstream
     ) -> tuple[ResolvedUpstream | None, list[str]]:
         """Resolve an upstream. Its problems are returned, so that they are reported again when the result is reused."""
-        others, self._problems = self._problems, []
+        outer_problems, self._problems = self._problems, []
         try:
             return self._upstream(upstream, base.roots.trust_domain), self._problems
         except ValueError as error:
             return None, [*self._problems, f"upstream {upstream_id(upstream)}: {error}"]
         finally:
-            self._problems = others
+            self._problems = outer_problems
 
     def _upstream(self, upstream: Upstream, trust_domain: str) -> ResolvedUpstream | None:
         if upstream.destination_type == PREPARED_QUERY:
@@ -346,11 +354,11 @@ class ProxyWatch:
         requests = {
             key: self._instances_request(target) for key, target in (chain.targets or {}).items() if not target.peer
         }
-        known = self._known_instances(requests, is_needed=is_needed)
-        if (resolved := self._remote_reads.resolve_upstream(upstream, chain, is_needed=is_needed)) is None:
+        local_instances = self._known_instances(requests, is_needed=is_needed)
+        if (resolved_upstream := self._remote_reads.resolve_upstream(upstream, chain, is_needed=is_needed)) is None:
             return None
-        resolved = replace(resolved, instances={**resolved.instances, **known})
-        return resolved if is_ready(resolved, self._datacenter) else None
+        resolved_upstream = replace(resolved_upstream, instances={**resolved_upstream.instances, **local_instances})
+        return resolved_upstream if is_ready(resolved_upstream, self._datacenter) else None
 
     def _discovery_chain(self, upstream: Upstream) -> CompiledDiscoveryChain | None:
         settings = Settings(upstream.config)
@@ -391,11 +399,11 @@ class ProxyWatch:
         reply = self._reads.cached(f"prepared query {name}", QUERY_EXECUTE, request).value
         if reply is None:
             return None
-        found = DiscoveryTarget(id=name, service=reply.service, datacenter=reply.datacenter)
+        query_target = DiscoveryTarget(id=name, service=reply.service, datacenter=reply.datacenter)
         # Servers shuffle the instances. Sort them so that Envoy does not see a change.
         instances = sorted(
             reply.nodes or (), key=lambda row: (row.node and row.node.node, row.service and row.service.id)
         )
         return ResolvedUpstream(
-            upstream, prepared_query_chain(upstream, request.datacenter, trust_domain, found), {name: instances}
+            upstream, prepared_query_chain(upstream, request.datacenter, trust_domain, query_target), {name: instances}
         )

@@ -162,12 +162,12 @@ class Registry:
         On return, the changes are on disk and, if the servers respond, in the catalog. Raises whatever `work` raises,
         or OSError. After an OSError, the services and checks that it registered are rolled back.
         """
-        since, journal, is_lost = self._persistence.queued_count, UndoLog(), False
+        start_count, journal, is_lost = self._persistence.queued_count, UndoLog(), False
         try:
             result = self._rollbacks.record(journal, work)
         finally:
             try:
-                await self._persistence.wait_persisted(since)
+                await self._persistence.wait_persisted(start_count)
             except OSError:
                 is_lost = True
                 raise
@@ -197,25 +197,28 @@ class Registry:
         service = complete_service(service)
         sidecar = self.sidecar_of(service, token)
         service = sidecars.without_sidecar(service)
-        wanted = definitions.checks_with_ids(list(checks), service.id, service.service)
-        for check in (*wanted, *(sidecar.checks if sidecar is not None else ())):
+        new_checks = definitions.checks_with_ids(list(checks), service.id, service.service)
+        for check in (*new_checks, *(sidecar.checks if sidecar is not None else ())):
             self._validate_check(check, from_config)
-        present = {check.check_id: check for check in self.state.checks_of(service.id)}
+        existing_checks = {check.check_id: check for check in self.state.checks_of(service.id)}
         self._save_service_undo(service.id)
         self.state.add_service(self._with_defaults(service), token, from_config=from_config)
         if persist and not from_config:
             self._persistence.save_service(service, token)
-        for check in wanted:
+        for check in new_checks:
             row = definitions.catalog_row(check, self.state.node.name, service_id=service.id, of_service=True)
             row = definitions.with_timing(row, check) if self._settings.shows_timing else row
-            before = present.get(check.check_id)
+            before = existing_checks.get(check.check_id)
             if before is not None and not self.saved_statuses.is_unconfirmed(row.check_id):
                 row = replace(row, status=before.status, output=before.output)
             self._save_check_undo(row.check_id)
             self._put_check(row, check, token, from_config=from_config, persist=persist)
         if replace_checks:
             # compat: Consul also removes the service's maintenance check, even though an operator set it.
-            for identity in present.keys() - {SERVICE_MAINTENANCE + service.id, *(check.check_id for check in wanted)}:
+            for identity in existing_checks.keys() - {
+                SERVICE_MAINTENANCE + service.id,
+                *(check.check_id for check in new_checks),
+            }:
                 self._save_check_undo(identity)
                 self.remove_check(identity)
         if sidecar is not None:
@@ -233,19 +236,21 @@ class Registry:
 
     def sidecar_of(self, service: NodeService, token: str) -> sidecars.Sidecar | None:
         """Return the sidecar that a service requests. An existing one keeps its assigned port. Raises ValueError."""
-        asked = service.connect.sidecar_service
-        if asked is None:
+        sidecar_service = service.connect.sidecar_service
+        if sidecar_service is None:
             return None
         identity = service.id + sidecars.SUFFIX
-        asked = replace(asked, port=asked.port or self.assigned_port(service.id))
-        taken = {other_service.port for key, other_service in self.state.live_services().items() if key != identity}
-        return sidecars.build_sidecar(service, asked, token, taken, self.sidecar_ports)
+        sidecar_service = replace(sidecar_service, port=sidecar_service.port or self.assigned_port(service.id))
+        used_ports = {
+            other_service.port for key, other_service in self.state.live_services().items() if key != identity
+        }
+        return sidecars.build_sidecar(service, sidecar_service, token, used_ports, self.sidecar_ports)
 
     def assigned_port(self, service_id: str) -> int:
         """Return the port of a service's current sidecar if it is within `sidecar_ports`, otherwise 0."""
-        present = self.state.service(service_id + sidecars.SUFFIX)
+        sidecar = self.state.service(service_id + sidecars.SUFFIX)
         lowest, highest = self.sidecar_ports
-        return present.port if present is not None and 0 < lowest <= present.port <= highest else 0
+        return sidecar.port if sidecar is not None and 0 < lowest <= sidecar.port <= highest else 0
 
     def remove_service(self, identity: str) -> bool:
         """Remove a service, its checks and its sidecar. Return False if the service does not exist."""
@@ -269,8 +274,10 @@ class Registry:
         if service_id and self.state.service(service_id) is None:
             raise ValueError(f'ServiceID "{service_id}" does not exist')
         row = definitions.catalog_row(check, self.state.node.name, service_id=service_id, from_config=from_config)
-        before, known = self.state.check(row.check_id), self._definitions.get(row.check_id)
-        is_same = before is not None and known is not None and digest(known, before) == digest(check, row)
+        before, old_definition = self.state.check(row.check_id), self._definitions.get(row.check_id)
+        is_same = (
+            before is not None and old_definition is not None and digest(old_definition, before) == digest(check, row)
+        )
         if before is not None and is_same and not self.saved_statuses.is_unconfirmed(row.check_id):
             row = replace(row, status=before.status, output=before.output)
         self._save_check_undo(row.check_id)
@@ -294,14 +301,14 @@ class Registry:
     ) -> None:
         identity = row.check_id
         self._stop_runner(identity, may_return=True)
-        running = self._detached_probes.take(identity, lambda: digest(check, row) if check else "")
-        saved = None
+        probe_task = self._detached_probes.take(identity, lambda: digest(check, row) if check else "")
+        saved_state = None
         if check is not None and check.ttl > 0:
             now_unix = self._dependencies.clock.wall_ns() // 1_000_000_000
             is_restored = not persist or self.saved_statuses.has_status(check, row)
-            saved = self._persistence.load_state(identity, now_unix) if is_restored else None
-            if saved is not None:
-                row = replace(row, status=saved.status, output=saved.output)
+            saved_state = self._persistence.load_state(identity, now_unix) if is_restored else None
+            if saved_state is not None:
+                row = replace(row, status=saved_state.status, output=saved_state.output)
         elif check is not None:
             row = self.saved_statuses.with_saved_status(check, row)
         self.state.add_check(row, token, from_config=from_config, now=self._dependencies.clock.boottime())
@@ -312,10 +319,10 @@ class Registry:
                 self._log.warn("check has interval below minimum", check=identity, minimum_interval="1s")
             self._definitions[identity] = check
             self.exposed.refresh(row.service_id)
-            if running is not None:
-                self._runners[identity] = running
+            if probe_task is not None:
+                self._runners[identity] = probe_task
             else:
-                self._start_runner(identity, replace(check, check_id=identity), token, saved)
+                self._start_runner(identity, replace(check, check_id=identity), token, saved_state)
 
     def remove_check(self, identity: str) -> bool:
         """Remove a check. Return False if the check does not exist."""
@@ -330,9 +337,9 @@ class Registry:
         timer = self._ttl_timers.get(identity)
         if timer is None:
             raise NotTTL(f'CheckID "{identity}" does not have associated TTL')
-        kept = timer.update(status, output)
+        stored_output = timer.update(status, output)
         expires = self._dependencies.clock.wall_ns() // 1_000_000_000 + int(timer.ttl_s)
-        self._persistence.save_state(TTLState(identity, status, kept, expires))
+        self._persistence.save_state(TTLState(identity, status, stored_output, expires))
 
     # --- undoing ----------------------------------------------------------------------------------------------
 
@@ -340,17 +347,17 @@ class Registry:
         if (service := self.state.service(identity)) is None:
             self._rollbacks.record_undo(("service", identity), lambda: self.remove_service(identity))
             return
-        entry, given = (
+        entry, registered_service = (
             self.state.services[identity],
             service if self.central is None else self.central.as_registered(service),
         )
 
         def put_back() -> None:
-            self.state.add_service(self._with_defaults(given), entry.token, from_config=entry.from_config)
+            self.state.add_service(self._with_defaults(registered_service), entry.token, from_config=entry.from_config)
             if entry.from_config:
                 self._persistence.remove_service(identity)
             else:
-                self._persistence.save_service(given, entry.token)
+                self._persistence.save_service(registered_service, entry.token)
 
         self._rollbacks.record_undo(("service", identity), put_back)
 
@@ -383,8 +390,11 @@ class Registry:
         if not enable:
             self.remove_check(row.check_id)
             return
-        known = self.state.check(row.check_id)
-        if known is not None and (known.service_id, known.status) == (service_id, "critical"):
+        existing_check = self.state.check(row.check_id)
+        if existing_check is not None and (existing_check.service_id, existing_check.status) == (
+            service_id,
+            "critical",
+        ):
             return
         self._put_check(row, None, token, from_config=False, persist=True)
 
@@ -433,11 +443,11 @@ class Registry:
 
     def restore_services(self, services: Iterable[SavedService]) -> None:
         """Restore saved services, the first half of `restore`. Configured checks may refer to these services."""
-        for saved in services:
-            if self.state.service(saved.service.id) is not None:
-                self._persistence.remove_service(saved.service.id)
+        for saved_service in services:
+            if self.state.service(saved_service.service.id) is not None:
+                self._persistence.remove_service(saved_service.service.id)
                 continue
-            self.state.add_service(self._with_defaults(saved.service), saved.token)
+            self.state.add_service(self._with_defaults(saved_service.service), saved_service.token)
 
     def restore_checks(self) -> None:
         """Restore saved checks, the second half of `restore`."""
@@ -488,8 +498,8 @@ class Registry:
                 datacenter=self.state.node.datacenter,
                 token=lambda: self.state.secret_of(token, from_config=False),
             )
-        changed = self._alias_changed[identity] = asyncio.Event()
-        return run_alias(identity, self._alias_evaluator(check.alias_service), changed, self._report_result)
+        change_event = self._alias_changed[identity] = asyncio.Event()
+        return run_alias(identity, self._alias_evaluator(check.alias_service), change_event, self._report_result)
 
     def _alias_evaluator(self, service_id: str) -> Callable[[], Result]:
         def evaluate() -> Result:
@@ -508,10 +518,10 @@ class Registry:
         return check is not None and check_type_name(check) == ALIAS.name
 
     def _wake_aliases(self, service_id: str) -> None:
-        for identity, changed in self._alias_changed.items():
+        for identity, change_event in self._alias_changed.items():
             check = self._definitions.get(identity)
             if check is not None and check.alias_service == service_id:
-                changed.set()
+                change_event.set()
 
     def _stop_runner(self, identity: str, *, may_return: bool = False) -> None:
         check, row = self._definitions.pop(identity, None), self.state.check(identity)

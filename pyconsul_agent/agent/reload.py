@@ -37,34 +37,44 @@ def _with_sidecar_ports(registry: Registry, definitions: Definitions, given: Ite
     """
     # compat: Consul reassigns sidecar ports in file order, and considers only the services loaded so far.
     services = [to_node_service(definition) for definition in definitions.services]
-    asked = {number: each for number, service in enumerate(services) if (each := service.connect.sidecar_service)}
-    named = {service.port for service in services} | {service.port for service in asked.values()}
-    ports = {number: each.port for number, each in asked.items() if each.port}
-    for number in asked.keys() - ports.keys():
-        if (port := registry.assigned_port(services[number].id)) and port not in named:
+    sidecars_by_index = {
+        number: sidecar_service
+        for number, service in enumerate(services)
+        if (sidecar_service := service.connect.sidecar_service)
+    }
+    explicit_ports = {service.port for service in services} | {service.port for service in sidecars_by_index.values()}
+    ports = {
+        number: sidecar_service.port for number, sidecar_service in sidecars_by_index.items() if sidecar_service.port
+    }
+    for number in sidecars_by_index.keys() - ports.keys():
+        if (port := registry.assigned_port(services[number].id)) and port not in explicit_ports:
             ports[number] = port
-    replaced = {identity for definition in definitions.services for identity in service_ids(definition)}
-    taken = {*named, *ports.values(), *(service.port for service in given if service.id not in replaced)}
-    placed = list(definitions.services)
-    for number, sidecar in asked.items():
+    replaced_ids = {identity for definition in definitions.services for identity in service_ids(definition)}
+    used_ports = {
+        *explicit_ports,
+        *ports.values(),
+        *(service.port for service in given if service.id not in replaced_ids),
+    }
+    updated_services = list(definitions.services)
+    for number, sidecar in sidecars_by_index.items():
         with _name_in_errors(f"services[{number}]"):
-            port = ports.get(number) or free_port(services[number], taken, registry.sidecar_ports)
-        taken.add(port)
+            port = ports.get(number) or free_port(services[number], used_ports, registry.sidecar_ports)
+        used_ports.add(port)
         connect = replace(services[number].connect, sidecar_service=replace(sidecar, port=port))
-        placed[number] = replace(placed[number], connect=connect)
-    return Definitions(placed, definitions.checks)
+        updated_services[number] = replace(updated_services[number], connect=connect)
+    return Definitions(updated_services, definitions.checks)
 
 
 def load(registry: Registry, definitions: Definitions) -> None:
     """Load the configured services and checks, together with the persisted ones. Raises ConfigError."""
-    saved = registry.saved_services()
-    definitions = _with_sidecar_ports(registry, definitions, (entry.service for entry in saved))
+    saved_services = registry.saved_services()
+    definitions = _with_sidecar_ports(registry, definitions, (entry.service for entry in saved_services))
     for number, service in enumerate(definitions.services):
         with _name_in_errors(f"services[{number}]"):
             registry.add_service(
                 to_node_service(service), definition_checks(service), token=service.token, from_config=True
             )
-    registry.restore_services(saved)
+    registry.restore_services(saved_services)
     for number, check in enumerate(definitions.checks):
         with _name_in_errors(f"checks[{number}]"):
             registry.add_check(check.check_type(), service_id=check.service_id, token=check.token, from_config=True)
@@ -73,18 +83,18 @@ def load(registry: Registry, definitions: Definitions) -> None:
 
 def validate_definitions(registry: Registry, definitions: Definitions) -> Definitions:
     """Raise ConfigError if `load` would, without changing anything. Return the definitions for `reload_definitions`."""
-    given, live = registry.state.runtime_service_ids(), registry.state.live_services()
-    definitions = _with_sidecar_ports(registry, definitions, (live[identity] for identity in given))
+    runtime_ids, live = registry.state.runtime_service_ids(), registry.state.live_services()
+    definitions = _with_sidecar_ports(registry, definitions, (live[identity] for identity in runtime_ids))
     for number, service in enumerate(definitions.services):
         with _name_in_errors(f"services[{number}]"):
             registry.validate_all(definition_checks(service))
             if (sidecar := registry.sidecar_of(to_node_service(service), service.token)) is not None:
                 registry.validate_all(sidecar.checks)
-    known = {identity for service in definitions.services for identity in service_ids(service)} | given
+    known_ids = {identity for service in definitions.services for identity in service_ids(service)} | runtime_ids
     for number, check in enumerate(definitions.checks):
         with _name_in_errors(f"checks[{number}]"):
             registry.validate_all([check])
-            if check.service_id and check.service_id not in known:
+            if check.service_id and check.service_id not in known_ids:
                 raise ValueError(f'ServiceID "{check.service_id}" does not exist')
     return definitions
 

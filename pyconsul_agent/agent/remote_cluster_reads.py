@@ -124,16 +124,16 @@ class RemoteClusterReads:
 
     def callers(self, service: str, intentions: Sequence[Intention]) -> PeerCallers | None:
         """Return the peers that may call a service, with their intentions."""
-        if (known := self.trusts(service)) is None:
+        if (peer_trusts := self.trusts(service)) is None:
             return None
-        usable, refused = known
-        for peer, cause in refused.items():
+        usable_trusts, refusals = peer_trusts
+        for peer, cause in refusals.items():
             self._report_problem(f"service {service}: peer {peer}: {cause}")
         return PeerCallers(
             own=PeerTrust((), self._own_domain, roots=()),
             gateway=Identity(self._own_domain, self._datacenter, "", role=MESH_GATEWAY).uri,
-            trusts=tuple(dict.fromkeys(usable[peer] for peer in sorted(usable))),
-            intentions=[deny_if_unknown(row) for row in intentions if row.source_peer.lower() in usable],
+            trusts=tuple(dict.fromkeys(usable_trusts[peer] for peer in sorted(usable_trusts))),
+            intentions=[deny_if_unknown(row) for row in intentions if row.source_peer.lower() in usable_trusts],
         )
 
     def resolve_upstream(
@@ -148,17 +148,17 @@ class RemoteClusterReads:
             for key, target in targets.items()
             if (datacenter := clusters.gateway_datacenter(target, self._datacenter))
         }
-        known = self.trusts() if at_peers else ({}, {})
-        if known is None or None in imports.values():
+        peer_trusts = self.trusts() if at_peers else ({}, {})
+        if peer_trusts is None or None in imports.values():
             return None
         for target in at_peers:
-            targets[target.id] = self._with_cluster_name(target, imports[target.id] or (), *known)
+            targets[target.id] = self._with_cluster_name(target, imports[target.id] or (), *peer_trusts)
         return ResolvedUpstream(
             upstream,
             replace(chain, targets=targets),
             instances={key: rows for key, rows in imports.items() if rows is not None},
             gateways={key: rows for key, rows in gateways.items() if rows is not None},
-            trusts=known[0],
+            trusts=peer_trusts[0],
         )
 
     def resolve_peer_upstream(self, upstream: Upstream) -> ResolvedUpstream | None:
@@ -166,25 +166,34 @@ class RemoteClusterReads:
 
         Its discovery chain is applied by the peer. Raises ValueError.
         """
-        instances, known = self.imported_instances(upstream.destination_peer, upstream.destination_name), self.trusts()
-        trust = known[0].get(upstream.destination_peer.lower()) if known else None
+        instances, peer_trusts = (
+            self.imported_instances(upstream.destination_peer, upstream.destination_name),
+            self.trusts(),
+        )
+        trust = peer_trusts[0].get(upstream.destination_peer.lower()) if peer_trusts else None
         meta = peers.imported_meta(instances or (), trust)
         chain = peers.peer_chain(upstream, self._datacenter, meta.protocol if meta else "")
-        resolved = self.resolve_upstream(upstream, chain, is_needed=True)
-        return resolved if resolved is not None and clusters.is_ready(resolved, self._datacenter) else None
+        resolved_upstream = self.resolve_upstream(upstream, chain, is_needed=True)
+        return (
+            resolved_upstream
+            if resolved_upstream is not None and clusters.is_ready(resolved_upstream, self._datacenter)
+            else None
+        )
 
     def _with_cluster_name(
         self, target: DiscoveryTarget, instances: Instances, usable: dict[str, PeerTrust], refused: dict[str, str]
     ) -> DiscoveryTarget:
         """Set the Envoy cluster name of a target in a peer cluster, and report any reason that it is unreachable."""
-        about, trust = f"service {target.service} at peer {target.peer}", usable.get(target.peer.lower())
+        subject, trust = f"service {target.service} at peer {target.peer}", usable.get(target.peer.lower())
         if trust is None:
-            self._report_problem(f"{about}: {refused.get(target.peer.lower(), peers.NO_BUNDLE)}")
+            self._report_problem(f"{subject}: {refused.get(target.peer.lower(), peers.NO_BUNDLE)}")
             return target
         if not instances:
             self._report_problem(
-                f"{about}: the peer does not export it, it has no sidecar, or the peer has no mesh gateway"
+                f"{subject}: the peer does not export it, it has no sidecar, or the peer has no mesh gateway"
             )
         elif peers.imported_meta(instances, trust) is None:
-            self._report_problem(f"{about}: the peer did not send a server name and identity from its own trust domain")
+            self._report_problem(
+                f"{subject}: the peer did not send a server name and identity from its own trust domain"
+            )
         return replace(target, name=f"{target.service}.default.{target.peer}.external.{trust.trust_domain}")

@@ -108,10 +108,10 @@ class _OutputBuffer:
 
     def feed(self, data: bytes) -> None:
         """Append output, dropping whatever exceeds the limit."""
-        room = BACKLOG_BYTES_MAX - len(self._pending_bytes)
-        self._pending_bytes += data[: max(room, 0)]
-        if len(data) <= room:
-            self._dropping = self._dropping and room < BACKLOG_BYTES_MAX // 2
+        free_bytes = BACKLOG_BYTES_MAX - len(self._pending_bytes)
+        self._pending_bytes += data[: max(free_bytes, 0)]
+        if len(data) <= free_bytes:
+            self._dropping = self._dropping and free_bytes < BACKLOG_BYTES_MAX // 2
         elif not self._dropping:
             self._pending_bytes += OUTPUT_DROPPED_NOTICE
             self._dropping = True
@@ -134,9 +134,9 @@ class _OutputBuffer:
                         await self._wake.wait()
             except TimeoutError:
                 pass  # send the partial chunk
-        taken = bytes(self._pending_bytes[:CHUNK_BYTES])
+        data = bytes(self._pending_bytes[:CHUNK_BYTES])
         del self._pending_bytes[:CHUNK_BYTES]
-        return None if self.ended and not taken else taken
+        return None if self.ended and not data else data
 
     async def _wait_for_wakeup(self, limit_s: float) -> None:
         self._wake.clear()
@@ -244,7 +244,7 @@ class RemoteExec:
 
     async def _run_program(self, arguments: list[str], output: _OutputBuffer) -> int:
         try:
-            ended = await self._process.run(
+            result = await self._process.run(
                 arguments, timeout_s=JOB_S_MAX, output_bytes_max=CHUNK_BYTES, on_output=output.feed
             )
         except OSError as error:
@@ -252,7 +252,7 @@ class RemoteExec:
             return COULD_NOT_RUN
         finally:
             output.end()
-        return max(ended.exit_code, -1)
+        return max(result.exit_code, -1)
 
 
 async def _upload_output(output: _OutputBuffer, write: WriteKey, wait_s: float) -> None:

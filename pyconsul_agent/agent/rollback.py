@@ -45,13 +45,15 @@ class Rollbacks:
 
         An entry that a later request has changed again is rolled back only if that request fails too.
         """
-        at = next(position for position, other_journal in enumerate(self._pending_logs) if other_journal is journal)
-        del self._pending_logs[at]
+        index = next(position for position, other_journal in enumerate(self._pending_logs) if other_journal is journal)
+        del self._pending_logs[index]
         if not undo:
             return
-        later = {key: other_journal for other_journal in reversed(self._pending_logs[at:]) for key in other_journal}
+        next_log_by_key = {
+            key: other_journal for other_journal in reversed(self._pending_logs[index:]) for key in other_journal
+        }
         for key, step in journal.items():
-            if key in later:
-                later[key][key] = step
+            if key in next_log_by_key:
+                next_log_by_key[key][key] = step
             else:
                 step()

@@ -28,7 +28,7 @@ def with_family_addresses(
         family = ipaddress.ip_address(address).version
     except ValueError:
         return tagged
-    out = dict(tagged or {})
+    addresses = dict(tagged or {})
     for scope in ("lan", "wan"):
-        out.setdefault(f"{scope}_ipv{family}", ServiceAddress(address=address, port=port))
-    return out
+        addresses.setdefault(f"{scope}_ipv{family}", ServiceAddress(address=address, port=port))
+    return addresses

@@ -74,8 +74,8 @@ class TokenFile:
         """Persist a new secret, and then start using it. On OSError, nothing is changed."""
         async with self._write_lock:
             if self._path:
-                given = {**self._own_tokens.overrides, kind: secret}
-                body = {STORED_NAMES[kind]: given[kind] for kind in STORED_NAMES if given.get(kind)}
+                overrides = {**self._own_tokens.overrides, kind: secret}
+                body = {STORED_NAMES[kind]: overrides[kind] for kind in STORED_NAMES if overrides.get(kind)}
                 data = json.dumps(body).encode()
                 await self._blocking(lambda: self._files.write_atomic(self._path, data, mode=0o600))
             self._own_tokens.set_secret(kind, secret)

@@ -40,20 +40,22 @@ class TransparentWatch:
         passes_through: bool,
     ) -> TransparentTargets:
         """Return the upstreams known so far. `resolve` looks up the chains and instances of upstreams."""
-        own = proxy.destination_service_name
-        allowed = self._allowed_services("upstreams", ALLOWED_SERVICES, own)
-        local = [("", name) for name in allowed]
+        service_name = proxy.destination_service_name
+        allowed_names = self._allowed_services("upstreams", ALLOWED_SERVICES, service_name)
+        local = [("", name) for name in allowed_names]
         # An imported service keeps its virtual IP after its export has ended.
-        imported = [(peer, name) for peer, name in self._imported_services() if self._instances(peer, name)]
+        imported_names = [(peer, name) for peer, name in self._imported_services() if self._instances(peer, name)]
         upstreams = [
             InferredUpstream(
-                resolved, self._instances(resolved.upstream.destination_peer, resolved.upstream.destination_name)
+                upstream, self._instances(upstream.upstream.destination_peer, upstream.upstream.destination_name)
             )
-            for resolved in resolve(inferred_upstreams(proxy, [*local, *imported]))
+            for upstream in resolve(inferred_upstreams(proxy, [*local, *imported_names]))
         ]
-        egresses = [self._egress(name) for name in self._allowed_services("destinations", ALLOWED_DESTINATIONS, own)]
+        egresses = [
+            self._egress(name) for name in self._allowed_services("destinations", ALLOWED_DESTINATIONS, service_name)
+        ]
         return TransparentTargets(
-            upstreams, [egress for egress in egresses if egress is not None], passes_through, frozenset(allowed)
+            upstreams, [egress for egress in egresses if egress is not None], passes_through, frozenset(allowed_names)
         )
 
     def _service_request(self, service: str) -> ServiceSpecificRequest:
@@ -75,15 +77,15 @@ class TransparentWatch:
         return self._reads.memoize(("instances", peer, service), self._read_instances, peer, service)
 
     def _read_instances(self, peer: str, service: str) -> tuple[CheckServiceNode, ...]:
-        asked = replace(self._service_request(service), connect=True, peer_name=peer)
-        reply = self._reads.cached(f"instances of {asked.service_name}", HEALTH_NODES, asked).value
+        request = replace(self._service_request(service), connect=True, peer_name=peer)
+        reply = self._reads.cached(f"instances of {request.service_name}", HEALTH_NODES, request).value
         return tuple(reply.nodes or ()) if reply else ()
 
     def _egress(self, name: str) -> Egress | None:
         query = ConfigEntryQuery(datacenter=self._datacenter, token=self._token, kind=kinds.SERVICE_DEFAULTS, name=name)
         defaults = self._reads.cached(f"{kinds.SERVICE_DEFAULTS} {name}", DEFAULTS_ENTRY, query).value
-        asked = replace(self._service_request(name), service_kind=kinds.TERMINATING_GATEWAY)
-        gateways = self._reads.cached(f"terminating gateways of {name}", GATEWAYS, asked).value
+        request = replace(self._service_request(name), service_kind=kinds.TERMINATING_GATEWAY)
+        gateways = self._reads.cached(f"terminating gateways of {name}", GATEWAYS, request).value
         entry = defaults.entry if defaults else None
         if not isinstance(entry, ServiceConfigEntry) or entry.destination is None:
             return None
@@ -92,13 +94,17 @@ class TransparentWatch:
 
 def inferred_upstreams(proxy: ConnectProxyConfig, services: Iterable[PeeredName]) -> Iterator[Upstream]:
     """Yield an upstream with its central settings for each service that has no listener of its own."""
-    named = {
+    explicit_upstreams = {
         (upstream.destination_peer, upstream.destination_name): upstream
         for upstream in proxy.upstreams or ()
         if upstream.destination_type in ("", SERVICE_DESTINATION) and not upstream.datacenter
     }
     for peer, name in services:
-        upstream = named.get((peer, name)) or named.get(WILDCARD_UPSTREAM) or Upstream(centrally_configured=True)
+        upstream = (
+            explicit_upstreams.get((peer, name))
+            or explicit_upstreams.get(WILDCARD_UPSTREAM)
+            or Upstream(centrally_configured=True)
+        )
         if not upstream.centrally_configured:
             continue
         if peer:  # the peer states the protocol of its service

@@ -19,6 +19,6 @@ class HTTPPoster:
     async def post(self, to: HTTP, headers: Sequence[tuple[str, str]], body: bytes) -> tuple[int, bytes]:
         """Send the request, and return the response's status and first OUTPUT_BYTES_MAX bytes. Raises NetError."""
         request = Request(url=to.url, method=to.method, headers=tuple(headers), body=body, skip_verify=to.skip_verify)
-        said = HeadBuffer(OUTPUT_BYTES_MAX)
-        answer = await self._client.ask(request, said, timeout_s=to.timeout_s)
-        return answer.status, said.data
+        response_body = HeadBuffer(OUTPUT_BYTES_MAX)
+        answer = await self._client.ask(request, response_body, timeout_s=to.timeout_s)
+        return answer.status, response_body.data

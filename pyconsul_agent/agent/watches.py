@@ -73,10 +73,10 @@ def parse_watches(
     """Parse the `watches` of a configuration. Raises ConfigError, naming the invalid watch."""
     if len(blocks) > WATCHES_MAX:
         raise ConfigError(f"watches: more than {WATCHES_MAX} are defined")
-    found = []
+    definitions = []
     for number, block in enumerate(blocks):
-        given = {key.lower(): value for key, value in block.items()}
-        kind = given.get("type", "")
+        params = {key.lower(): value for key, value in block.items()}
+        kind = params.get("type", "")
         label = f"watches[{number}]"
         try:
             if kind in MESH_TYPES:
@@ -88,10 +88,10 @@ def parse_watches(
             handler = handlers.parse(block, environ)
         except BadWatch as error:
             raise ConfigError(f"{label} (type {kind}): {error}") from None
-        if log is not None and given.get("handler"):
+        if log is not None and params.get("handler"):
             log.warn(HANDLER_IS_OLD, watch=label)
-        found.append(Definition(json.dumps(block, sort_keys=True, default=str), block, handler, label))
-    return tuple(found)
+        definitions.append(Definition(json.dumps(block, sort_keys=True, default=str), block, handler, label))
+    return tuple(definitions)
 
 
 class Watches:
@@ -111,18 +111,18 @@ class Watches:
 
     def replace_watches(self, wanted: Sequence[Definition]) -> None:
         """Replace the running watches with `wanted`. Unchanged watches keep running."""
-        left = Counter(definition.key for definition in wanted)
-        kept = []
+        missing_counts = Counter(definition.key for definition in wanted)
+        kept_tasks = []
         for key, task in self._watch_tasks:
-            if left[key] > 0:
-                left[key] -= 1
-                kept.append((key, task))
+            if missing_counts[key] > 0:
+                missing_counts[key] -= 1
+                kept_tasks.append((key, task))
             else:
                 task.cancel()
-        self._watch_tasks = kept
+        self._watch_tasks = kept_tasks
         for definition in wanted:
-            if left[definition.key] > 0:
-                left[definition.key] -= 1
+            if missing_counts[definition.key] > 0:
+                missing_counts[definition.key] -= 1
                 task = self._tasks.start_task(self._run(definition), definition.label)
                 self._watch_tasks.append((definition.key, task))
 
@@ -161,20 +161,20 @@ class Watches:
             self._log.error("Failed to run watch handler", watch=definition.label, error=reason or str(error))
 
     async def _run_program(self, definition: Definition, script: Script, news: WatchUpdate) -> None:
-        ended = await self._process.run(
+        result = await self._process.run(
             script.arguments,
             timeout_s=HANDLER_S_MAX,
             output_bytes_max=OUTPUT_BYTES_MAX,
             environment=handlers.environment(self._environ, news.index),
             stdin=news.compact(),
         )
-        output = ended.output.decode("utf-8", "replace")
+        output = result.output.decode("utf-8", "replace")
         self._log.debug("watch handler output", watch=definition.label, output=output)
-        if ended.timed_out:
+        if result.timed_out:
             self._log.error("watch handler was killed", watch=definition.label, after=f"{HANDLER_S_MAX:.0f}s")
-        elif ended.exit_code:
+        elif result.exit_code:
             self._log.error(
-                "Failed to run watch handler", watch=definition.label, error=_describe_exit(ended.exit_code)
+                "Failed to run watch handler", watch=definition.label, error=_describe_exit(result.exit_code)
             )
 
     async def _call_http_handler(self, to: HTTP, news: WatchUpdate) -> None:

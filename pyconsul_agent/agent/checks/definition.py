@@ -16,13 +16,13 @@ REAP_AFTER_MIN = Duration(60_000_000_000)
 
 def checks_with_ids(checks: Sequence[CheckType], service_id: str, service_name: str) -> list[CheckType]:
     """Return a service's checks, filling in missing IDs and names as Consul does."""
-    out = []
+    named_checks = []
     for position, check in enumerate(checks, start=1):
         identity = check.check_id or (
             f"service:{service_id}" if len(checks) == 1 else f"service:{service_id}:{position}"
         )
-        out.append(replace(check, check_id=identity, name=check.name or f"Service '{service_name}' check"))
-    return out
+        named_checks.append(replace(check, check_id=identity, name=check.name or f"Service '{service_name}' check"))
+    return named_checks
 
 
 def catalog_row(

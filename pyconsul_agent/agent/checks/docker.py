@@ -52,13 +52,13 @@ class OutputDecoder:
         """Decode the next part of the response body. See `BodySink`."""
         while data:
             if self._is_unframed or self._frame_bytes_left:
-                piece, data = (
+                chunk, data = (
                     (data, b"")
                     if self._is_unframed
                     else (data[: self._frame_bytes_left], data[self._frame_bytes_left :])
                 )
-                self._frame_bytes_left = max(self._frame_bytes_left - len(piece), 0)
-                self._body.feed(piece)
+                self._frame_bytes_left = max(self._frame_bytes_left - len(chunk), 0)
+                self._body.feed(chunk)
                 continue
             missing = FRAME_HEADER_BYTES - len(self._frame_header)
             self._frame_header, data = self._frame_header + data[:missing], data[missing:]
@@ -80,16 +80,16 @@ class DockerExecutor:
     def probe(self, check: CheckType, *, output_bytes_max: int) -> Probe:
         """Run the check's command in its container, and map the exit code to a status."""
         container = check.docker_container_id
-        begun = ""
+        exec_id = ""
 
         async def probe() -> Result:
-            nonlocal begun
+            nonlocal exec_id
             try:
-                if begun and (await self._inspect_exec(begun)).get("Running"):
+                if exec_id and (await self._inspect_exec(exec_id)).get("Running"):
                     return Result(CRITICAL, "the command from a previous run has not finished yet")
-                begun = await self._create_exec(check)
-                output = await self._run(begun, check, output_bytes_max)
-                code = (await self._inspect_exec(begun)).get("ExitCode")
+                exec_id = await self._create_exec(check)
+                output = await self._run(exec_id, check, output_bytes_max)
+                code = (await self._inspect_exec(exec_id)).get("ExitCode")
             except DockerFailed as error:
                 return Result(CRITICAL, str(error))
             except NetTimeout:
@@ -104,38 +104,38 @@ class DockerExecutor:
     async def _create_exec(self, check: CheckType) -> str:
         """Create an exec instance without starting it, and return its ID."""
         container = check.docker_container_id
-        wanted = {
+        exec_config = {
             "AttachStdin": False,
             "AttachStdout": True,
             "AttachStderr": True,
             "Tty": False,
             "Cmd": list(check.script_args or ()),
         }
-        said = HeadBuffer(ANSWER_BYTES_MAX)
+        response_body = HeadBuffer(ANSWER_BYTES_MAX)
         answer = await self._send_request(
-            "POST", f"/containers/{quote(container, safe='')}/exec", said, CALL_TIMEOUT_S, wanted
+            "POST", f"/containers/{quote(container, safe='')}/exec", response_body, CALL_TIMEOUT_S, exec_config
         )
         if answer.status == 404:
             raise DockerFailed(f"create exec failed for unknown container {container}")
-        _require_status(answer, 201, f"create exec failed for container {container}", said.data)
-        return quote(str(_parse_json_object(said.data).get("Id", "")), safe="")
+        _require_status(answer, 201, f"create exec failed for container {container}", response_body.data)
+        return quote(str(_parse_json_object(response_body.data).get("Id", "")), safe="")
 
     async def _run(self, run: str, check: CheckType, limit: int) -> str:
         """Start an exec instance, wait for it to finish, and return its output."""
-        said = TailBuffer(limit)
+        output_buffer = TailBuffer(limit)
         timeout_s = seconds(check.timeout) or DEFAULT_COMMAND_TIMEOUT_S
         start = {"Detach": False, "Tty": False}
-        answer = await self._send_request("POST", f"/exec/{run}/start", OutputDecoder(said), timeout_s, start)
-        _require_status(answer, 200, f"start exec failed for container {check.docker_container_id}", said.data)
+        answer = await self._send_request("POST", f"/exec/{run}/start", OutputDecoder(output_buffer), timeout_s, start)
+        _require_status(answer, 200, f"start exec failed for container {check.docker_container_id}", output_buffer.data)
         if answer.problem:
             raise NetTimeout(answer.problem)
-        return with_capture_note(said.data, said.total, limit)
+        return with_capture_note(output_buffer.data, output_buffer.total, limit)
 
     async def _inspect_exec(self, run: str) -> dict[str, Any]:
         """Return the state of an exec instance, or an empty dict if the Engine no longer knows it."""
-        said = HeadBuffer(ANSWER_BYTES_MAX)
-        answer = await self._send_request("GET", f"/exec/{run}/json", said, CALL_TIMEOUT_S)
-        return _parse_json_object(said.data) if answer.status == 200 else {}
+        response_body = HeadBuffer(ANSWER_BYTES_MAX)
+        answer = await self._send_request("GET", f"/exec/{run}/json", response_body, CALL_TIMEOUT_S)
+        return _parse_json_object(response_body.data) if answer.status == 200 else {}
 
     async def _send_request(
         self, method: str, path: str, body: BodySink, timeout_s: float, content: dict[str, Any] | None = None

@@ -39,13 +39,15 @@ class ExposedChecks:
         before, service = self._proxies.pop(service_id, None), self._state.service(service_id)
         if service is not None and service.kind == CONNECT_PROXY and service.proxy.expose.checks:
             self._proxies[service_id] = service.proxy.destination_service_id, service.address or LOOPBACK
-        if before != self._proxies.get(service_id) or any(service_id == own for own, _ in self._proxies.values()):
+        if before != self._proxies.get(service_id) or any(
+            service_id == destination_id for destination_id, _ in self._proxies.values()
+        ):
             self._assign_ports()
 
     def _assign_ports(self) -> None:
         hosts = dict(self._proxies.values())
         # A check that is being replaced has no definition for a moment, and keeps its port.
-        wanted = {
+        host_by_check = {
             identity: hosts[check.service_id]
             for identity, check in self._state.live_checks().items()
             if check.service_id
@@ -56,15 +58,16 @@ class ExposedChecks:
                 else identity in self._listener_addresses
             )
         }
-        before, taken = (
+        before, used_ports = (
             self._listener_addresses,
-            {port for identity, (_, port) in self._listener_addresses.items() if identity in wanted},
+            {port for identity, (_, port) in self._listener_addresses.items() if identity in host_by_check},
         )
-        free = (port for port in self._range if port not in taken)
+        free_ports = (port for port in self._range if port not in used_ports)
         self._listener_addresses = {
-            identity: (host, before.get(identity, ("", 0))[1] or next(free, 0)) for identity, host in wanted.items()
+            identity: (host, before.get(identity, ("", 0))[1] or next(free_ports, 0))
+            for identity, host in host_by_check.items()
         }
-        for identity in before.keys() | wanted.keys():
+        for identity in before.keys() | host_by_check.keys():
             port = self._listener_addresses.get(identity, ("", 0))[1]
             if not port and identity not in before:
                 self._log.warn("No port is free to expose a check; raise ports.expose_max_port", check=identity)
@@ -85,12 +88,12 @@ class ExposedChecks:
         """Return a probe that targets the proxy while the check is exposed, and the check's own address otherwise."""
         if not (check.http or check.grpc):
             return make(check)
-        place, probe = ("", 0), make(check)
+        address, probe = ("", 0), make(check)
 
         def run() -> Awaitable[Result]:
-            nonlocal place, probe
-            if (now := self._listener_addresses.get(check.check_id, ("", 0))) != place:
-                place, probe = now, make(_reroute_check(check, *now) if now[1] else check)
+            nonlocal address, probe
+            if (now := self._listener_addresses.get(check.check_id, ("", 0))) != address:
+                address, probe = now, make(_reroute_check(check, *now) if now[1] else check)
             return probe()
 
         return run
@@ -111,8 +114,8 @@ def _exposed_path(check: CheckType) -> ExposePath | None:
 
 
 def _reroute_check(check: CheckType, host: str, port: int) -> CheckType:
-    place = endpoint(host, port)
+    address = endpoint(host, port)
     if check.grpc:
-        return replace(check, grpc=place + "".join(check.grpc.partition("/")[1:]))
+        return replace(check, grpc=address + "".join(check.grpc.partition("/")[1:]))
     url = urlsplit(check.http)
-    return replace(check, http=url._replace(netloc="".join(url.netloc.rpartition("@")[:2]) + place).geturl())
+    return replace(check, http=url._replace(netloc="".join(url.netloc.rpartition("@")[:2]) + address).geturl())

@@ -180,13 +180,15 @@ class ExternalChecks:
 
     async def _publish_reports(self) -> None:
         """Periodically report to the servers which checks this agent runs."""
-        published, due = Report("", {}, {}, ()), 0.0
+        last_report, republish_at = Report("", {}, {}, ()), 0.0
         while True:
             await sleep(REPORT_PAUSE_S)
             if not self._agents:
                 continue
             report, now = self._own_report(), self._dependencies.clock.monotonic()
-            if report == published or (now < due and _without_run_times(report) == _without_run_times(published)):
+            if report == last_report or (
+                now < republish_at and _without_run_times(report) == _without_run_times(last_report)
+            ):
                 continue
             try:
                 async with timeout(CALL_TIMEOUT_S):
@@ -194,7 +196,7 @@ class ExternalChecks:
             except (ConsulError, TimeoutError) as error:
                 self._warn("Cannot report the state of external checks", error=str(error) or "no response")
             else:
-                published, due = report, now + REPORT_AGAIN_S
+                last_report, republish_at = report, now + REPORT_AGAIN_S
 
     def _own_report(self) -> Report:
         checks = self._running_checks.values()
@@ -219,8 +221,10 @@ class ExternalChecks:
 
     async def _watch_catalog(self, agents: Sequence[str]) -> None:
         """Watch the catalog, and run the checks that are assigned to this agent out of `agents`."""
-        index, known, is_first = 0, dict[str, bool](), True
-        await run_paced(self._run_assigned([shared.row for shared in self._running_checks.values()], agents, known))
+        index, ownership, is_first = 0, dict[str, bool](), True
+        await run_paced(
+            self._run_assigned([shared_check.row for shared_check in self._running_checks.values()], agents, ownership)
+        )
         while True:
             request = ChecksInStateRequest(
                 datacenter=self._settings.datacenter,
@@ -234,17 +238,19 @@ class ExternalChecks:
             try:
                 async with timeout(2 * CALL_TIMEOUT_S + (LIST_WAIT_S if index else 0)):
                     reply = await self._dependencies.caller.call(HEALTH_CHECKS_IN_STATE, request)
-                    probed = await self._probed_nodes()
+                    probed_addresses = await self._probed_nodes()
             except (ConsulError, TimeoutError) as error:
                 index = 0
                 self._warn("Cannot list external checks", error=str(error) or "no response")
             else:
                 # Servers do not report whether ACLs filtered the result.
-                if not (reply.health_checks or probed) and (known or is_first):
+                if not (reply.health_checks or probed_addresses) and (ownership or is_first):
                     self._log.info("No checks were found on external nodes, or the token is not allowed to read them")
-                index, is_first, self._probed_addresses = reply.index, False, probed
-                known = await run_paced(
-                    self._run_assigned(_with_node_checks(reply.health_checks or (), probed), agents, known)
+                index, is_first, self._probed_addresses = reply.index, False, probed_addresses
+                ownership = await run_paced(
+                    self._run_assigned(
+                        _with_node_checks(reply.health_checks or (), probed_addresses), agents, ownership
+                    )
                 )
             await sleep(LIST_PAUSE_S)
 
@@ -262,12 +268,12 @@ class ExternalChecks:
         while True:
             try:
                 async with timeout(CALL_TIMEOUT_S):
-                    found = (await self._dependencies.caller.call(CATALOG_NODE_SERVICES, request)).node_services
+                    node_services = (await self._dependencies.caller.call(CATALOG_NODE_SERVICES, request)).node_services
             except (ConsulError, TimeoutError) as error:
                 self._warn("Cannot list the services of an external node", node=node, error=str(error) or "no response")
                 await sleep(RENEW_INTERVAL_S)
             else:
-                services = (found.services if found else None) or {}
+                services = (node_services.services if node_services else None) or {}
                 return sorted({service.port for service in services.values() if service and 0 < service.port <= 0xFFFF})
 
     def _run_assigned(
@@ -278,7 +284,7 @@ class ExternalChecks:
         Return which nodes this agent owns, in the same format as `known`.
         """
         is_own: dict[str, bool] = {}
-        kept: set[CheckKey] = set()
+        assigned_keys: set[CheckKey] = set()
         expecting = self._checks_with_expect()
         for count, row in enumerate(rows, 1):
             if row.node not in is_own:
@@ -286,15 +292,15 @@ class ExternalChecks:
                 is_own[row.node] = (
                     known[row.node] if is_known else assigned_agent(row.node, agents) == self._settings.node
                 )
-            if is_own[row.node] and len(kept) >= CHECKS_MAX:
+            if is_own[row.node] and len(assigned_keys) >= CHECKS_MAX:
                 self._warn(
                     "Too many external checks for one agent; skipping those over the limit", limit=str(CHECKS_MAX)
                 )
             elif is_own[row.node] and self._ensure_running(row, expecting):
-                kept.add((row.node, row.check_id))
+                assigned_keys.add((row.node, row.check_id))
             if count % SLICE_ROWS == 0:
                 yield
-        for key in [key for key in self._running_checks if key not in kept]:
+        for key in [key for key in self._running_checks if key not in assigned_keys]:
             self._stop_runner(key)
         return is_own
 
@@ -310,41 +316,41 @@ class ExternalChecks:
     def _ensure_running(self, row: HealthCheck, expecting: Set[str]) -> bool:
         """Start a check, or update its row if it is already running. Return False if it needs no runner."""
         key = row.node, row.check_id
-        shared = self._running_checks.get(key)
+        shared_check = self._running_checks.get(key)
         if (
-            shared is not None
-            and shared.written_during_query == self._list_generation
-            and row.modify_index < shared.row.modify_index
+            shared_check is not None
+            and shared_check.written_during_query == self._list_generation
+            and row.modify_index < shared_check.row.modify_index
         ):
             return True
         address, problem = self._probed_addresses.get(row.node, "") if is_node_check(row) else "", ""
         if expecting and not row.definition.expect and row_digest(row) in expecting:
             problem = external.HELD
         if (
-            shared is not None
-            and shared.is_same(row)
-            and shared.address == address
-            and (bool(problem) == (shared.problem == external.HELD))
+            shared_check is not None
+            and shared_check.is_same(row)
+            and shared_check.address == address
+            and (bool(problem) == (shared_check.problem == external.HELD))
         ):
-            shared.row = row
-            self._note_change(key, shared)
+            shared_check.row = row
+            self._note_change(key, shared_check)
             return True
         self._stop_runner(key)
         if not (needs_runner(row) or is_node_check(row)):
             return False
-        shared = self._running_checks[key] = SharedCheck(row, address, problem)
+        shared_check = self._running_checks[key] = SharedCheck(row, address, problem)
         if not problem:
-            self._start_runner(key, shared)
+            self._start_runner(key, shared_check)
         return True
 
     def _start_runner(self, key: CheckKey, shared: SharedCheck) -> None:
         row, settings = shared.row, self._settings
         if shared.address:
             check, probe = NODE_PROBE, node_probe(shared.address, partial(self._ports_of, row.node), self._dependencies)
-        elif (defined := runnable_check(row.definition)) is not None:
+        elif (definition := runnable_check(row.definition)) is not None:
             check, probe = (
-                defined,
-                create_probe(defined, self._dependencies, output_limit(defined, settings.output_bytes_max)),
+                definition,
+                create_probe(definition, self._dependencies, output_limit(definition, settings.output_bytes_max)),
             )
         else:
             if needs_runner(row):
@@ -381,11 +387,11 @@ class ExternalChecks:
             shared.ran_unix_s = int(seconds(self._dependencies.clock.wall_ns()))
 
     def _record_result(self, key: CheckKey, _: str, status: str, output: str) -> None:
-        if (shared := self._running_checks.get(key)) is not None:
-            shared.record_result(
+        if (shared_check := self._running_checks.get(key)) is not None:
+            shared_check.record_result(
                 Result(status, "" if self._settings.discards_output else output), self._dependencies.clock.monotonic()
             )
-            self._note_change(key, shared)
+            self._note_change(key, shared_check)
 
     def _note_change(self, key: CheckKey, shared: SharedCheck) -> None:
         if shared.operations(self._dependencies.clock.monotonic()):
@@ -430,30 +436,38 @@ class ExternalChecks:
         )
         reply = await self._dependencies.caller.call(TXN_APPLY, request)
         if reply.errors:
-            refused = {batch[error.op_index][0]: error.what for error in reply.errors if error.op_index < len(batch)}
-            for key, what in refused.items():
-                if not what.endswith("index is stale") and key in self._running_checks:
+            errors_by_key = {
+                batch[error.op_index][0]: error.what for error in reply.errors if error.op_index < len(batch)
+            }
+            for key, reason in errors_by_key.items():
+                if not reason.endswith("index is stale") and key in self._running_checks:
                     self._running_checks[key].is_refused = True
-                    self._warn("Cannot write the result of an external check", node=key[0], check=key[1], error=what)
+                    self._warn("Cannot write the result of an external check", node=key[0], check=key[1], error=reason)
             self._unwritten_checks |= {
-                key: None for key, _ in batch if refused and key not in refused and key in self._running_checks
+                key: None
+                for key, _ in batch
+                if errors_by_key and key not in errors_by_key and key in self._running_checks
             }
             return
         for row in (result.check for result in reply.results or () if result.check is not None):
-            running = self._running_checks.get((row.node, row.check_id))
-            if running and running.is_same(row) and row.modify_index >= running.row.modify_index:
-                running.row, running.written_during_query, running.is_refused = row, self._list_generation, False
-                running.output_due = self._dependencies.clock.monotonic() + self._settings.update_interval_s
+            shared_check = self._running_checks.get((row.node, row.check_id))
+            if shared_check and shared_check.is_same(row) and row.modify_index >= shared_check.row.modify_index:
+                shared_check.row, shared_check.written_during_query, shared_check.is_refused = (
+                    row,
+                    self._list_generation,
+                    False,
+                )
+                shared_check.output_due = self._dependencies.clock.monotonic() + self._settings.update_interval_s
         for _, operation in batch:
-            if (gone := operation.service) is not None:
-                self._on_deregistered(gone.node, gone.service.id)
+            if (service_op := operation.service) is not None:
+                self._on_deregistered(service_op.node, service_op.service.id)
 
     def _on_deregistered(self, node: str, service_id: str) -> None:
         self._log.info("Deregistered an external service that was critical for too long", node=node, service=service_id)
         for key in [
             key
-            for key, shared in self._running_checks.items()
-            if key[0] == node and shared.row.service_id == service_id
+            for key, shared_check in self._running_checks.items()
+            if key[0] == node and shared_check.row.service_id == service_id
         ]:
             self._stop_runner(key)
 
@@ -465,6 +479,6 @@ def _without_run_times(report: Report) -> Report:
 
 def _with_node_checks(rows: Sequence[HealthCheck], probed: Iterable[str]) -> list[HealthCheck]:
     """Return `rows`, plus a row without an index for each probed node whose node check has not been written yet."""
-    written = {row.node for row in rows if row.check_id == external.NODE_CHECK_ID}
-    missing = (node for node in probed if node not in written)
+    checked_nodes = {row.node for row in rows if row.check_id == external.NODE_CHECK_ID}
+    missing = (node for node in probed if node not in checked_nodes)
     return [*rows, *(HealthCheck(node=node, check_id=external.NODE_CHECK_ID, name=NODE_CHECK_NAME) for node in missing)]

@@ -92,8 +92,11 @@ class SharedCheck:
 
     def is_same(self, row: HealthCheck) -> bool:
         """Return whether earlier results still apply to `row`. A node check has no index before its first write."""
-        own = self.row
-        return own.create_index in (0, row.create_index) and (own.service_id, own.definition) == (
+        current_row = self.row
+        return current_row.create_index in (0, row.create_index) and (
+            current_row.service_id,
+            current_row.definition,
+        ) == (
             row.service_id,
             row.definition,
         )
@@ -113,8 +116,8 @@ class SharedCheck:
             return (TxnOp(check=TxnCheckOp(verb="delete-cas", check=row)),)
         if result is None:
             return ()
-        limit_s, since = seconds(row.definition.deregister_critical_service_after), self.critical_since
-        is_reaped = bool(row.service_id) and since is not None and 0 < limit_s <= now - since
+        limit_s, critical_since = seconds(row.definition.deregister_critical_service_after), self.critical_since
+        is_reaped = bool(row.service_id) and critical_since is not None and 0 < limit_s <= now - critical_since
         is_due = (
             now >= self.output_due or not has_result(row) or is_first_reason(result.status, row.output, result.output)
         )

@@ -54,14 +54,14 @@ class CheckRunnerGroup:
 
     def checks_with_expect(self) -> set[str]:
         """Return the checks that any agent has reported as having `Expect`, as of the last renewal."""
-        found: set[str] = set()
+        expect_checks: set[str] = set()
         for entry in self._entries:
             if entry.key.startswith(REPORTS_PREFIX):
                 try:
-                    found.update(decode_report(entry.value or b"").expecting)
+                    expect_checks.update(decode_report(entry.value or b"").expecting)
                 except DecodeError:
                     continue  # the key was not written by a group member
-        return found
+        return expect_checks
 
     async def renew(self) -> tuple[str, ...]:
         """Join the group or extend the membership by `ttl_s`, and return all members' names. Raises ConsulError."""
@@ -72,15 +72,15 @@ class CheckRunnerGroup:
                 name=SESSION_NAME, node=self._node, behavior="delete", ttl=f"{self.ttl_s}s", node_checks=("serfHealth",)
             )
             self._session = await self._apply_session_op("create", session)
-        own = PREFIX + self._node.encode(errors="surrogateescape")
-        if (held := await self._locked_keys()).get(own) != self._session:
-            entry = DirEntry(key=own, session=self._session)
+        own_key = PREFIX + self._node.encode(errors="surrogateescape")
+        if (sessions_by_key := await self._locked_keys()).get(own_key) != self._session:
+            entry = DirEntry(key=own_key, session=self._session)
             lock = KVSRequest(datacenter=self._datacenter, op="lock", dir_ent=entry, token=self._token())
             if not await self._caller.call(methods.KVS_APPLY, lock):
                 raise RPCError(f"the key {PREFIX.decode()}{self._node} is locked by another session")
-            if own not in (held := await self._locked_keys()):
+            if own_key not in (sessions_by_key := await self._locked_keys()):
                 raise RPCError(f"the key {PREFIX.decode()}{self._node} cannot be read")
-        return tuple(key.removeprefix(PREFIX).decode(errors="surrogateescape") for key in held)
+        return tuple(key.removeprefix(PREFIX).decode(errors="surrogateescape") for key in sessions_by_key)
 
     async def _renew_session(self) -> bool:
         request = SessionSpecificRequest(

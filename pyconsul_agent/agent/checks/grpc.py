@@ -94,11 +94,11 @@ async def _query_health(wire: HTTP2Client, service: str, target: str) -> int:
     wire.h2.send_headers(stream, headers)
     wire.h2.send_data(stream, b"\0" + len(message).to_bytes(4, "big") + message, end_stream=True)
     await wire.flush()
-    body, told = bytearray(), dict[str, str]()
+    body, response_headers = bytearray(), dict[str, str]()
     while wire.last_stream >= stream:
         for event in await wire.events():
             if isinstance(event, h2.events.ResponseReceived | h2.events.TrailersReceived):
-                told.update((str(key), str(value)) for key, value in event.headers or ())
+                response_headers.update((str(key), str(value)) for key, value in event.headers or ())
             elif isinstance(event, h2.events.DataReceived):
                 data = event.data or b""
                 body += data
@@ -106,7 +106,7 @@ async def _query_health(wire: HTTP2Client, service: str, target: str) -> int:
                     raise RPCFailed("ResourceExhausted", "grpc: received message larger than max")
                 wire.h2.acknowledge_received_data(event.flow_controlled_length or 0, stream)
             elif isinstance(event, h2.events.StreamEnded):
-                return _parse_response_status(told, bytes(body))
+                return _parse_response_status(response_headers, bytes(body))
             elif isinstance(event, h2.events.StreamReset):
                 raise RPCFailed("Internal", f"stream terminated by RST_STREAM with error code: {event.error_code}")
     raise RPCFailed("Unavailable", "transport is closing")

@@ -21,11 +21,11 @@ def probe(check: CheckType, tools: CheckDependencies, output_bytes_max: int) -> 
     target = check.h2ping
 
     async def run() -> Result:
-        connected = False
+        is_connected = False
 
         async def ping(wire: HTTP2Client) -> None:
-            nonlocal connected
-            connected = True
+            nonlocal is_connected
+            is_connected = True
             await _ping(wire)
 
         try:
@@ -33,9 +33,9 @@ def probe(check: CheckType, tools: CheckDependencies, output_bytes_max: int) -> 
             async with timeout(timeout_s):
                 await run_over_http2(tools, host, port, check, ping, tls=check.h2ping_use_tls)
         except (NetError, OSError, ValueError, TimeoutError) as error:
-            if not connected:
-                late = f"dial tcp {target}: i/o timeout"
-                reason = late if isinstance(error, TimeoutError) else error
+            if not is_connected:
+                timeout_message = f"dial tcp {target}: i/o timeout"
+                reason = timeout_message if isinstance(error, TimeoutError) else error
                 return Result(CRITICAL, f"Failed to dial to {target}: {reason}")
             text = "context deadline exceeded" if isinstance(error, TimeoutError) else str(error)
             return Result(CRITICAL, f"HTTP2 ping failed: {text}")

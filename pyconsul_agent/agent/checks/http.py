@@ -42,7 +42,7 @@ def http_probe(check: CheckType, client: Client, *, output_bytes_max: int, block
     """Create a probe that sends the check's request. Its output ends with the tail of the response body, if any."""
     timeout_s = seconds(check.timeout) or TIMEOUT_S
     request = build_request(check)
-    shown = redacted_url(request.url)
+    display_url = redacted_url(request.url)
     expect = check.expect or Expectation()
     start_bytes = expectations.BODY_BYTES_MAX if expect.body or expect.json else 0
 
@@ -55,8 +55,8 @@ def http_probe(check: CheckType, client: Client, *, output_bytes_max: int, block
         judge = partial(_evaluate_response, expect, answer, body.start, follows=request.follows)
         is_long = expect.body and body.start.total > SEARCHED_INLINE_BYTES_MAX
         status, failures = await blocking(judge) if blocking and is_long else judge()
-        said = f"{answer.status_text} Output: {body.end.data.decode('utf-8', 'replace')}"
-        return Result(status, "\n".join([*failures, f"HTTP {request.method} {shown}: {said}"]))
+        summary = f"{answer.status_text} Output: {body.end.data.decode('utf-8', 'replace')}"
+        return Result(status, "\n".join([*failures, f"HTTP {request.method} {display_url}: {summary}"]))
 
     return probe
 
@@ -81,8 +81,8 @@ def _evaluate_response(
 def build_request(check: CheckType) -> Request:
     """Build the HTTP request for a check definition."""
     headers = [(name, value) for name, values in (check.header or {}).items() for value in values or ()]
-    given = {name.lower() for name, value in headers if value}
-    headers += [(name, value) for name, value in DEFAULT_HEADERS if name.lower() not in given]
+    header_names = {name.lower() for name, value in headers if value}
+    headers += [(name, value) for name, value in DEFAULT_HEADERS if name.lower() not in header_names]
     return Request(
         url=check.http,
         method=check.method or "GET",

@@ -58,17 +58,17 @@ class HTTP2Client:
         if not data:
             raise ConnectionLost("unexpected EOF")
         try:
-            found = self.h2.receive_data(self._without_goaway(data))
+            h2_events = self.h2.receive_data(self._without_goaway(data))
         except h2.exceptions.ProtocolError as error:
             raise ConnectionLost(f"http2: {error}") from None
         await self.flush()
-        return list(found)
+        return list(h2_events)
 
     def _without_goaway(self, data: bytes) -> bytes:
         """Return the complete frames except GOAWAY. h2 rejects all frames after a GOAWAY, although calls in progress
         may still get a response.
         """
-        frames, kept = self._frame_buffer, bytearray()
+        frames, kept_frames = self._frame_buffer, bytearray()
         frames += data
         while len(frames) >= FRAME_HEADER_BYTES:
             size = FRAME_HEADER_BYTES + int.from_bytes(frames[:3], "big")
@@ -82,9 +82,9 @@ class HTTP2Client:
                 if code:
                     raise ConnectionLost(f"http2: server sent GOAWAY and closed the connection; ErrCode={code}")
             else:
-                kept += frames[:size]
+                kept_frames += frames[:size]
             del frames[:size]
-        return bytes(kept)
+        return bytes(kept_frames)
 
 
 async def run_over_http2(
@@ -109,8 +109,8 @@ async def run_over_http2(
     )
     try:
         if tls:
-            agreed = writer.get_extra_info("ssl_object")
-            if agreed is not None and agreed.selected_alpn_protocol() != "h2":
+            ssl_object = writer.get_extra_info("ssl_object")
+            if ssl_object is not None and ssl_object.selected_alpn_protocol() != "h2":
                 raise ConnectionLost("http2: unexpected ALPN protocol; want h2")
         return await work(HTTP2Client(reader, writer, "https" if tls else "http"))
     finally:

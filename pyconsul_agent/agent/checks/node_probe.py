@@ -39,8 +39,10 @@ def node_probe(address: str, ports_of: Callable[[], Awaitable[Sequence[int]]], t
             )
         if await _is_reachable(tools.net, hosts[:ADDRESSES_MAX], ports):
             return Result(PASSING, f"Node {address} is reachable")
-        tried, ports = ", ".join(map(str, ports)), ()
-        return Result(CRITICAL, f"Node {address} is not reachable: no response on TCP {tried} or UDP {TRACEROUTE_PORT}")
+        tried_ports, ports = ", ".join(map(str, ports)), ()
+        return Result(
+            CRITICAL, f"Node {address} is not reachable: no response on TCP {tried_ports} or UDP {TRACEROUTE_PORT}"
+        )
 
     return probe
 
@@ -69,21 +71,21 @@ async def _probe_tcp(net: Net, host: str, port: int) -> bool:
 
 
 async def _probe_udp(net: Net, host: str) -> bool:
-    heard, peer = asyncio.Event(), (host, TRACEROUTE_PORT)
+    got_reply, peer = asyncio.Event(), (host, TRACEROUTE_PORT)
 
     def failed(error: NetError) -> None:
         if isinstance(error, DialRefused):  # other errors come from a router, not from the node
-            heard.set()
+            got_reply.set()
 
-    own = "::" if ":" in host else "0.0.0.0"  # noqa: S104 - connected to one peer
+    bind_host = "::" if ":" in host else "0.0.0.0"  # noqa: S104 - connected to one peer
     try:
-        socket = await net.datagrams(lambda data, from_: heard.set(), own, 0, connected=(peer, failed))
+        socket = await net.datagrams(lambda data, from_: got_reply.set(), bind_host, 0, connected=(peer, failed))
     except NetError:
         return False
     try:
         socket.send(b"", peer)
         async with timeout(TIMEOUT_S):
-            return await heard.wait()
+            return await got_reply.wait()
     except TimeoutError:
         return False
     finally:

@@ -25,18 +25,18 @@ def os_service_probe(check: CheckType, process: Process) -> Probe:
 
     async def probe() -> Result:
         try:
-            ended = await process.run(
+            result = await process.run(
                 ("systemctl", "is-active", "--", check.os_service),
                 timeout_s=timeout_s,
                 output_bytes_max=STATE_BYTES_MAX,
             )
         except OSError as error:
             return Result(CRITICAL, f"systemctl: {(error.strerror or str(error)).lower()}")
-        if ended.timed_out:
+        if result.timed_out:
             return Result(CRITICAL, f'OS Service "{check.os_service}": systemctl is not responding')
-        state = ended.output.decode("utf-8", "replace").strip()
-        if ended.exit_code == 0:  # includes a unit that is reloading
+        state = result.output.decode("utf-8", "replace").strip()
+        if result.exit_code == 0:  # includes a unit that is reloading
             return Result(PASSING, f'OS Service "{check.os_service}" is healthy')
-        return Result(CRITICAL, f'OS Service "{check.os_service}" is unhealthy: {state or ended.exit_code}')
+        return Result(CRITICAL, f'OS Service "{check.os_service}" is unhealthy: {state or result.exit_code}')
 
     return probe

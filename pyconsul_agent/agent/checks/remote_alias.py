@@ -62,8 +62,8 @@ async def _fetch_result(
     exists = True
     if check.alias_service:
         now = NodeSpecificRequest(datacenter=datacenter, node=check.alias_node, token=token, allow_stale=True)
-        listed = (await caller.call(CATALOG_NODE_SERVICE_LIST, now)).node_services
-        exists = any(service.id == check.alias_service for service in listed.services or ())
+        node_services = (await caller.call(CATALOG_NODE_SERVICE_LIST, now)).node_services
+        exists = any(service.id == check.alias_service for service in node_services.services or ())
     result = alias_result(check.alias_service, exists, rows, node=check.alias_node)
     # If the index went backwards, the history has changed: start over. A reply without one must not cause a busy loop.
     return result, reply.index if reply.index > index or index == 0 else (index if reply.index == index else 0)

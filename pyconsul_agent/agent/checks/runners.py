@@ -130,11 +130,11 @@ class DetachedProbes:
 
     def take(self, identity: str, definition: Callable[[], str]) -> asyncio.Task[None] | None:
         """Return a check's task if it was set aside with the same definition. If the definition differs, cancel it."""
-        if (found := self._tasks.pop(identity, None)) is None:
+        if (entry := self._tasks.pop(identity, None)) is None:
             return None
-        if found[0] == definition() and not found[1].done():
-            return found[1]
-        found[1].cancel()
+        if entry[0] == definition() and not entry[1].done():
+            return entry[1]
+        entry[1].cancel()
         return None
 
     def cancel(self) -> None:

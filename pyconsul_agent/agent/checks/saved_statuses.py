@@ -80,11 +80,15 @@ class SavedStatuses:
 
     def with_saved_status(self, check: CheckType, row: HealthCheck) -> HealthCheck:
         """Return the row of a check that the agent runs, with its saved status applied if there is one."""
-        kept = self._unconfirmed_statuses.pop(row.check_id, None)
-        if kept is None and not self._loaded_statuses:
+        pending_status = self._unconfirmed_statuses.pop(row.check_id, None)
+        if pending_status is None and not self._loaded_statuses:
             return row
         key = digest(check, row)
-        status = kept[1] if kept is not None and kept[0] == key else self._loaded_statuses.get(key)
+        status = (
+            pending_status[1]
+            if pending_status is not None and pending_status[0] == key
+            else self._loaded_statuses.get(key)
+        )
         if status is None or self._clock.boottime() - self._loaded_at > AGE_S_MAX:
             return row
         self._unconfirmed_statuses[row.check_id] = key, status
@@ -102,8 +106,8 @@ class SavedStatuses:
         check, row = self._definitions.get(identity), self._state.check(identity)
         if check is None or row is None:
             return
-        known = self._confirmed_definitions.get(identity)
-        if known is None or known[0] is not check:
+        confirmation = self._confirmed_definitions.get(identity)
+        if confirmation is None or confirmation[0] is not check:
             self._confirmed_definitions[identity] = check, digest(check, row)
             self._changed.set()
 

@@ -30,16 +30,16 @@ def command_probe(check: CheckType, arguments: Sequence[str], process: Process, 
 
     async def probe() -> Result:
         try:
-            ended = await process.run(arguments, timeout_s=timeout_s, output_bytes_max=output_bytes_max)
+            result = await process.run(arguments, timeout_s=timeout_s, output_bytes_max=output_bytes_max)
         except (OSError, ValueError) as error:  # ValueError: a NUL in an argument
             reason = ((error.strerror if isinstance(error, OSError) else "") or str(error)).lower()
             return Result(CRITICAL, f"fork/exec {arguments[0]}: {reason}", at_once=True)
-        output = ended.output.decode("utf-8", "replace")
-        if ended.timed_out:
+        output = result.output.decode("utf-8", "replace")
+        if result.timed_out:
             text = f"Timed out ({format_duration(duration(timeout_s))}) running check"
             return Result(CRITICAL, f"{text}\n\n{output}" if output else text, at_once=True)
-        if ended.truncated:
-            output = with_capture_note(ended.output, ended.output_total, output_bytes_max)
-        return Result(script_status(ended.exit_code), output)
+        if result.truncated:
+            output = with_capture_note(result.output, result.output_total, output_bytes_max)
+        return Result(script_status(result.exit_code), output)
 
     return probe

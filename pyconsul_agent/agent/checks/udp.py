@@ -45,10 +45,10 @@ async def _send_probe(net: Net, peer: Address, timeout_s: float) -> str | None:
         if not outcome.done():
             outcome.set_result(problem)
 
-    own = "::" if ":" in peer[0] else "0.0.0.0"  # noqa: S104 - connected to one peer below
+    bind_host = "::" if ":" in peer[0] else "0.0.0.0"  # noqa: S104 - connected to one peer below
     try:
         socket = await net.datagrams(
-            lambda data, from_: end(None), own, 0, connected=(peer, lambda error: end(str(error)))
+            lambda data, from_: end(None), bind_host, 0, connected=(peer, lambda error: end(str(error)))
         )
     except NetError as error:
         return str(error)

@@ -69,15 +69,15 @@ class AzureProvider:
         subscription = self._setting_or_env(settings, "subscription_id") or await self._own_subscription()
         first = url = f"{cloud.api}{_listing_path(subscription, settings)}?api-version={API_VERSION}"
         session = Session(self._rest, API, partial(self._fetch_token, settings, cloud))
-        found: list[str] = []
+        addresses: list[str] = []
         while True:
             page = await session.page(url)
             try:
-                found += _addresses(page, settings)
+                addresses += _addresses(page, settings)
             except PARSE_ERRORS:
                 raise NetError(f"the response from {API.name} is not a list of network interfaces") from None
             if not page.get("nextLink"):
-                return found
+                return addresses
             url = str(page["nextLink"])
             if not _is_same_origin(url, first):  # the request would carry the access token
                 raise NetError(f"{API.name} returned a next-page link to a different host, which was not followed")
@@ -86,13 +86,13 @@ class AzureProvider:
         return next(filter(None, (settings.get(key), *map(self._environ.get, ENV_VARS[key]))), "")
 
     def _cloud_urls(self, settings: Settings) -> Cloud:
-        known = CLOUDS.get((self._environ.get("AZURE_ENVIRONMENT") or "AzurePublicCloud").lower())
-        if known is None:
+        cloud = CLOUDS.get((self._environ.get("AZURE_ENVIRONMENT") or "AzurePublicCloud").lower())
+        if cloud is None:
             raise NetError("AZURE_ENVIRONMENT must be AzurePublicCloud, AzureUSGovernmentCloud or AzureChinaCloud")
-        login = self._environ.get("AZURE_AUTHORITY_HOST") or known.login
+        login = self._environ.get("AZURE_AUTHORITY_HOST") or cloud.login
         if "://" not in login:
             login = f"https://{login}"
-        return Cloud(api=(settings.get("endpoint") or known.api).rstrip("/"), login=login.rstrip("/"))
+        return Cloud(api=(settings.get("endpoint") or cloud.api).rstrip("/"), login=login.rstrip("/"))
 
     async def _fetch_token(self, settings: Settings, cloud: Cloud) -> str:
         """Return a new access token, using the client secret if there is one, or else the managed identity."""

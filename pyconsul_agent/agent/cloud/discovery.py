@@ -38,37 +38,37 @@ class Discovery:
         Raises NetError if there are none.
         """
         answers = await asyncio.gather(*map(self._find_addresses, given))
-        found = [address for addresses, _ in answers for address in addresses]
-        if not found:
+        all_addresses = [address for addresses, _ in answers for address in addresses]
+        if not all_addresses:
             raise NetError(f"No servers to join: {'; '.join(problem for _, problem in answers)}")
-        return list(dict.fromkeys(found))
+        return list(dict.fromkeys(all_addresses))
 
     async def _find_addresses(self, text: str) -> tuple[list[str], str]:
         """Return the addresses for one string, and the reason to report if there are none."""
         if (settings := self._settings.get(text)) is None:
             return [text], ""
-        shown = without_secrets(text)
+        redacted_text = without_secrets(text)
         try:
             async with timeout(LOOKUP_TIMEOUT_S):
-                found = await self._providers[settings["provider"]](settings)
+                addresses = await self._providers[settings["provider"]](settings)
         except (NetError, TimeoutError) as error:
             problem = f"discover-{settings['provider']}: {str(error) or f'no response within {LOOKUP_TIMEOUT_S:.0f}s'}"
-            self._log.error("Cannot discover address", address=shown, error=problem)
+            self._log.error("Cannot discover address", address=redacted_text, error=problem)
             return [], problem
-        self._log.info("Discovered servers", address=shown, servers=" ".join(found))
-        return found, f"{shown} found no addresses"
+        self._log.info("Discovered servers", address=redacted_text, servers=" ".join(addresses))
+        return addresses, f"{redacted_text} found no addresses"
 
 
 async def aws_addresses(process: Process, environ: Mapping[str, str], settings: Settings) -> list[str]:
     """Look up addresses for the `aws` provider by running `env.aws_lookup`. Secrets are passed on standard input."""
-    asked = json.dumps({**settings, **{key: effective_choice(settings, key) for key in AWS_CHOICES}}).encode()
+    request_json = json.dumps({**settings, **{key: effective_choice(settings, key) for key in AWS_CHOICES}}).encode()
     try:
         result = await process.run(
             package_files.program_command(package_files.AWS_LOOKUP),
             timeout_s=LOOKUP_TIMEOUT_S,
             output_bytes_max=OUTPUT_BYTES_MAX,
             environment=dict(environ),
-            stdin=asked,
+            stdin=request_json,
         )
     except OSError as error:
         raise NetError(f"{sys.executable}: {error.strerror or error}") from None

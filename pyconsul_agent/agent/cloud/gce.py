@@ -34,22 +34,22 @@ class GCEProvider:
         project = quote(settings.get("project_name") or await self._own_project(), safe=":", errors="replace")
         url = f"{(settings.get('endpoint') or ENDPOINT).rstrip('/')}/compute/v1/projects/{project}/aggregated/instances"
         session = Session(self._rest, API, partial(self._credentials.token, settings.get("credentials_file", "")))
-        found: list[str] = []
+        addresses: list[str] = []
         unreachable: set[str] = set()
         query = LIST_PARAMETERS
         while True:
             page = await session.page(f"{url}?{urlencode(query, errors='replace')}")
             try:
-                found += _addresses(page, settings)
+                addresses += _addresses(page, settings)
                 unreachable.update(zone.rpartition("/")[2] for zone in page.get("unreachables") or ())
             except PARSE_ERRORS:
                 raise NetError(f"the response from {API.name} is not a list of instances") from None
             if not page.get("nextPageToken"):
                 break
             query = {**LIST_PARAMETERS, "pageToken": page["nextPageToken"]}
-        if not found and (zones := sorted(filter(zone_matcher(settings), unreachable))):
+        if not addresses and (zones := sorted(filter(zone_matcher(settings), unreachable))):
             raise NetError(f"{API.name} found no instances, but could not list {redact_text(', '.join(zones), ())}")
-        return found
+        return addresses
 
     async def _own_project(self) -> str:
         try:
@@ -62,10 +62,10 @@ class GCEProvider:
 def _addresses(page: Document, settings: Settings) -> Iterator[str]:
     """Yield the address of the first interface of each instance that the settings select."""
     is_wanted = zone_matcher(settings)
-    for scope, listed in (page.get("items") or {}).items():
+    for scope, scoped_list in (page.get("items") or {}).items():
         if not is_wanted(scope.removeprefix("zones/")):
             continue
-        for instance in listed.get("instances") or ():
+        for instance in scoped_list.get("instances") or ():
             tags = (instance.get("tags") or {}).get("items") or ()
             interfaces = instance.get("networkInterfaces") or [{}]
             address = interfaces[0].get("networkIP")

@@ -111,16 +111,16 @@ def _jwt_assertion(document: Document, audience: str, now: int) -> str:
     header = {"alg": "RS256", "typ": "JWT"}
     if document.get("private_key_id"):
         header["kid"] = _string_field(document, "private_key_id")
-    issued = now - BACKDATED_S
+    issued_at = now - BACKDATED_S
     claims = {
         "iss": _string_field(document, "client_email"),
         "scope": SCOPE,
         "aud": audience,
-        "iat": issued,
-        "exp": issued + ASSERTION_S,
+        "iat": issued_at,
+        "exp": issued_at + ASSERTION_S,
     }
-    signed = f"{_encoded_json(header)}.{_encoded_json(claims)}"
-    return f"{signed}.{_encode_base64url(key.sign(signed.encode(), padding.PKCS1v15(), hashes.SHA256()))}"
+    signing_input = f"{_encoded_json(header)}.{_encoded_json(claims)}"
+    return f"{signing_input}.{_encode_base64url(key.sign(signing_input.encode(), padding.PKCS1v15(), hashes.SHA256()))}"
 
 
 def _encoded_json(part: Mapping[str, object]) -> str:

@@ -79,15 +79,20 @@ class Credentials:
 
     def _load_context(self, kubeconfig: str) -> ContextEntry:
         environ = self._environ
-        usual = environ.get("KUBECONFIG") or f"{environ.get('HOME', '')}/.kube/config"
+        default_paths = environ.get("KUBECONFIG") or f"{environ.get('HOME', '')}/.kube/config"
         host, port = environ.get("KUBERNETES_SERVICE_HOST"), environ.get("KUBERNETES_SERVICE_PORT")
-        if paths := [kubeconfig] if kubeconfig else [path for path in usual.split(":") if self._files.is_file(path)]:
+        if (
+            paths := [kubeconfig]
+            if kubeconfig
+            else [path for path in default_paths.split(":") if self._files.is_file(path)]
+        ):
             documents = [(path, _parse_kubeconfig(path, self._read(path))) for path in paths]
             if kubeconfig or not (host and port) or any(document.get("current-context") for _, document in documents):
                 return _current_context(documents)
         if not (host and port):
             raise ValueError(
-                f"there is no kubeconfig at {usual}, and KUBERNETES_SERVICE_HOST or KUBERNETES_SERVICE_PORT is not set"
+                f"there is no kubeconfig at {default_paths}, "
+                "and KUBERNETES_SERVICE_HOST or KUBERNETES_SERVICE_PORT is not set"
             )
         server = f"https://{endpoint(host, int(port))}"
         return {
@@ -108,14 +113,16 @@ class Credentials:
             except ValueError:
                 raise ValueError(f"{name} is not valid base64") from None
 
-        trusted = read_ca_certificates(source("certificate-authority"), read) if source("certificate-authority") else []
-        own = source("client-certificate")
-        chain, key = read_key_pair(own, source("client-key") or own, read) if own else ([], "")
+        ca_certificates = (
+            read_ca_certificates(source("certificate-authority"), read) if source("certificate-authority") else []
+        )
+        client_cert = source("client-certificate")
+        chain, key = read_key_pair(client_cert, source("client-key") or client_cert, read) if client_cert else ([], "")
         server = entry["server"].rstrip("/")
         server = server if "://" in server else f"https://{server}"
         return APIServerAccess(
             server,
-            validate_material(TLSMaterial(TLSSettings(), trusted, chain, key)),
+            validate_material(TLSMaterial(TLSSettings(), ca_certificates, chain, key)),
             str(entry.get("tls-server-name") or ""),
             entry.get("insecure-skip-tls-verify") is True,
             # Like kubectl, never send credentials unencrypted.
@@ -138,8 +145,8 @@ class Credentials:
         plugin = entry["exec"]
         spec: dict[str, Any] = {"interactive": False}
         if plugin.get("provideClusterInfo"):
-            told = ("server", "tls-server-name", "insecure-skip-tls-verify", "certificate-authority-data")
-            spec["cluster"] = {key: entry[key] for key in told if key in entry}
+            cluster_keys = ("server", "tls-server-name", "insecure-skip-tls-verify", "certificate-authority-data")
+            spec["cluster"] = {key: entry[key] for key in cluster_keys if key in entry}
         info = {"apiVersion": plugin["apiVersion"], "kind": "ExecCredential", "spec": spec}
         variables = {variable["name"]: variable["value"] for variable in plugin.get("env") or ()}
         result = await self._process.run(
@@ -150,23 +157,25 @@ class Credentials:
         )
         output = result.output.decode(errors="replace")
         if result.exit_code != 0 or not (status := _exec_credential_status(output)):
-            said = "" if "{" in output or result.exit_code == 0 else redacted(" ".join(output.split()))
-            how = "timed out" if result.timed_out else f"exit code {result.exit_code}"
+            error_output = "" if "{" in output or result.exit_code == 0 else redacted(" ".join(output.split()))
+            reason = "timed out" if result.timed_out else f"exit code {result.exit_code}"
             raise ValueError(
-                f"{plugin['command']} returned no ExecCredential ({how}) {said[-REASON_CHARS_MAX:]}".strip()
+                f"{plugin['command']} returned no ExecCredential ({reason}) {error_output[-REASON_CHARS_MAX:]}".strip()
             )
         keys = {"client-certificate-data": "clientCertificateData", "client-key-data": "clientKeyData"}
-        found = {key: base64.b64encode(status[name].encode()).decode() for key, name in keys.items() if name in status}
-        return {**found, "token": status.get("token")}
+        key_pair = {
+            key: base64.b64encode(status[name].encode()).decode() for key, name in keys.items() if name in status
+        }
+        return {**key_pair, "token": status.get("token")}
 
 
 def _exec_credential_status(output: str) -> Any:
     """Return the status of the ExecCredential in a plugin's output (which includes stderr), or None."""
     for brace in islice(re.finditer(r"\{", output), JSON_STARTS_MAX):
         with suppress(ValueError, RecursionError):
-            found = json.JSONDecoder().raw_decode(output, brace.start())[0]
-            if found.get("kind") == "ExecCredential":
-                return found.get("status")
+            document = json.JSONDecoder().raw_decode(output, brace.start())[0]
+            if document.get("kind") == "ExecCredential":
+                return document.get("status")
     return None
 
 
@@ -187,24 +196,26 @@ def _parse_kubeconfig(path: str, data: bytes) -> Mapping[str, Any]:
 
 def _current_context(documents: list[tuple[str, Mapping[str, Any]]]) -> ContextEntry:
     """Return the current context of several files. The first file that defines a name or a value wins."""
-    where = ", ".join(path for path, _ in documents)
+    file_names = ", ".join(path for path, _ in documents)
 
     def named(kind: str, name: str) -> ContextEntry:
         for path, document in documents:
             for row in document.get(f"{kind}s") or ():
                 if row["name"] == name:
                     return _resolve_paths(row.get(kind) or {}, posixpath.dirname(path) or ".")
-        raise ValueError(f"{where} has no {kind} {name!r}")
+        raise ValueError(f"{file_names} has no {kind} {name!r}")
 
     current = next(filter(None, (document.get("current-context") for _, document in documents)), None)
     if current is None:
-        raise ValueError(f"{where} has no current-context")
+        raise ValueError(f"{file_names} has no current-context")
     context = named("context", current)
     entry = named("cluster", context["cluster"]) | (named("user", context["user"]) if context.get("user") else {})
-    if omitted := [key for key, value in entry.items() if value in REDACTION_PLACEHOLDERS]:
-        raise ValueError(f"{where}: {omitted[0]} was omitted: export the kubeconfig with `kubectl config view --raw`")
-    if unsupported := [key for key in UNSUPPORTED_KEYS if entry.get(key)]:
-        raise ValueError(f"{where}: {unsupported[0]} is not supported")
+    if omitted_keys := [key for key, value in entry.items() if value in REDACTION_PLACEHOLDERS]:
+        raise ValueError(
+            f"{file_names}: {omitted_keys[0]} was omitted: export the kubeconfig with `kubectl config view --raw`"
+        )
+    if unsupported_keys := [key for key in UNSUPPORTED_KEYS if entry.get(key)]:
+        raise ValueError(f"{file_names}: {unsupported_keys[0]} is not supported")
     return entry
 
 

@@ -42,24 +42,26 @@ class KubernetesProvider:
     async def __call__(self, settings: Settings) -> list[str]:
         kubeconfig, on_host = settings.get("kubeconfig", ""), parse_bool(settings.get("host_network") or "false")
         access, is_fresh = await self._load_credentials(kubeconfig), True
-        found: list[str] = []
-        following, retries = "", 0
+        all_addresses: list[str] = []
+        continue_token, retries = "", 0
         while True:
-            answer, body = await self._fetch_page(access, settings, following)
+            answer, body = await self._fetch_page(access, settings, continue_token)
             if answer.status == 200:
-                addresses, following = _read_page(body, on_host=on_host)
-                found += addresses
-                if not following:
-                    return found
+                addresses, continue_token = _read_page(body, on_host=on_host)
+                all_addresses += addresses
+                if not continue_token:
+                    return all_addresses
                 is_fresh = False
                 continue
-            may_retry, told = retries < RETRIES_MAX, answer.headers.get("retry-after", "")
+            may_retry, retry_after = retries < RETRIES_MAX, answer.headers.get("retry-after", "")
             if may_retry and answer.status == 401 and not is_fresh:  # the token has expired between two pages
                 access, is_fresh = await self._load_credentials(kubeconfig), True
-            elif may_retry and answer.status == 410 and following:  # the snapshot being paged through has expired
-                found, following = [], ""
-            elif may_retry and (answer.status == 429 or (answer.status >= 500 and told)):
-                await sleep(min(float(told) if told.isdecimal() else backoff_s(retries, 1.0), PAUSE_S_MAX))
+            elif may_retry and answer.status == 410 and continue_token:  # the snapshot being paged through has expired
+                all_addresses, continue_token = [], ""
+            elif may_retry and (answer.status == 429 or (answer.status >= 500 and retry_after)):
+                await sleep(
+                    min(float(retry_after) if retry_after.isdecimal() else backoff_s(retries, 1.0), PAUSE_S_MAX)
+                )
             else:
                 raise NetError(f"error listing pods: status {answer.status}{error_reason(body)}")
             retries += 1
@@ -109,9 +111,11 @@ def pod_address(pod: Mapping[str, Any], *, on_host: bool) -> str:
     ip = str(status.get("hostIP" if on_host else "podIP") or "")
     if status.get("phase") != "Running" or not is_ready or not ip:
         return ""
-    if not (wanted := (pod["metadata"].get("annotations") or {}).get(PORT_ANNOTATION)):
+    if not (port_annotation := (pod["metadata"].get("annotations") or {}).get(PORT_ANNOTATION)):
         return ip
     ports = [port for container in pod["spec"]["containers"] for port in container.get("ports") or ()]
-    numbers = (port.get("hostPort" if on_host else "containerPort") for port in ports if port.get("name") == wanted)
-    number = next(filter(None, numbers), int(wanted) if wanted.isdecimal() else 0)
+    numbers = (
+        port.get("hostPort" if on_host else "containerPort") for port in ports if port.get("name") == port_annotation
+    )
+    number = next(filter(None, numbers), int(port_annotation) if port_annotation.isdecimal() else 0)
     return endpoint(ip, number) if number else ""

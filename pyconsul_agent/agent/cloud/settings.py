@@ -23,10 +23,10 @@ def parse(text: str) -> dict[str, str]:
 
     Raises ValueError, which identifies a pair by number because a stray word may be part of a secret.
     """
-    found, settings = tokenize(text), {}
-    for number, at in enumerate(range(0, len(found), 3), 1):
-        key, equals, value = [*found[at : at + 3], "", ""][:3]
-        if key == "=" and not found[at - 1].startswith('"') and len(found[at - 1].split()) > 1:
+    tokens, settings = tokenize(text), {}
+    for number, offset in enumerate(range(0, len(tokens), 3), 1):
+        key, equals, value = [*tokens[offset : offset + 3], "", ""][:3]
+        if key == "=" and not tokens[offset - 1].startswith('"') and len(tokens[offset - 1].split()) > 1:
             raise ValueError(f"pair {number - 1} is followed by a line break or a tab: separate pairs with spaces")
         if key == "=":
             raise ValueError(f'the value of pair {number - 1} has an equals sign and needs quotes: key="a=b"')
@@ -97,8 +97,8 @@ def _settings_of_command(command: str) -> Settings:
 
 def _validate_azure(settings: Settings) -> None:
     by_tag, by_scale_set = {"tag_name", "tag_value"}, {"resource_group", "vm_scale_set"}
-    given = {key for key in by_tag | by_scale_set if settings.get(key)}
-    if given not in (by_tag, by_scale_set):
+    set_keys = {key for key in by_tag | by_scale_set if settings.get(key)}
+    if set_keys not in (by_tag, by_scale_set):
         raise ValueError("provider=azure needs either tag_name and tag_value, or resource_group and vm_scale_set")
 
 
@@ -115,8 +115,8 @@ def zone_matcher(settings: Settings) -> Callable[[str], bool]:
 def require_extra(provider: str) -> None:
     """Raise ValueError if the provider's extra is not installed. Nothing is imported."""
     if find_spec(MODULE_BY_EXTRA[provider]) is None:
-        who = "provider=aws" if provider == "aws" else "using a kubeconfig with provider=k8s"
-        raise ValueError(f"{who} needs the extra '{provider}': pip install 'pyconsul-agent[{provider}]'")
+        feature = "provider=aws" if provider == "aws" else "using a kubeconfig with provider=k8s"
+        raise ValueError(f"{feature} needs the extra '{provider}': pip install 'pyconsul-agent[{provider}]'")
 
 
 def effective_choice(settings: Settings, key: str) -> str:
@@ -143,8 +143,8 @@ def ignored_settings(settings: Settings) -> Iterator[str]:
     if provider == "aws" and "tag_value" not in settings:
         yield "provider=aws has no tag_value, so it finds only tags whose value is empty"
     for key in AWS_CHOICES if provider == "aws" else ():
-        if settings.get(key) and settings[key] != (used := effective_choice(settings, key)):
-            yield f"{key}={settings[key]} is not one of {', '.join(AWS_CHOICES[key])}, so {used} is used"
+        if settings.get(key) and settings[key] != (fallback := effective_choice(settings, key)):
+            yield f"{key}={settings[key]} is not one of {', '.join(AWS_CHOICES[key])}, so {fallback} is used"
     if (
         provider == "aws"
         and settings.get("service") == "ecs"

@@ -75,38 +75,47 @@ def container_services(
     `node` is this agent's name, which makes IDs unique in the cluster. `address` is where published ports are
     reachable.
     """
-    given = _service_settings(container)
+    settings = _service_settings(container)
     state = container.get("State") or {}
-    if given.get("IGNORE") or state.get("Restarting") or not state.get("Running", True):
+    if settings.get("IGNORE") or state.get("Restarting") or not state.get("Running", True):
         return []  # the engine lists a container as running while it waits for its restart
-    found = container_ports(container, which, address)
-    if not found and any(text for key, text in given.items() if NAME_KEY_PATTERN.fullmatch(key)):
+    all_ports = container_ports(container, which, address)
+    if not all_ports and any(text for key, text in settings.items() if NAME_KEY_PATTERN.fullmatch(key)):
         is_mapped = which == "published" and container["HostConfig"].get("NetworkMode") != "host"
         raise ValueError(
             "the container has a SERVICE_NAME, but no "
             f"{'published port' if is_mapped else 'exposed port that can be reached'}"
         )
-    ports = [port for port in found if not _port_settings(given, port, several=False).get("IGNORE")]
-    return [_describe_service(container, given, port, node, address, several=len(ports) > 1) for port in ports]
+    ports = [port for port in all_ports if not _port_settings(settings, port, several=False).get("IGNORE")]
+    return [_describe_service(container, settings, port, node, address, several=len(ports) > 1) for port in ports]
 
 
 def container_ports(container: Mapping[str, Any], which: AddressMode, address: str) -> list[Port]:
     """Return a container's published or exposed ports. `address` is the node's address."""
     host, network = container["HostConfig"], container["NetworkSettings"]
     if host.get("NetworkMode") == "host":  # nothing is mapped: every port is the host's
-        named = {**(container["Config"].get("ExposedPorts") or {}), **(host.get("PortBindings") or {})}
-        return [Port(inside, protocol, "", inside) for inside, protocol in _port_numbers(named)]
+        declared_ports = {**(container["Config"].get("ExposedPorts") or {}), **(host.get("PortBindings") or {})}
+        return [
+            Port(container_port, protocol, "", container_port)
+            for container_port, protocol in _port_numbers(declared_ports)
+        ]
     if which == "internal":
         networks = (network.get("Networks") or {}).values()
-        own = next(
+        container_ip = next(
             (network[key] for key in ("IPAddress", "GlobalIPv6Address") for network in networks if network.get(key)), ""
         )
-        exposed = {**(container["Config"].get("ExposedPorts") or {}), **(network.get("Ports") or {})}
-        return [Port(inside, protocol, own, inside) for inside, protocol in _port_numbers(exposed) if own]
-    published = network.get("Ports") or {}
+        exposed_ports = {**(container["Config"].get("ExposedPorts") or {}), **(network.get("Ports") or {})}
+        return [
+            Port(container_port, protocol, container_ip, container_port)
+            for container_port, protocol in _port_numbers(exposed_ports)
+            if container_ip
+        ]
+    published_ports = network.get("Ports") or {}
     return [
-        _best_binding(inside, protocol, published[f"{inside}/{protocol}"], address)
-        for inside, protocol in _port_numbers({name: where for name, where in published.items() if where})
+        _best_binding(container_port, protocol, published_ports[f"{container_port}/{protocol}"], address)
+        for container_port, protocol in _port_numbers(
+            {name: bindings for name, bindings in published_ports.items() if bindings}
+        )
     ]
 
 
@@ -157,14 +166,14 @@ def _is_public_variable(variable: str, text: str) -> bool:
 
 def _port_settings(given: Mapping[str, str], port: Port, *, several: bool) -> dict[str, str]:
     """Return the settings for one port. A name that is shared by several ports gets the port number appended."""
-    shared, own = {}, {}
+    shared_settings, port_settings = {}, {}
     for name, text in given.items():
         match = PORT_KEY_PATTERN.fullmatch(name)
         if match is None:
-            shared[name] = f"{text}-{port.container_port}" if several and name == "NAME" else text
+            shared_settings[name] = f"{text}-{port.container_port}" if several and name == "NAME" else text
         elif int(match[1]) == port.container_port:
-            own[match[2]] = text
-    return {**shared, **own}
+            port_settings[match[2]] = text
+    return {**shared_settings, **port_settings}
 
 
 def _describe_service(
@@ -189,15 +198,17 @@ def _describe_service(
     if problem := meta_problem(service.meta):
         raise ValueError(problem)
     kind = next((kind for kind in CHECKS if words.get(kind)), "")
-    asked = [key for key, text in words.items() if text and key.startswith("CHECK_")]
-    ignored = tuple(LABEL_PREFIX + key for key in sorted(asked) if key != kind and key not in CHECK_OPTION_KEYS)
-    if ignored and not kind:  # without a check the service would count as healthy
+    check_keys = [key for key, text in words.items() if text and key.startswith("CHECK_")]
+    ignored_labels = tuple(
+        LABEL_PREFIX + key for key in sorted(check_keys) if key != kind and key not in CHECK_OPTION_KEYS
+    )
+    if ignored_labels and not kind:  # without a check the service would count as healthy
         raise ValueError(
-            f"{ignored[0]} does not define a supported check: use one of "
+            f"{ignored_labels[0]} does not define a supported check: use one of "
             f"{', '.join(LABEL_PREFIX + kind for kind in CHECKS)}"
         )
     check = _build_check(words, kind, port.address or address, port.host_port)
-    return ContainerService(service, (check,) if check else (), ignored)
+    return ContainerService(service, (check,) if check else (), ignored_labels)
 
 
 def _build_check(words: Mapping[str, str], kind: str, address: str, port: int) -> CheckType | None:
@@ -206,7 +217,7 @@ def _build_check(words: Mapping[str, str], kind: str, address: str, port: int) -
         raise ValueError("SERVICE_CHECK_EXPECT needs SERVICE_CHECK_HTTP or SERVICE_CHECK_HTTPS")
     if not kind:
         return None
-    text, where = words[kind], endpoint(address, port)
+    text, host_port = words[kind], endpoint(address, port)
     status = words.get("CHECK_INITIAL_STATUS", "")
     if status and status not in STATUSES:
         raise ValueError(f"SERVICE_CHECK_INITIAL_STATUS must be one of {', '.join(sorted(STATUSES))}")
@@ -217,10 +228,10 @@ def _build_check(words: Mapping[str, str], kind: str, address: str, port: int) -
         )
     script = text.replace("$SERVICE_IP", address).replace("$SERVICE_PORT", str(port))
     return CheckType(
-        http=f"{kind.removeprefix('CHECK_').lower()}://{where}/{text.lstrip('/')}" if "HTTP" in kind else "",
+        http=f"{kind.removeprefix('CHECK_').lower()}://{host_port}/{text.lstrip('/')}" if "HTTP" in kind else "",
         method=words.get(f"{kind}_METHOD") or words.get("CHECK_HTTP_METHOD", "") if "HTTP" in kind else "",
-        tcp=where if kind == "CHECK_TCP" else "",
-        grpc=where if kind == "CHECK_GRPC" else "",
+        tcp=host_port if kind == "CHECK_TCP" else "",
+        grpc=host_port if kind == "CHECK_GRPC" else "",
         grpc_use_tls=kind == "CHECK_GRPC" and _bool_setting(words, "CHECK_GRPC_USE_TLS"),
         tls_skip_verify=_bool_setting(words, "CHECK_TLS_SKIP_VERIFY"),
         deregister_critical_service_after=reap_after,

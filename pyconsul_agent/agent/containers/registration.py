@@ -89,9 +89,9 @@ class _ChangedContainers:
 
     def take(self) -> set[str] | None:
         """Return and reset the IDs of the changed containers. None means that any container may have changed."""
-        named, self._changed_containers = self._changed_containers, set()
+        container_ids, self._changed_containers = self._changed_containers, set()
         self.changed.clear()
-        return named
+        return container_ids
 
 
 class ContainerRegistrar:
@@ -166,10 +166,10 @@ class ContainerRegistrar:
                 await sleep(DEBOUNCE_S)
                 if reading.done():
                     return reading.result()
-                changed = changes.take()
+                changed_ids = changes.take()
                 if loop.time() >= whole_at:
-                    changed, whole_at = None, loop.time() + RESYNC_INTERVAL_S
-                await self.sync_services(changed)
+                    changed_ids, whole_at = None, loop.time() + RESYNC_INTERVAL_S
+                await self.sync_services(changed_ids)
         finally:
             reading.cancel()
             await asyncio.gather(reading, return_exceptions=True)
@@ -179,69 +179,81 @@ class ContainerRegistrar:
 
         With `changed`, inspect only those and new ones. Raises NetError.
         """
-        found: dict[str, ContainerService] = {}
-        refused: dict[str, str] = {}
+        services_by_id: dict[str, ContainerService] = {}
+        refusals: dict[str, str] = {}
         self._container_details = await self._inspect_containers(changed)
         for identity, container in self._container_details.items():
             try:
                 services = container_services(container, self._which, node=self._node, address=self._address)
             except (ValueError, LookupError, TypeError) as error:
-                refused[identity] = f"{container.get('Name', '')}: {error}"
+                refusals[identity] = f"{container.get('Name', '')}: {error}"
                 continue
             for service in services:
-                if (name := service.service.id) in found:
-                    refused[name] = f"{name}: several ports or containers have this SERVICE_ID, only one is registered"
-                found[name] = service
-        self._log_refusals(refused)
-        await self._sync_services(found)
+                if (name := service.service.id) in services_by_id:
+                    refusals[name] = f"{name}: several ports or containers have this SERVICE_ID, only one is registered"
+                services_by_id[name] = service
+        self._log_refusals(refusals)
+        await self._sync_services(services_by_id)
 
     async def _inspect_containers(self, changed: Set[str] | None) -> dict[str, Any]:
         """Return the details of the running containers, by ID. Raises NetError."""
-        found = {}
+        details_by_id = {}
         for row in await self._engine.get("/containers/json"):
             identity = row["Id"]
             if changed is not None and identity not in changed and identity in self._container_details:
-                found[identity] = self._container_details[identity]
+                details_by_id[identity] = self._container_details[identity]
                 continue
             try:
-                found[identity] = await self._engine.get(f"/containers/{identity}/json")
+                details_by_id[identity] = await self._engine.get(f"/containers/{identity}/json")
             except NetError:  # the engine is slow or unreachable; if the container is gone, an event will follow
                 if identity in self._container_details:
-                    found[identity] = self._container_details[identity]
-        return found
+                    details_by_id[identity] = self._container_details[identity]
+        return details_by_id
 
     async def _sync_services(self, found: Mapping[str, ContainerService]) -> None:
         """Make the registry's container services match `found`, as far as the token permits."""
         token = self._token()
         judge = await self._authorizer(token)
-        registered = {
+        registered_services = {
             name: service
             for name, service in self._registry.state.live_services().items()
             if (service.meta or {}).get("external-source") == SOURCE_META["external-source"]
         }
-        known = {name: service for name, service in self._known_services.items() if name in registered}
-        refused: dict[str, str] = {}
+        known_services = {
+            name: service for name, service in self._known_services.items() if name in registered_services
+        }
+        refusals: dict[str, str] = {}
         lacks_right = False
-        for name in [*sorted(registered.keys() - found.keys()), *found]:
-            one = found.get(name)
+        for name in [*sorted(registered_services.keys() - found.keys()), *found]:
+            desired_service = found.get(name)
             try:
-                if one is None:
-                    if name not in known or known.pop(name).service.service != registered[name].service:
-                        judge(registered[name], ())  # any client could have set this metadata on a service
+                if desired_service is None:
+                    if (
+                        name not in known_services
+                        or known_services.pop(name).service.service != registered_services[name].service
+                    ):
+                        judge(registered_services[name], ())  # any client could have set this metadata on a service
                     self._registry.remove_service(name)
-                elif known.get(name) != one or token != self._tokens_used.get(name):
-                    judge(one.service, one.checks)
-                    self._registry.add_service(one.service, one.checks, token=token, replace_checks=True)
-                    known[name], self._tokens_used[name] = one, token
-                    if one.ignored:
+                elif known_services.get(name) != desired_service or token != self._tokens_used.get(name):
+                    judge(desired_service.service, desired_service.checks)
+                    self._registry.add_service(
+                        desired_service.service, desired_service.checks, token=token, replace_checks=True
+                    )
+                    known_services[name], self._tokens_used[name] = desired_service, token
+                    if desired_service.ignored:
                         self._log.warn(
-                            "ignoring container labels that have no effect", service=name, labels=" ".join(one.ignored)
+                            "ignoring container labels that have no effect",
+                            service=name,
+                            labels=" ".join(desired_service.ignored),
                         )
             except (ValueError, PermissionDenied) as error:
-                refused[name] = f"{name}: {error}"
+                refusals[name] = f"{name}: {error}"
                 lacks_right |= isinstance(error, PermissionDenied)
-        self._log_refusals(refused)
-        self._known_services, self._tokens_used = known, {name: self._tokens_used[name] for name in known}
+        self._log_refusals(refusals)
+        self._known_services, self._tokens_used = (
+            known_services,
+            {name: self._tokens_used[name] for name in known_services},
+        )
         self._denied_scan_count = self._denied_scan_count + 1 if lacks_right else 0
 
     async def _authorizer(self, token: str) -> ServiceAuthorizer:

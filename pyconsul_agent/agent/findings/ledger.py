@@ -43,14 +43,14 @@ class FindingTracker:
     def evaluate(self, seen: Observations, now: float) -> None:
         """Evaluate one set of observations. `now` is monotonic time."""
         self._observations, faults = seen, own_faults(seen)
-        self._own_faults_since = since = _update_start_times(self._own_faults_since, faults, now)
-        aged = [replace(fault, age_s=now - since[_key(fault)]) for fault in faults]
-        own = sorted((fault for fault in aged if fault.age_s >= KINDS[fault.kind].hold_s), key=_rank)
-        self.reported_faults = _shareable_faults(own, seen)
-        merged = _merge_faults(own, seen)
-        self._shown_since = since = _update_start_times(self._shown_since, merged, now)
-        merged = sorted((_escalated(fault, now - since[_key(fault)]) for fault in merged), key=_rank)
-        self.findings = tuple(_to_finding(fault, seen, now - since[_key(fault)]) for fault in merged)
+        self._own_faults_since = start_times = _update_start_times(self._own_faults_since, faults, now)
+        aged_faults = [replace(fault, age_s=now - start_times[_key(fault)]) for fault in faults]
+        local_faults = sorted((fault for fault in aged_faults if fault.age_s >= KINDS[fault.kind].hold_s), key=_rank)
+        self.reported_faults = _shareable_faults(local_faults, seen)
+        all_faults = _merge_faults(local_faults, seen)
+        self._shown_since = start_times = _update_start_times(self._shown_since, all_faults, now)
+        all_faults = sorted((_escalated(fault, now - start_times[_key(fault)]) for fault in all_faults), key=_rank)
+        self.findings = tuple(_to_finding(fault, seen, now - start_times[_key(fault)]) for fault in all_faults)
 
     @property
     def is_settling(self) -> bool:
@@ -62,12 +62,14 @@ class FindingTracker:
 
         If anything is hidden, a finding of unknown severity says so.
         """
-        seen = self._observations
-        shown = tuple(finding for finding in self.findings if finding.node in ("", seen.node) or may_read(finding.node))
-        if len(shown) == len(self.findings) and all(may_read(peer.name) for peer in seen.peers):
-            return shown
-        return *shown, _to_finding(
-            Fault("nodes-hidden", UNKNOWN, "", "The token does not have permission to read all nodes."), seen
+        observations = self._observations
+        visible_findings = tuple(
+            finding for finding in self.findings if finding.node in ("", observations.node) or may_read(finding.node)
+        )
+        if len(visible_findings) == len(self.findings) and all(may_read(peer.name) for peer in observations.peers):
+            return visible_findings
+        return *visible_findings, _to_finding(
+            Fault("nodes-hidden", UNKNOWN, "", "The token does not have permission to read all nodes."), observations
         )
 
 
@@ -107,39 +109,43 @@ def _printable_line(text: str) -> str:
 
 def _shareable_faults(own: Sequence[Fault], seen: Observations) -> tuple[ReportedFault, ...]:
     """Return the faults to share with other agents. Gossip has no ACLs, so they may name only its members."""
-    told: dict[tuple[str, str, str], ReportedFault] = {}
+    faults_by_key: dict[tuple[str, str, str], ReportedFault] = {}
     for fault in own:
         public = KINDS[fault.kind].public
         node, summary = (
             "" if public and fault.node != seen.node else fault.node,
             _printable_line(public or fault.summary),
         )
-        each = ReportedFault(
+        reported_fault = ReportedFault(
             kind=fault.kind, severity=fault.severity, node=node, summary=summary, age_s=int(fault.age_s)
         )
-        told.setdefault((fault.kind, node, summary), each)
-    return tuple(told.values())
+        faults_by_key.setdefault((fault.kind, node, summary), reported_fault)
+    return tuple(faults_by_key.values())
 
 
 def _merge_faults(own: Sequence[Fault], seen: Observations) -> list[Fault]:
     """Merge faults, using the best source for each kind and node: this agent, the leader, other agents, gossip."""
     reports = sorted((peer.report for peer in seen.peers if peer.report), key=lambda report: not report.leads)
-    merged = list(own)
-    known = {(fault.kind, fault.node) for fault in own} | {
+    all_faults = list(own)
+    seen_keys = {(fault.kind, fault.node) for fault in own} | {
         (fault.kind, "") for fault in own if KINDS[fault.kind].public
     }
     for source in (*(list(_reported_faults(report)) for report in reports), faults_of_peers(seen)):
-        news = [fault for fault in source if (fault.kind, fault.node) not in known]
-        merged += news
-        known.update((fault.kind, fault.node) for fault in news)
-    merged = [
-        fault for fault in merged if fault.kind not in SIGNS_OF_SILENCE or ("server-silent", fault.node) not in known
+        new_faults = [fault for fault in source if (fault.kind, fault.node) not in seen_keys]
+        all_faults += new_faults
+        seen_keys.update((fault.kind, fault.node) for fault in new_faults)
+    all_faults = [
+        fault
+        for fault in all_faults
+        if fault.kind not in SIGNS_OF_SILENCE or ("server-silent", fault.node) not in seen_keys
     ]
     # A server from another cluster is already running, so advice to start it would be misleading.
-    merged = [fault for fault in merged if fault.kind != "server-silent" or ("foreign-log", fault.node) not in known]
-    if ("no-leader", seen.node) in known and _all_report_no_leader(seen):
-        return _one_lack_of_leader(merged, seen)
-    return merged
+    all_faults = [
+        fault for fault in all_faults if fault.kind != "server-silent" or ("foreign-log", fault.node) not in seen_keys
+    ]
+    if ("no-leader", seen.node) in seen_keys and _all_report_no_leader(seen):
+        return _one_lack_of_leader(all_faults, seen)
+    return all_faults
 
 
 def _all_report_no_leader(seen: Observations) -> bool:
@@ -148,18 +154,25 @@ def _all_report_no_leader(seen: Observations) -> bool:
     A server that does not respond may still have a leader behind a broken link.
     """
     servers = [peer for peer in seen.peers if peer.is_server]
-    living = [peer.report for peer in servers if peer.status is MemberStatus.ALIVE]
+    alive_reports = [peer.report for peer in servers if peer.status is MemberStatus.ALIVE]
     return bool(seen.is_server or servers) and all(
-        report and any(fault.kind == "no-leader" for fault in report.faults) for report in living
+        report and any(fault.kind == "no-leader" for fault in report.faults) for report in alive_reports
     )
 
 
 def _reported_faults(report: Report) -> Iterator[Fault]:
     for position, fault in enumerate(report.faults):
         severity = fault.severity if fault.severity in SEVERITIES else UNKNOWN
-        earlier = sum((other.kind, other.node) == (fault.kind, fault.node) for other in report.faults[:position])
+        duplicate_count = sum(
+            (other.kind, other.node) == (fault.kind, fault.node) for other in report.faults[:position]
+        )
         yield Fault(
-            fault.kind, severity, fault.node, fault.summary, str(earlier or ""), min(max(fault.age_s, 0), AGE_S_MAX)
+            fault.kind,
+            severity,
+            fault.node,
+            fault.summary,
+            str(duplicate_count or ""),
+            min(max(fault.age_s, 0), AGE_S_MAX),
         )
 
 

@@ -83,10 +83,11 @@ def link_faults(seen: Observations) -> Iterator[Fault]:
         yield Fault(
             "link-broken", WARNING, target, f"{sources} cannot connect to this node's server port ({broken[0].error})."
         )
-    if avoided := seen.broken_client_links:
-        targets = ", ".join(sorted(link.target for link in avoided))
+    if broken_links := seen.broken_client_links:
+        targets = ", ".join(sorted(link.target for link in broken_links))
         summary = (
-            f"The agent cannot reach the server port of {targets} ({avoided[0].error}), and is using another server."
+            f"The agent cannot reach the server port of {targets} ({broken_links[0].error}), "
+            "and is using another server."
         )
         yield Fault("link-broken", WARNING, seen.node, summary)
 
@@ -178,5 +179,7 @@ def proxy_faults(seen: Observations) -> Iterator[Fault]:
         for fault in faults[:PROXY_FAULTS_MAX]:
             summary = form.format(proxy=fault.proxy, evidence=fault.evidence)
             yield Fault(kind, WARNING, seen.node, summary, f"{fault.proxy}: {fault.evidence}")
-        if (more := len(faults) - PROXY_FAULTS_MAX) > 0:
-            yield Fault(kind, WARNING, seen.node, f"There are {more} more findings of this kind. See the agent's log.")
+        if (omitted_count := len(faults) - PROXY_FAULTS_MAX) > 0:
+            yield Fault(
+                kind, WARNING, seen.node, f"There are {omitted_count} more findings of this kind. See the agent's log."
+            )

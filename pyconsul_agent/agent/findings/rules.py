@@ -36,10 +36,10 @@ UNKNOWN_CA = "certificate signed by unknown authority"
 
 
 def _check_lifetimes(seen: Observations) -> Iterator[Fault]:
-    placed = [(seen.node, lifetime) for lifetime in seen.lifetimes] + [
+    node_lifetimes = [(seen.node, lifetime) for lifetime in seen.lifetimes] + [
         ("", lifetime) for lifetime in seen.server.lifetimes
     ]
-    for node, life in placed:
+    for node, life in node_lifetimes:
         if life.family == CA_REPLACEMENT:
             if 0 < life.ends - seen.wall_s < life.warned_s:
                 summary = (
@@ -68,9 +68,12 @@ def _check_rpc_errors(seen: Observations) -> Iterator[Fault]:
     for server, error in seen.call_errors.items():
         if tls_error := find_code(error, ErrorCode.TLS_FAILED):
             is_remote = find_code(error, ErrorCode.TLS_ALERT_RECEIVED)
-            who = f"{server} refuses this agent's" if is_remote else f"This agent refuses {server}'s"
+            summary_prefix = f"{server} refuses this agent's" if is_remote else f"This agent refuses {server}'s"
             yield Fault(
-                "certificate-refused", CRITICAL, seen.node, f"{who} certificate ({error[tls_error.start() :]})."
+                "certificate-refused",
+                CRITICAL,
+                seen.node,
+                f"{summary_prefix} certificate ({error[tls_error.start() :]}).",
             )
             return
     if seen.call_errors and not (seen.is_server and seen.leaderless):
@@ -145,8 +148,8 @@ def _check_other_leader(seen: Observations) -> Iterator[Fault]:
 
 
 def _check_servers(seen: Observations) -> Iterator[Fault]:
-    judged = seen.server.judged
-    if seen.server.leads and not judged:
+    server_states = seen.server.judged
+    if seen.server.leads and not server_states:
         yield Fault(
             "not-observed",
             UNKNOWN,
@@ -154,7 +157,7 @@ def _check_servers(seen: Observations) -> Iterator[Fault]:
             "The server is the leader, but has not checked the servers' health recently.",
             "servers",
         )
-    for server in judged:
+    for server in server_states:
         if server.silence:
             yield Fault(
                 "server-silent",
@@ -196,10 +199,12 @@ def _missing_servers(seen: Observations) -> Iterator[Fault]:
     server = seen.server
     if not server.judged or seen.is_trial:  # the servers that a trial lacks are running in production
         return
-    present = {state.name.lower() for state in server.judged}
+    present_names = {state.name.lower() for state in server.judged}
     if server.enrolled_servers:
         # A live server is about to be added. If that fails, the server itself reports that it has no leader.
-        present.update(peer.name.lower() for peer in seen.peers if peer.is_server and peer.status is MemberStatus.ALIVE)
+        present_names.update(
+            peer.name.lower() for peer in seen.peers if peer.is_server and peer.status is MemberStatus.ALIVE
+        )
         expected, candidates = len(server.enrolled_servers), list(server.enrolled_servers)
         cause = "The machine is enrolled as a server, but is not part of the cluster"
     elif len(server.judged) < server.expected_servers:
@@ -213,7 +218,7 @@ def _missing_servers(seen: Observations) -> Iterator[Fault]:
     severity = CRITICAL if len(server.judged) < RECOMMENDED_SERVERS and not starts_alone else WARNING
     summary = f"{cause}, which leaves {len(server.judged)} of {expected} servers."
     for name in candidates:
-        if name.lower() not in present:
+        if name.lower() not in present_names:
             yield Fault("server-missing", severity, name, summary)
 
 
@@ -236,15 +241,15 @@ def _check_tokens(seen: Observations) -> Iterator[Fault]:
 
 
 def _check_registrations(seen: Observations) -> Iterator[Fault]:
-    for what, error in list(seen.refusals.items())[:LISTED_MAX]:
+    for subject, error in list(seen.refusals.items())[:LISTED_MAX]:
         if (
-            what == OWN_NODE
+            subject == OWN_NODE
             and seen.node_denied
             and (seen.lacks_agent_token or "acl.tokens.agent" in seen.unknown_tokens)
         ):
             continue  # the finding about the token already explains this
-        summary = f"The servers refuse to register {what} ({error})."
-        yield Fault("registration-refused", CRITICAL, seen.node, summary, what)
+        summary = f"The servers refuse to register {subject} ({error})."
+        yield Fault("registration-refused", CRITICAL, seen.node, summary, subject)
     if not seen.has_synced and not seen.leaderless and not seen.call_errors:
         yield Fault(
             "not-observed",
@@ -257,10 +262,10 @@ def _check_registrations(seen: Observations) -> Iterator[Fault]:
 
 def _check_storage(seen: Observations) -> Iterator[Fault]:
     if seen.disk is not None:
-        (free, total), (least, most) = seen.disk, DISK_WARNED_BYTES
-        if free < min(max(total // 20, least), most, total // 2):
-            summary = f"The agent's data disk has {free // MIB} of {total // MIB} MiB free."
-            yield Fault("disk-space", CRITICAL if free < DISK_CRITICAL_BYTES else WARNING, seen.node, summary)
+        (free_bytes, total), (min_bytes, max_bytes) = seen.disk, DISK_WARNED_BYTES
+        if free_bytes < min(max(total // 20, min_bytes), max_bytes, total // 2):
+            summary = f"The agent's data disk has {free_bytes // MIB} of {total // MIB} MiB free."
+            yield Fault("disk-space", CRITICAL if free_bytes < DISK_CRITICAL_BYTES else WARNING, seen.node, summary)
     if seen.unused_raft:
         summary = f"The agent is running as a client, but used to be a server: it has the directory {seen.unused_raft}."
         yield Fault("server-as-client", WARNING, seen.node, summary)
@@ -346,8 +351,8 @@ def _check_state(seen: Observations) -> Iterator[Fault]:
 
 
 def _report_unobserved(seen: Observations) -> Iterator[Fault]:
-    for what in seen.unseen:
-        yield Fault("not-observed", UNKNOWN, seen.node, f"The agent could not check {what}.", what)
+    for subject in seen.unseen:
+        yield Fault("not-observed", UNKNOWN, seen.node, f"The agent could not check {subject}.", subject)
 
 
 RULES: tuple[Callable[[Observations], Iterable[Fault]], ...] = (
@@ -426,18 +431,24 @@ def _check_peer(peer: Peer, observer: str) -> Iterator[Fault]:
 
 def _check_clocks(seen: Observations) -> Iterator[Fault]:
     """Report clock skew. The reference is the server that most agents agree with, or the leader in a tie."""
-    heard = [(peer, peer.clock_ahead_s) for peer in seen.peers if peer.clock_ahead_s is not None]
-    ahead = {seen.node: 0.0} | {peer.name: ahead_s for peer, ahead_s in heard}
-    leads = {peer.name: bool(peer.report and peer.report.leads) for peer, _ in heard if peer.is_server}
-    if seen.is_server or not leads:
-        leads[seen.node] = seen.server.leads
+    peer_offsets = [(peer, peer.clock_ahead_s) for peer in seen.peers if peer.clock_ahead_s is not None]
+    clock_offsets_s = {seen.node: 0.0} | {peer.name: ahead_s for peer, ahead_s in peer_offsets}
+    is_leader_by_name = {
+        peer.name: bool(peer.report and peer.report.leads) for peer, _ in peer_offsets if peer.is_server
+    }
+    if seen.is_server or not is_leader_by_name:
+        is_leader_by_name[seen.node] = seen.server.leads
 
     def support(name: str) -> tuple[int, bool, str]:
-        return sum(abs(offset_s - ahead[name]) <= SKEW_WARNED_S for offset_s in ahead.values()), leads[name], name
+        return (
+            sum(abs(offset_s - clock_offsets_s[name]) <= SKEW_WARNED_S for offset_s in clock_offsets_s.values()),
+            is_leader_by_name[name],
+            name,
+        )
 
-    right = max(leads, key=support)
-    for name, ahead_s in ahead.items():
-        if abs(skew_s := ahead_s - ahead[right]) > SKEW_WARNED_S:
+    right = max(is_leader_by_name, key=support)
+    for name, ahead_s in clock_offsets_s.items():
+        if abs(skew_s := ahead_s - clock_offsets_s[right]) > SKEW_WARNED_S:
             summary = (
                 f"The agent's clock is {_span(abs(skew_s))} {'ahead of' if skew_s > 0 else 'behind'} that of {right}."
             )

@@ -77,11 +77,11 @@ class Client:
         The caller reads the rest and closes `connection`.
         """
         end = asyncio.get_running_loop().time() + timeout_s
-        verb, asked = request.method.capitalize(), request.url
+        verb, current_url = request.method.capitalize(), request.url
         try:
             url = parse(request.url)
             for _ in range(REDIRECTS_MAX):
-                asked = url.text
+                current_url = url.text
                 answer, reader = await self._exchange(request, url, body, connection, end)
                 if not answer.location:
                     break
@@ -90,9 +90,9 @@ class Client:
             else:
                 raise ConnectionLost(f"stopped after {REDIRECTS_MAX} redirects")
         except NetError as error:
-            raise type(error)(f'{verb} "{redacted_url(asked)}": {error}') from error
+            raise type(error)(f'{verb} "{redacted_url(current_url)}": {error}') from error
         except (BadURL, BadRequest, DecodeError) as error:
-            raise NetError(f'{verb} "{redacted_url(asked)}": {error}') from error
+            raise NetError(f'{verb} "{redacted_url(current_url)}": {error}') from error
         return answer, reader
 
     async def _exchange(
@@ -100,14 +100,14 @@ class Client:
     ) -> tuple[ResponseParser, asyncio.StreamReader]:
         """Send one request and read its status and headers. Raises NetError, BadURL, BadRequest or DecodeError."""
         proxy = None if request.unix_path else self._proxies.for_url(url)
-        sent = encode_request(request, url, proxy if url.scheme == "http" else None)
+        request_bytes = encode_request(request, url, proxy if url.scheme == "http" else None)
         reader, writer = await self._connect(request, url, proxy, end)
         connection.callback(writer.close)
         try:
             async with timeout_at(end):
                 if proxy is not None and url.scheme == "https":
                     await self._open_tunnel(request, url, proxy, (reader, writer))
-                writer.write(sent)
+                writer.write(request_bytes)
                 answer = ResponseParser(
                     body, method=request.method, follows=request.follows, takes_gzip=request.accepts_gzip
                 )
@@ -128,11 +128,11 @@ class Client:
                 lambda: StreamProtocol(reader, loop=loop), request.unix_path
             )
             return reader, Writer(transport, protocol, reader, loop)
-        to = proxy or url
-        tls, name = await self._tls_for_host(request, to.host) if to.scheme == "https" else (None, "")
+        next_hop = proxy or url
+        tls, name = await self._tls_for_host(request, next_hop.host) if next_hop.scheme == "https" else (None, "")
         left_s = max(end - loop.time(), 0.0)
         return await open_by_name(
-            self._net, self._resolver, to.host, to.port, timeout_s=left_s, tls=tls, server_name=name
+            self._net, self._resolver, next_hop.host, next_hop.port, timeout_s=left_s, tls=tls, server_name=name
         )
 
     async def _tls_for_host(self, request: Request, host: str) -> tuple[ssl.SSLContext, str]:
@@ -144,9 +144,13 @@ class Client:
     async def _open_tunnel(self, request: Request, url: URL, proxy: URL, stream: Stream) -> None:
         """Open a tunnel through a proxy and start TLS with the host. Raises NetError, DecodeError or OSError."""
         reader, writer = stream
-        to = endpoint(url.host, url.port)
+        authority = endpoint(url.host, url.port)
         headers = (("Proxy-Authorization", proxy.credentials),) if proxy.credentials else ()
-        writer.write("\r\n".join([f"CONNECT {to} HTTP/1.1", f"Host: {to}", *map(": ".join, headers), "", ""]).encode())
+        writer.write(
+            "\r\n".join(
+                [f"CONNECT {authority} HTTP/1.1", f"Host: {authority}", *map(": ".join, headers), "", ""]
+            ).encode()
+        )
         answer = ResponseParser(HeadBuffer(0), method="CONNECT", follows=False, takes_gzip=False)
         await _read_head(answer, reader)
         if answer.status != 200:

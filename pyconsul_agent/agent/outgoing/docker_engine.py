@@ -47,8 +47,8 @@ class DockerEngine:
     async def version(self) -> str:
         """Return the API version as a path prefix, such as "/v1.43", or "" if the engine reports none."""
         ping = await self._client.ask(self._build_request("GET", "/_ping"), HeadBuffer(0), timeout_s=RESPONSE_TIMEOUT_S)
-        offered = ping.headers.get("api-version", "")
-        return f"/v{offered}" if offered.replace(".", "").isdecimal() else ""
+        api_version = ping.headers.get("api-version", "")
+        return f"/v{api_version}" if api_version.replace(".", "").isdecimal() else ""
 
     async def ask(
         self, method: str, path: str, body: BodySink, content: Any = None, timeout_s: float = RESPONSE_TIMEOUT_S
@@ -63,14 +63,14 @@ class DockerEngine:
 
     async def get(self, path: str) -> Any:
         """Send a GET request and return the decoded JSON. As with `stream`, errors include the engine's address."""
-        async with self._open_body(path) as pieces:
-            return self._decode_json(await self._read_all(pieces))
+        async with self._open_body(path) as chunks:
+            return self._decode_json(await self._read_all(chunks))
 
     @contextlib.asynccontextmanager
     async def stream(self, path: str) -> AsyncIterator[AsyncIterator[Any]]:
         """Open an endless response with one JSON value per line. On entry, the response has already started."""
-        async with self._open_body(path) as pieces:
-            yield self._decode_json_lines(pieces)
+        async with self._open_body(path) as chunks:
+            yield self._decode_json_lines(chunks)
 
     def _build_request(self, method: str, path: str, content: Any = None, *, follows: bool = False) -> Request:
         scheme, _, rest = self._host.partition("://")
@@ -98,8 +98,8 @@ class DockerEngine:
 
             async def pieces() -> AsyncIterator[bytes]:
                 while True:
-                    piece, unread[:] = bytes(unread), b""
-                    yield piece
+                    chunk, unread[:] = bytes(unread), b""
+                    yield chunk
                     with self._translate_errors():
                         data = b"" if answer.is_complete else await reader.read(READ_BYTES)
                     if not data:
@@ -118,7 +118,7 @@ class DockerEngine:
     async def _read_all(self, pieces: AsyncIterator[bytes]) -> bytes:
         try:
             async with timeout(RESPONSE_TIMEOUT_S):
-                data = b"".join([piece async for piece in pieces])
+                data = b"".join([chunk async for chunk in pieces])
         except TimeoutError:
             raise self._engine_error("no response") from None
         if len(data) >= BODY_BYTES_MAX:
@@ -127,8 +127,8 @@ class DockerEngine:
 
     async def _decode_json_lines(self, pieces: AsyncIterator[bytes]) -> AsyncIterator[Any]:
         rest = b""
-        async for piece in pieces:
-            *lines, rest = (rest + piece).split(b"\n")
+        async for chunk in pieces:
+            *lines, rest = (rest + chunk).split(b"\n")
             for line in filter(bytes.strip, lines):
                 yield self._decode_json(line)
             if len(rest) > LINE_BYTES_MAX:

@@ -47,19 +47,21 @@ class ProviderClient:
         self, method: str, url: str, headers: Sequence[tuple[str, str]], body: bytes, *, tls: AgentTLS, verify: bool
     ) -> tuple[int, bytes]:
         """Send an HTTP request and return the response. Implements `server.protocols.HTTPCall`."""
-        named = (("User-Agent", USER_AGENT), *headers)
-        request = Request(url=url, method=method, headers=named, body=body, keeps_tls=True, skip_verify=not verify)
-        found = HeadBuffer(REPLY_BYTES_MAX)
+        all_headers = (("User-Agent", USER_AGENT), *headers)
+        request = Request(
+            url=url, method=method, headers=all_headers, body=body, keeps_tls=True, skip_verify=not verify
+        )
+        response_body = HeadBuffer(REPLY_BYTES_MAX)
         try:
-            answer = await self._make_client(tls).ask(request, found, timeout_s=TIMEOUT_S)
+            answer = await self._make_client(tls).ask(request, response_body, timeout_s=TIMEOUT_S)
         except NetError as error:
             raise NetError(_URL_CREDENTIALS.sub("", str(error))) from None
         problem = answer.problem
-        if found.total > REPLY_BYTES_MAX:
+        if response_body.total > REPLY_BYTES_MAX:
             problem = f"the response is larger than {REPLY_BYTES_MAX} bytes"
         if problem and answer.status < 300:
             raise NetError(f"{_URL_CREDENTIALS.sub('', url)}: {problem}")
-        return answer.status, found.data
+        return answer.status, response_body.data
 
 
 def error_reason(answer: bytes) -> str:
@@ -68,8 +70,8 @@ def error_reason(answer: bytes) -> str:
     The rest of the body is never quoted, because the URL could point to any server.
     """
     try:
-        found = json.loads(answer)
-        text = found.get("error_description") or found.get("message") or found.get("error")
+        document = json.loads(answer)
+        text = document.get("error_description") or document.get("message") or document.get("error")
     except (ValueError, AttributeError, RecursionError):
         return ""
     return f": {' '.join(text.split())[:REASON_CHARS_MAX]}" if isinstance(text, str) else ""
@@ -83,7 +85,7 @@ def _tls_settings(ca_cert: str) -> AgentTLS:
     if not ca_cert:
         return AgentTLS()
     try:
-        trusted = read_ca_certificates("it", lambda _: ca_cert.encode("utf-8", "replace"))
+        ca_certificates = read_ca_certificates("it", lambda _: ca_cert.encode("utf-8", "replace"))
     except ValueError as error:
         raise NetError(f"could not parse CA PEM value successfully: {error}") from None
-    return AgentTLS(Contexts(checks=CheckTLS(TLSMaterial(TLSSettings(), trusted))))
+    return AgentTLS(Contexts(checks=CheckTLS(TLSMaterial(TLSSettings(), ca_certificates))))

@@ -29,10 +29,10 @@ class Proxies:
             return None
         if any(_matches_no_proxy(entry, url.host, url.port) for entry in self._no_proxy):
             return None
-        found = parse(proxy if "://" in proxy else f"http://{proxy}")
-        if found.scheme != "http":
-            raise BadURL(f"proxies with the scheme {found.scheme} are not supported")
-        return found
+        proxy_url = parse(proxy if "://" in proxy else f"http://{proxy}")
+        if proxy_url.scheme != "http":
+            raise BadURL(f"proxies with the scheme {proxy_url.scheme} are not supported")
+        return proxy_url
 
 
 def _get_variable(environ: Mapping[str, str], name: str) -> str:
@@ -56,5 +56,5 @@ def _matches_no_proxy(entry: str, host: str, port: int) -> bool:
         name, colon, its_port = entry.rpartition(":")
     if colon and its_port.isdecimal() and (name.endswith("]") or ":" not in name):
         return int(its_port) == port and _matches_no_proxy(name.removeprefix("[").removesuffix("]"), host, port)
-    below = entry.removeprefix("*")
-    return host.endswith(below if below.startswith(".") else f".{below}") or host == below
+    domain = entry.removeprefix("*")
+    return host.endswith(domain if domain.startswith(".") else f".{domain}") or host == domain

@@ -72,16 +72,16 @@ def follow_redirect(request: Request, url: URL, status: int, location: str) -> t
 
     A custom `Host` header is kept only for a relative location, and credentials only within the same domain.
     """
-    to = url.join(location)
-    if request.keeps_tls and url.scheme == "https" and to.scheme != "https":
+    target = url.join(location)
+    if request.keeps_tls and url.scheme == "https" and target.scheme != "https":
         raise BadRequest("refusing to follow a redirect from https to http")
-    dropped = set[str]()
+    dropped_headers = set[str]()
     if urlsplit(location).scheme:
-        dropped.add("host")
-    if to.host != url.host and not to.host.endswith(f".{url.host}"):
-        dropped |= _SECRET_HEADERS
-    headers = tuple((name, value) for name, value in request.headers if name.lower() not in dropped)
+        dropped_headers.add("host")
+    if target.host != url.host and not target.host.endswith(f".{url.host}"):
+        dropped_headers |= _SECRET_HEADERS
+    headers = tuple((name, value) for name, value in request.headers if name.lower() not in dropped_headers)
     if status in (307, 308):
-        return replace(request, headers=headers), to
+        return replace(request, headers=headers), target
     method = request.method if request.method in ("GET", "HEAD") else "GET"
-    return replace(request, headers=headers, method=method, body=b""), to
+    return replace(request, headers=headers, method=method, body=b""), target

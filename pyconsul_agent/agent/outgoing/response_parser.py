@@ -144,9 +144,9 @@ class ResponseParser:
 
     def _read_line(self, bytes_max: int, too_long: str) -> ParseSteps[bytes]:
         """Read one line, without its LF or CRLF."""
-        searched = 0
-        while (end := self._unread.find(b"\n", searched, bytes_max)) < 0:
-            if (searched := len(self._unread)) >= bytes_max:
+        search_offset = 0
+        while (end := self._unread.find(b"\n", search_offset, bytes_max)) < 0:
+            if (search_offset := len(self._unread)) >= bytes_max:
                 raise DecodeError(too_long)
             yield
         line = bytes(self._unread[:end])
@@ -182,10 +182,10 @@ class ResponseParser:
             header = bytearray(line)
 
     def _store_header(self, line: bytes) -> None:
-        spelled, colon, rest = line.partition(b":")
-        if not colon or not _HEADER_NAME.fullmatch(spelled):
+        raw_name, colon, rest = line.partition(b":")
+        if not colon or not _HEADER_NAME.fullmatch(raw_name):
             raise DecodeError(f"malformed MIME header line: {_quote_line(line)}")
-        name, value = spelled.decode().lower(), rest.strip(b" \t").decode("utf-8", "surrogateescape")
+        name, value = raw_name.decode().lower(), rest.strip(b" \t").decode("utf-8", "surrogateescape")
         if name not in self.headers:
             if len(self.headers) < HEADERS_KEPT_MAX or name in USED_HEADERS:
                 self.headers[name] = value
