@@ -86,17 +86,17 @@ class ACL(Group[M]):
         """Create a token, which expires after `ttl` if given. A `local` token is valid only in its datacenter."""
         if ttl is not None and not to_seconds(ttl):
             raise ValueError("ttl must not be 0, because the token would never expire")
-        shared, body = _split_grants(options, Roles=_names_to_links("roles", roles), Local=local)
+        call_options, body = _split_grants(options, Roles=_names_to_links("roles", roles), Local=local)
         expiry = {} if ttl is None else {"ExpirationTTL": duration_text(ttl)}
-        return upsert_call("token", None, parser_for(Token), shared, {**body, **expiry})
+        return upsert_call("token", None, parser_for(Token), call_options, {**body, **expiry})
 
     @operation
     def replace_token(
         self, accessor: str, *, roles: Sequence[str] = (), local: bool = False, **options: Unpack[Grants]
     ) -> Call[Token]:
         """Replace a token's permissions. Its secret and expiry are kept, and `local` must not change."""
-        granted = _split_grants(options, Roles=_names_to_links("roles", roles), Local=local)
-        return upsert_call("token", accessor, parser_for(Token), *granted)
+        options_and_body = _split_grants(options, Roles=_names_to_links("roles", roles), Local=local)
+        return upsert_call("token", accessor, parser_for(Token), *options_and_body)
 
     @operation
     def clone_token(self, accessor: str, *, description: str = "", **options: Unpack[Options]) -> Call[Token]:

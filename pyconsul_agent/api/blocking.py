@@ -234,8 +234,8 @@ def tls(service: str, *, url: str = "", token: str = "") -> Iterator[ServiceTLS]
 
     This is shorthand for `Consul(url, token=token).tls(service)`.
     """
-    with _renewing_tls(with_fallbacks(os.environ, url, token), service) as renewed:
-        yield renewed
+    with _renewing_tls(with_fallbacks(os.environ, url, token), service) as service_tls:
+        yield service_tls
 
 
 @contextmanager

@@ -30,18 +30,18 @@ def frame_of_block(caller: FrameType | None) -> FrameType | None:
     `caller` is the frame that called `__enter__`. If another context manager wraps this one, the result is the frame
     that uses the wrapper.
     """
-    found = None
+    block_frame = None
     for frame in walk_stack(caller):
         # Python 3.14 and later use LOAD_SPECIAL.
         if _opcode_name(frame) == "BEFORE_WITH" or _opcode_name(frame, -1) == "LOAD_SPECIAL":
-            found = frame
+            block_frame = frame
         if frame.f_code is ExitStack.enter_context.__code__:
             owner = _owner_frame(frame.f_locals["self"], frame.f_back)
             is_wrapped = owner is not None and _is_context_manager(owner)
-            return (frame_of_block(owner) if is_wrapped else None) or owner or found
+            return (frame_of_block(owner) if is_wrapped else None) or owner or block_frame
         if not _is_context_manager(frame):
             break
-    return found
+    return block_frame
 
 
 def _owner_frame(exits: object, caller: FrameType | None) -> FrameType | None:
@@ -63,11 +63,11 @@ def generator_of_block(caller: FrameType | None) -> FrameType | None:
 def task_in(generator: FrameType) -> asyncio.Task[Any] | None:
     """Return the task that is waiting inside an async generator, or None if the generator is suspended at a `yield`."""
     for task in asyncio.all_tasks():
-        awaited: Any = task.get_coro()
-        while awaited is not None:
-            if getattr(awaited, "ag_frame", None) is generator:
+        awaitable: Any = task.get_coro()
+        while awaitable is not None:
+            if getattr(awaitable, "ag_frame", None) is generator:
                 return task
-            awaited = _awaited_by(awaited)
+            awaitable = _awaited_by(awaitable)
     return None
 
 

@@ -82,19 +82,21 @@ class Caller:
     async def result(self, call: Call[T], reply: Reply) -> T:
         """Parse the response to a call, sending a follow-up request if it is ambiguous. Raises APIError or NoAnswer."""
         try:
-            found = call.result(reply)
+            value = call.result(reply)
         except TokenNotFound:
             if not call.is_acl_lookup:
                 raise
-            own = request_target("/v1/acl/token/self", {"dc": call.query.get("dc"), "stale": call.query.get("stale")})
-            if (await self.send_call(call, own, call.timeout_s)).status != HTTPStatus.OK:
+            token_target = request_target(
+                "/v1/acl/token/self", {"dc": call.query.get("dc"), "stale": call.query.get("stale")}
+            )
+            if (await self.send_call(call, token_target, call.timeout_s)).status != HTTPStatus.OK:
                 raise
             return call.read(None)
-        if found and call.path == SERVICE_NAMES and call.query.get("peer") and not await self._has_imported_nodes(call):
+        if value and call.path == SERVICE_NAMES and call.query.get("peer") and not await self._has_imported_nodes(call):
             return call.read(None)
         if reply.is_filtered is not False and call.method == "GET" and call.warns_if_hidden:
-            await self._hidden_results.check(self.send_call, call, reply, found)
-        return found
+            await self._hidden_results.check(self.send_call, call, reply, value)
+        return value
 
     @cached_property
     def _hidden_results(self) -> HiddenResults:
@@ -174,12 +176,12 @@ class BackgroundThread:
 
     def __init__(self, name: str, caller: BlockingCaller, work: Callable[[Caller], Coroutine[Any, Any, None]]) -> None:
         self._stopped = threading.Event()
-        own = BlockingCaller(caller.transport, self._stopped)
-        own.connection, own.retry_release = caller.connection, caller.retry_release
+        thread_caller = BlockingCaller(caller.transport, self._stopped)
+        thread_caller.connection, thread_caller.retry_release = caller.connection, caller.retry_release
 
         def run() -> None:
             with suppress(_Stopped):
-                run_blocking(work(own))
+                run_blocking(work(thread_caller))
 
         self._thread = threading.Thread(target=run, name=name, daemon=True)
         self._thread.start()

@@ -103,10 +103,10 @@ class Call(Generic[T]):
     def result(self, reply: Reply) -> T:
         """Parse the response and return the call's result. Raises APIError."""
         if not (200 <= reply.status < 300 or reply.status in self.accepted):
-            refused = error_for_response(self.method, self.target(), reply.status, reply.body)
-            if isinstance(refused, NotFound) and NOT_FOUND in self.accepted and self.is_raw:
+            api_error = error_for_response(self.method, self.target(), reply.status, reply.body)
+            if isinstance(api_error, NotFound) and NOT_FOUND in self.accepted and self.is_raw:
                 return self.read(b"")  # older Consul versions return 500 when deleting a missing object
-            raise refused
+            raise api_error
         if reply.status >= 400 and reply.status != NOT_FOUND and not reply.body.lstrip().startswith((b"{", b"[")):
             raise error_for_response(
                 self.method, self.target(), reply.status, reply.body
@@ -151,16 +151,16 @@ def read_call(
         raise ValueError(f"Consul does not support filter on {path}")
     if options.get("peer"):
         read = peer_reader(path, options["peer"], read)
-    shared, timeout_s, token = _common_options(path, options, ReadOptions.__optional_keys__)
-    return Call("GET", path, read, {**(query or {}), **shared}, b"", timeout_s, accepted, is_raw, token=token)
+    common_query, timeout_s, token = _common_options(path, options, ReadOptions.__optional_keys__)
+    return Call("GET", path, read, {**(query or {}), **common_query}, b"", timeout_s, accepted, is_raw, token=token)
 
 
 def write_call(
     method: str, path: str, read: Callable[[Any], T], options: Options, body: Any = None, query: Query | None = None
 ) -> Call[T]:
     """Build a write call that returns JSON. `body` is either bytes or a JSON-serializable object."""
-    shared, timeout_s, token = _common_options(path, options, Options.__optional_keys__)
-    return Call(method, path, read, {**(query or {}), **shared}, encode_body(body), timeout_s, token=token)
+    common_query, timeout_s, token = _common_options(path, options, Options.__optional_keys__)
+    return Call(method, path, read, {**(query or {}), **common_query}, encode_body(body), timeout_s, token=token)
 
 
 def command(method: str, path: str, options: Options, body: Any = None, query: Query | None = None) -> Call[None]:
@@ -195,7 +195,7 @@ def check_names(options: Mapping[str, Any], known: Collection[str]) -> None:
         if name not in known:
             from difflib import get_close_matches
 
-            words = [*known, *(word for word, meant in _OPTION_SUGGESTIONS.items() if meant in known)]
+            words = [*known, *(word for word, option_name in _OPTION_SUGGESTIONS.items() if option_name in known)]
             hint = "".join(
                 f". Did you mean {_OPTION_SUGGESTIONS.get(w, w)!r}?" for w in get_close_matches(name, words, 1)
             )

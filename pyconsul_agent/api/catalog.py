@@ -158,8 +158,8 @@ def _external_check(check: Check, number: int, service_id: str) -> Document:
         raise ValueError("a node without an agent supports only HTTP, TCP, UDP, gRPC and H2PING checks")
     if definition.get("H2PING"):
         definition.setdefault("H2PingUseTLS", True)  # an agent's default, but not the catalog's
-    if counted := [name for name in THRESHOLDS if name in definition]:
-        raise ValueError(f"checks on a node without an agent do not support {', '.join(counted)}")
+    if threshold_names := [name for name in THRESHOLDS if name in definition]:
+        raise ValueError(f"checks on a node without an agent do not support {', '.join(threshold_names)}")
     row: dict[str, Any] = {
         name: definition.pop(name) for name in ("CheckID", "Name", "Notes", "Status") if name in definition
     }

@@ -210,9 +210,9 @@ def roll_back_tree(query: Query, options: Options) -> Call[Rollback]:
             RollbackStep(row["Key"], row["Action"], _decode_value(row), row.get("Flags", 0)) for row in answer["Steps"]
         )
         names = tuple(answer["Locked"]), tuple(answer["Missing"])
-        skipped = tuple((row["Key"], row["Reason"]) for row in answer.get("Skipped", ()))
+        skipped_keys = tuple((row["Key"], row["Reason"]) for row in answer.get("Skipped", ()))
         rewound = tuple((row["Key"], row["Reason"]) for row in answer.get("Rewound", ()))
-        return Rollback(answer["Index"], answer["Done"], answer["Reason"], tuple(steps), *names, skipped, rewound)
+        return Rollback(answer["Index"], answer["Done"], answer["Reason"], tuple(steps), *names, skipped_keys, rewound)
 
     call = write_call("PUT", f"{PATH}/rollback", plan, options, query={**query, "values": True})
     return replace(call, accepted=(HTTPStatus.CONFLICT,))
@@ -240,7 +240,7 @@ def read_changes(options: ChangeOptions, query: Query) -> Call[Changes]:
         for name, value in options.items()
         if name in _Selectors.__optional_keys__
     }
-    shared = {name: value for name, value in options.items() if name not in _Selectors.__optional_keys__}
+    read_options = {name: value for name, value in options.items() if name not in _Selectors.__optional_keys__}
     narrowing = [name for name in _NEWER_FILTERS if options.get(name)]
 
     def read(answer: Any) -> Changes:
@@ -248,27 +248,31 @@ def read_changes(options: ChangeOptions, query: Query) -> Call[Changes]:
             raise APIError(f"the agent runs an older release, which cannot select changes by {narrowing[0]}")
         return _parse_changes(answer)
 
-    call = read_call(PATH, read, cast("ReadOptions", shared), {**cast("Query", selectors), **query})
+    call = read_call(PATH, read, cast("ReadOptions", read_options), {**cast("Query", selectors), **query})
     call.is_blocking = False  # the index is a cursor, so a generic watch would skip changes
     return call
 
 
 def _parse_changes(answer: Any) -> Changes:
-    since, history = answer["Since"], answer.get("History", "")
+    horizon, history = answer["Since"], answer.get("History", "")
     changes = tuple(_parse_change(row, history) for row in answer["Changes"])
-    reach = since["Index"], datetime.fromisoformat(since["Time"])
+    reach = horizon["Index"], datetime.fromisoformat(horizon["Time"])
     return Changes(answer["Index"], changes, answer["More"], *reach, history, answer.get("Unattributed", False))
 
 
 def _parse_change(row: Any, history: str) -> Change:
     head = (row["Index"], datetime.fromisoformat(row["Time"]), row["Kind"], row["Op"])
     fields = (ChangedField(f["Name"], f.get("Old"), f.get("New"), "New" in f) for f in row.get("Fields", ()))
-    every = {"actor": row.get("Actor", UNKNOWN), "action": row.get("Action", ""), "history": history}
-    was = row.get("Previous")
+    common_fields = {"actor": row.get("Actor", UNKNOWN), "action": row.get("Action", ""), "history": history}
+    previous_row = row.get("Previous")
     if row["Kind"] == "kv":
-        previous = Version(was["Index"], None, _decode_value(was), was["Flags"]) if was else None
-        every["previous_session"] = row.get("PreviousSession", "")
-        return Change(*head, row["Key"], _decode_value(row), row["Flags"], row["Session"], previous, **every)
+        previous = (
+            Version(previous_row["Index"], None, _decode_value(previous_row), previous_row["Flags"])
+            if previous_row
+            else None
+        )
+        common_fields["previous_session"] = row.get("PreviousSession", "")
+        return Change(*head, row["Key"], _decode_value(row), row["Flags"], row["Session"], previous, **common_fields)
     if "Type" in row:
         return Change(
             *head,
@@ -277,8 +281,10 @@ def _parse_change(row: Any, history: str) -> Change:
             id=row.get("ID", ""),
             entry=_parse_config_entry(row),
             fields=tuple(fields),
-            previous_entry=ConfigVersion(was["Index"], None, _parse_config_entry(was)) if was else None,
-            **every,
+            previous_entry=ConfigVersion(previous_row["Index"], None, _parse_config_entry(previous_row))
+            if previous_row
+            else None,
+            **common_fields,
         )
     return Change(
         *head,
@@ -290,7 +296,7 @@ def _parse_change(row: Any, history: str) -> Change:
         previous_status=row.get("PreviousStatus", ""),
         output=row.get("Output", ""),
         fields=tuple(fields),
-        **every,
+        **common_fields,
     )
 
 
@@ -338,10 +344,10 @@ class Follower:
 
     async def _begin(self, limit_s: float) -> None:
         if self._index is None:
-            present = replace(self._call, query={"newest": True, "limit": 1, "dc": self._call.query.get("dc")})
-            found = present.result(await self._caller.send_call(present, present.target(), limit_s))
+            newest_call = replace(self._call, query={"newest": True, "limit": 1, "dc": self._call.query.get("dc")})
+            page = newest_call.result(await self._caller.send_call(newest_call, newest_call.target(), limit_s))
             if self._index is None:  # if two requests race, keep the first response, which precedes all other calls
-                self._index, self._history = found.index, found.history
+                self._index, self._history = page.index, page.history
         self._let_calls_pass()
 
     def _let_calls_pass(self) -> None:
@@ -380,20 +386,20 @@ class Follower:
         await self._begin(min(wait_s + POLL_S, CONNECT_TIMEOUT_S))
         query = {**call.query, "index": self._index, "history": self._history, "wait": wait_text(wait_s)}
         limit_s = wait_s * JITTER + (CONNECT_TIMEOUT_S if wait_s >= WAIT_S else POLL_S)
-        found = await self._caller.perform(replace(call, query=query, timeout_s=limit_s))
-        self._index, self._history = found.index, found.history
-        if found.unattributed:
-            LOG.warning("the change watch is skipping changes whose actor is not known, up to index %d", found.index)
-        self._pending_changes += found.changes
+        page = await self._caller.perform(replace(call, query=query, timeout_s=limit_s))
+        self._index, self._history = page.index, page.history
+        if page.unattributed:
+            LOG.warning("the change watch is skipping changes whose actor is not known, up to index %d", page.index)
+        self._pending_changes += page.changes
 
 
 async def _newest_changes(caller: Caller, asked: ChangeOptions, limit: int, before: int) -> list[Change]:
     changes: list[Change] = []
     while len(changes) < limit:
         query = {"newest": True, "limit": min(limit - len(changes), 1000), "before": before or None}
-        found = await caller.perform(read_changes(asked, query))
-        changes[:0] = found.changes
-        if not found.more:
+        page = await caller.perform(read_changes(asked, query))
+        changes[:0] = page.changes
+        if not page.more:
             break
         before = changes[0].index
     return changes
@@ -405,13 +411,17 @@ async def config_versions(
     """Return the latest `limit` versions of a config entry from the journal, oldest first."""
     if not (kind and name):
         raise ValueError("the config entry's kind and name must not be empty")
-    asked = cast("ChangeOptions", {**options, "kind": "config", "type": kind, "name": name, "values": True})
-    changes = await _newest_changes(caller, asked, limit, 0)
-    known = {change.previous_entry.index: change.previous_entry for change in changes if change.previous_entry}
+    change_options = cast("ChangeOptions", {**options, "kind": "config", "type": kind, "name": name, "values": True})
+    changes = await _newest_changes(caller, change_options, limit, 0)
+    versions_by_index = {
+        change.previous_entry.index: change.previous_entry for change in changes if change.previous_entry
+    }
     for change in changes:
-        entry = known[change.index].entry if change.index in known else change.entry
-        known[change.index] = ConfigVersion(change.index, change.time, entry, change.op == "delete", change.actor)
-    return [known[index] for index in sorted(known)][-limit:]
+        entry = versions_by_index[change.index].entry if change.index in versions_by_index else change.entry
+        versions_by_index[change.index] = ConfigVersion(
+            change.index, change.time, entry, change.op == "delete", change.actor
+        )
+    return [versions_by_index[index] for index in sorted(versions_by_index)][-limit:]
 
 
 async def versions(caller: Caller, key: str, limit: int, before: int, options: ReadOptions) -> list[Version]:
@@ -419,25 +429,30 @@ async def versions(caller: Caller, key: str, limit: int, before: int, options: R
     changes = await _newest_changes(
         caller, cast("ChangeOptions", {**options, "key": key, "values": True}), limit, before
     )
-    known = {change.previous.index: change.previous for change in changes if change.previous}
+    versions_by_index = {change.previous.index: change.previous for change in changes if change.previous}
     for change in changes:  # a value may be known only from the change that replaced it
-        value = known[change.index].value if change.index in known else change.value
-        known[change.index] = Version(
+        value = versions_by_index[change.index].value if change.index in versions_by_index else change.value
+        versions_by_index[change.index] = Version(
             change.index, change.time, value, change.flags, change.op == "delete", change.actor
         )
-    return [known[index] for index in sorted(known)][-limit:]
+    return [versions_by_index[index] for index in sorted(versions_by_index)][-limit:]
 
 
 async def version_at(caller: Caller, key: str, index: int, options: ReadOptions) -> Version | None:
     """Return the version of a key that was written at `index`, or None if it is not in the journal."""
-    found = next(
+    exact_version = next(
         (version for version in await versions(caller, key, 1, index + 1, options) if version.index == index), None
     )
-    if found is not None and (found.deleted or found.value is not None):
-        return found
-    asked = cast("ChangeOptions", {**options, "key": key, "values": True})
+    if exact_version is not None and (exact_version.deleted or exact_version.value is not None):
+        return exact_version
+    change_options = cast("ChangeOptions", {**options, "key": key, "values": True})
     try:
-        later = await caller.perform(read_changes(asked, {"index": index, "limit": 1, "wait": wait_text(0)}))
+        later_changes = await caller.perform(
+            read_changes(change_options, {"index": index, "limit": 1, "wait": wait_text(0)})
+        )
     except ChangesGone:  # the version predates the journal, but the change that replaced it may not
-        later = await caller.perform(read_changes(asked, {"limit": 1}))
-    return next((change.previous for change in later if change.previous and change.previous.index == index), found)
+        later_changes = await caller.perform(read_changes(change_options, {"limit": 1}))
+    return next(
+        (change.previous for change in later_changes if change.previous and change.previous.index == index),
+        exact_version,
+    )

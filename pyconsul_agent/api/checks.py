@@ -67,8 +67,8 @@ class Check:
         object.__setattr__(self, "definition", frozen({**self.definition, **texts}))
 
     def __repr__(self) -> str:
-        shown = {name: "..." if name == "Header" else value for name, value in self.definition.items()}
-        return f"Check({shown})"
+        redacted_fields = {name: "..." if name == "Header" else value for name, value in self.definition.items()}
+        return f"Check({redacted_fields})"
 
     @classmethod
     def ttl(cls, ttl: Duration, **options: Unpack[CheckOptions]) -> Self:

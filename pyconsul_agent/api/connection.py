@@ -112,8 +112,8 @@ def with_fallbacks(
     )
     if not urls or (len(urls) > 1 and not all(urls)):
         raise ConfigError("the list of Consul addresses is empty or contains an empty item")
-    first, *others = (from_environment(environ, agent_url, token, tls) for agent_url in urls)
-    return replace(first, fallbacks=tuple(others))
+    first, *fallbacks = (from_environment(environ, agent_url, token, tls) for agent_url in urls)
+    return replace(first, fallbacks=tuple(fallbacks))
 
 
 def split_addresses(text: str) -> list[str]:
@@ -239,13 +239,13 @@ def _tls(environ: Mapping[str, str]) -> ssl.SSLContext:
     except (OSError, ValueError) as error:
         raise BadVariable("CONSUL_CACERT or CONSUL_CAPATH", str(error)) from None
     if certificate:
-        key, where = environ.get("CONSUL_CLIENT_KEY") or certificate, ""
+        key, paths_note = environ.get("CONSUL_CLIENT_KEY") or certificate, ""
         try:
-            found = read_key_pair(certificate, key, read_file)
-            where = f" ({certificate}, {key})"
-            load_key_pair(context, *found)
+            key_pair = read_key_pair(certificate, key, read_file)
+            paths_note = f" ({certificate}, {key})"
+            load_key_pair(context, *key_pair)
         except ValueError as error:
-            raise BadVariable("CONSUL_CLIENT_CERT or CONSUL_CLIENT_KEY", f"{error}{where}") from None
+            raise BadVariable("CONSUL_CLIENT_CERT or CONSUL_CLIENT_KEY", f"{error}{paths_note}") from None
     if not is_verified:
         context.check_hostname = False
         context.verify_mode = ssl.CERT_NONE

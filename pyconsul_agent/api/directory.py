@@ -80,29 +80,33 @@ class Directory:
         tags = tuple(filter(None, [tag] if isinstance(tag, str) else tag))
         name = ServiceName(service, tags, datacenter, "", peer)
         try:
-            found = await self._passing_instances(name, "service", None if timeout is None else to_seconds(timeout))
+            destinations = await self._passing_instances(
+                name, "service", None if timeout is None else to_seconds(timeout)
+            )
         except NoInstance as error:
             site = f" of the peer {peer}" if peer else ""
             raise NoInstance(f"{'.'.join([*tags, service])}{site}: {error}") from None
         if avoid is not None:
-            found.avoid(avoid)
-        return Address(*found.pick(prefer))
+            destinations.avoid(avoid)
+        return Address(*destinations.pick(prefer))
 
     async def _passing_instances(self, name: ServiceName, via: str, timeout_s: float | None) -> Destinations:
         end = math.inf if timeout_s is None else self._caller.now() + timeout_s
         node = await self._table_value(self._table("node", _read_node), end) if name.place == "local" else ""
         table = self._instances(name, via, node)
-        found = await self._table_value(table, end)
-        if not found and name.place == "nearest":
-            found = await self._failover_instances(name, via, end) or found
-        if found:
-            return found
-        needed = NEEDED_FOR_PEERS if name.peer else PERMISSION_HINT
+        destinations = await self._table_value(table, end)
+        if not destinations and name.place == "nearest":
+            destinations = await self._failover_instances(name, via, end) or destinations
+        if destinations:
+            return destinations
+        permission_hint = NEEDED_FOR_PEERS if name.peer else PERMISSION_HINT
         if table.is_filtered:
-            raise PermissionDenied(f"the token may not read the service's instances: {needed}", HTTPStatus.FORBIDDEN)
-        doubt = "" if table.is_filtered is False else f", or the token may not read it: {needed}"
+            raise PermissionDenied(
+                f"the token may not read the service's instances: {permission_hint}", HTTPStatus.FORBIDDEN
+            )
+        acl_hint = "" if table.is_filtered is False else f", or the token may not read it: {permission_hint}"
         not_imported = ", or no peer of this name exports it" if name.peer else ""
-        raise NoInstance(NONE_PASSING + not_imported + doubt)
+        raise NoInstance(NONE_PASSING + not_imported + acl_hint)
 
     async def _failover_instances(self, name: ServiceName, via: str, end: float) -> Destinations | None:
         """Return the instances in the nearest datacenter that has any.
@@ -114,10 +118,10 @@ class Directory:
             : 1 + FAILOVERS_MAX
         ]:
             try:
-                if found := await self._table_value(
+                if destinations := await self._table_value(
                     self._instances(name._replace(datacenter=datacenter, place=""), via), end
                 ):
-                    return found
+                    return destinations
             except ConsulError as error:
                 failure = error
         if failure is not None:
@@ -136,8 +140,8 @@ class Directory:
         table = Table(read(), service, self._shared_file(key) if service else None)
         if self._connection is not None:
             table = _SHARED_TABLES.setdefault((connection_key(self._connection), self.shared_prefix, owner, key), table)
-        if (earlier := self._inherited_tables.pop(key, None)) is not None:
-            table.start_from(earlier)
+        if (inherited_table := self._inherited_tables.pop(key, None)) is not None:
+            table.start_from(inherited_table)
         for oldest in list(self._tables)[: max(len(self._tables) + 1 - TABLES_MAX, 0)]:
             self._stop(self._tables.pop(oldest, table))
         return self._tables.setdefault(key, table)
@@ -219,9 +223,9 @@ def _read_destinations(name: ServiceName, via: str, node: str) -> Call[Destinati
     is_nearest = name.place == "nearest"
 
     def read(rows: Any) -> Destinations:
-        found = (instance for instance in parse_instances(rows) if not node or instance.node == node)
+        instances = (instance for instance in parse_instances(rows) if not node or instance.node == node)
         return Destinations(
-            (((instance.address, instance.port), instance.weight) for instance in found), is_ordered=is_nearest
+            (((instance.address, instance.port), instance.weight) for instance in instances), is_ordered=is_nearest
         )
 
     query: Query = {"passing": True, "tag": name.tags, "dc": name.datacenter, "near": "_agent" if is_nearest else ""}

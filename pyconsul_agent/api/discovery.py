@@ -168,8 +168,8 @@ class Destinations:
         """
         self._avoided_until, self._timeout_counts = earlier._avoided_until, earlier._timeout_counts
         for record in (self._avoided_until, self._timeout_counts):
-            for gone in record.copy().keys() - self._weights.keys():
-                record.pop(gone, None)
+            for removed_destination in record.copy().keys() - self._weights.keys():
+                record.pop(removed_destination, None)
 
     def weighted(self) -> list[tuple[Destination, int]]:
         """Return the instances and their weights in the form that the constructor accepts."""
@@ -214,6 +214,6 @@ class Attempts:
         self._sends_left -= was_connected
         if was_connected and not (self._sends_left and (self._is_idempotent or is_wanted)):
             return False
-        following = next(self._others, None)
-        self.destination = following or self.destination
-        return following is not None or (was_connected and is_wanted)
+        next_destination = next(self._others, None)
+        self.destination = next_destination or self.destination
+        return next_destination is not None or (was_connected and is_wanted)

@@ -99,11 +99,11 @@ class ElectionHold(LockHold):
         """Return how much longer a leader whose session was invalidated may still be working."""
         if entry.flags in self._own_marks or not _marked_lock_delay_s(entry):
             return 0
-        index, since = self._abandoned_mark
+        index, abandoned_at = self._abandoned_mark
         if index != entry.index:
-            since = self._caller.now()
-            self._abandoned_mark = (entry.index, since)
-        return since + _marked_lock_delay_s(entry) - self._caller.now()
+            abandoned_at = self._caller.now()
+            self._abandoned_mark = (entry.index, abandoned_at)
+        return abandoned_at + _marked_lock_delay_s(entry) - self._caller.now()
 
     async def _try_acquire(self, entries: list[Entry]) -> bool:
         entry = self._own_key(entries)
@@ -112,10 +112,10 @@ class ElectionHold(LockHold):
             return True
         if not self._has_room(entries):
             return entry is None or not entry.session  # the key does not change when the delay expires
-        unchanged = {"Verb": "check-not-exists"} if entry is None else {"Verb": "check-index", "Index": entry.index}
+        precondition = {"Verb": "check-not-exists"} if entry is None else {"Verb": "check-index", "Index": entry.index}
         lock = {"Verb": "lock", "Session": self.session, "Flags": self.flags, "Value": b64encode(self._value).decode()}
         started_at = self._caller.now()
-        failure = await self._transact([{"KV": {**step, "Key": self.key}} for step in (unchanged, lock)])
+        failure = await self._transact([{"KV": {**step, "Key": self.key}} for step in (precondition, lock)])
         if find_code(failure, ErrorCode.INVALID_SESSION):
             self._renew_at = -math.inf  # the next attempt will find the session gone and create a new one
         elif failure:
@@ -125,8 +125,8 @@ class ElectionHold(LockHold):
     async def _unlock(self, entry: Entry) -> None:
         """Take the key from its session and keep its mark, unless the key has changed since it was read."""
         check = {"Verb": "check-index", "Key": self.key, "Index": entry.index}
-        kept = {"Flags": entry.flags, "Value": b64encode(entry.value).decode()}
-        unlock = {"Verb": "unlock", "Key": self.key, "Session": entry.session, **kept}
+        entry_fields = {"Flags": entry.flags, "Value": b64encode(entry.value).decode()}
+        unlock = {"Verb": "unlock", "Key": self.key, "Session": entry.session, **entry_fields}
         await self._transact([{"KV": check}, {"KV": unlock}])
 
     async def _transact(self, steps: list[dict[str, Any]]) -> str:

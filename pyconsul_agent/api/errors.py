@@ -139,8 +139,8 @@ def no_response_error(url: str, method: str, target: str, cause: Exception, *, w
     if "\0" in reason or "\\x00" in reason:  # http.client and aiohttp quote binary responses, such as gRPC's
         reason = "that port does not speak HTTP/1"
     is_unknown = was_sent and _is_write(method)
-    doubt = "; the write may have been applied" if is_unknown else ""
-    error = (RequestTimeout if is_late else NoAnswer)(f"{url} did not respond: {reason}{doubt}")
+    caveat = "; the write may have been applied" if is_unknown else ""
+    error = (RequestTimeout if is_late else NoAnswer)(f"{url} did not respond: {reason}{caveat}")
     error.method, error.target, error.outcome_unknown = method, target, is_unknown
     return error
 
@@ -210,16 +210,16 @@ _OF_THE_JOURNAL = ("/v1/changes", "/v1/changes/rollback")
 
 def error_for_response(method: str, target: str, status: int, body: bytes) -> APIError:
     """Return the exception that corresponds to an HTTP error response."""
-    if target.partition("?")[0] in _OF_THE_JOURNAL and (gone := _parse_changes_gone(status, body)) is not None:
-        gone.method, gone.target, gone.body = method, target, body
-        return gone
+    if target.partition("?")[0] in _OF_THE_JOURNAL and (gone_error := _parse_changes_gone(status, body)) is not None:
+        gone_error.method, gone_error.target, gone_error.body = method, target, body
+        return gone_error
     text = _error_message(method, unquote(target.partition("?")[0]), status, body)
     kind = _ERROR_BY_STATUS.get(status) or next(
         (kind for code, kind in _ERROR_BY_CODE.items() if find_code(text, code)), APIError
     )
-    said = body[: 4 * TEXT_CHARACTERS_MAX].decode("utf-8", "replace").strip()
-    had_no_effect = find_code(said, ErrorCode.LEADER_NOT_REACHED)
-    if status >= 500 and (had_no_effect or find_code(said, ErrorCode.LEADER_LOST_DURING_CALL)):
+    body_text = body[: 4 * TEXT_CHARACTERS_MAX].decode("utf-8", "replace").strip()
+    had_no_effect = find_code(body_text, ErrorCode.LEADER_NOT_REACHED)
+    if status >= 500 and (had_no_effect or find_code(body_text, ErrorCode.LEADER_LOST_DURING_CALL)):
         kind = NoLeader
     elif status in (HTTPStatus.FORBIDDEN, HTTPStatus.INTERNAL_SERVER_ERROR) and find_code(
         text, ErrorCode.UNKNOWN_TOKEN
@@ -230,7 +230,7 @@ def error_for_response(method: str, target: str, status: int, body: bytes) -> AP
     error = kind(text, status)
     error.method, error.target, error.body = method, target, body
     is_doubtful = status >= 500 and kind in (APIError, NoLeader) and not had_no_effect
-    is_doubtful &= not find_code(said, ErrorCode.QUOTA_EXCEEDED)
+    is_doubtful &= not find_code(body_text, ErrorCode.QUOTA_EXCEEDED)
     error.outcome_unknown = is_doubtful and _is_write(method) and status != HTTPStatus.NOT_IMPLEMENTED
     return error
 
@@ -239,9 +239,9 @@ def _parse_changes_gone(status: int, body: bytes) -> ChangesGone | None:
     if status == HTTPStatus.NOT_FOUND:
         return ChangesGone("this agent has no change journal: it runs Consul or an older pyconsul", status)
     try:
-        told = json.loads(body) if status == HTTPStatus.GONE else {}
-        error = ChangesGone(str(told["Reason"])[:TEXT_CHARACTERS_MAX], HTTPStatus.GONE)
-        error.index, error.history = int(told["Index"]), str(told.get("History", ""))
+        document = json.loads(body) if status == HTTPStatus.GONE else {}
+        error = ChangesGone(str(document["Reason"])[:TEXT_CHARACTERS_MAX], HTTPStatus.GONE)
+        error.index, error.history = int(document["Index"]), str(document.get("History", ""))
     except (ValueError, KeyError, TypeError):
         return None  # some other error
     return error
@@ -259,9 +259,11 @@ def _error_message(method: str, path: str, status: int, body: bytes) -> str:
         return f"{method} {path}: status {status} with a web page, not a response from Consul's API"
     mismatch = re.search(r"cannot unmarshal (\w+).*? into Go (?:struct field \S*?(\w+)|value) of type (\S+)", text)
     if mismatch:
-        given, field, wanted = mismatch.groups()
-        wanted = _python_type(wanted)
-        return f"{field or 'the body'} must be {wanted}, not {_JSON_TYPES.get(given, f'this {given}')}"
+        actual_type, field, expected_type = mismatch.groups()
+        expected_type = _python_type(expected_type)
+        return (
+            f"{field or 'the body'} must be {expected_type}, not {_JSON_TYPES.get(actual_type, f'this {actual_type}')}"
+        )
     for pattern, replacement in _MESSAGE_REWRITES:
         text = re.sub(pattern, replacement, text)
     return one_line(text)[:TEXT_CHARACTERS_MAX] or f"{method} {path}: status {status}"

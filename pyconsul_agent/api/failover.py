@@ -106,9 +106,9 @@ class Route:
         self.patience_s: float | None = None
         """How long the agent may be silent before the attempt is abandoned, or None for the transport's own limits."""
         self.is_probe = False
-        count, pinned = len(agents.connections), _PINNED_AGENT.get()
-        self.position = (pinned or HOME_POSITION) % count
-        self._is_agent_fixed = count == 1 or pinned is not None or _concerns_the_agent(target)
+        count, pinned_position = len(agents.connections), _PINNED_AGENT.get()
+        self.position = (pinned_position or HOME_POSITION) % count
+        self._is_agent_fixed = count == 1 or pinned_position is not None or _concerns_the_agent(target)
         if self._is_agent_fixed:
             return
         self._started_at = boot_clock.now()

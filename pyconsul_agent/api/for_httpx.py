@@ -117,8 +117,10 @@ def _track_outcome(attempts: Attempts, host: str) -> Iterator[None]:
 
 async def _plan_attempts(directory: Directory, host: str, request: httpx.Request) -> Attempts:
     try:
-        found = await directory.destinations(host, timeout_s=request.extensions.get("timeout", {}).get("connect"))
-        return Attempts(found, request.method, is_replayable=isinstance(request.stream, httpx.ByteStream))
+        destinations = await directory.destinations(
+            host, timeout_s=request.extensions.get("timeout", {}).get("connect")
+        )
+        return Attempts(destinations, request.method, is_replayable=isinstance(request.stream, httpx.ByteStream))
     except ConsulError as error:
         raise httpx.ConnectError(f"{host}: {error}", request=request) from error
 
@@ -150,11 +152,11 @@ def _raw_host(address: str) -> bytes:
 
 def _request_for_instance(request: httpx.Request, host: str, destination: Destination) -> httpx.Request:
     """Return a copy of the request addressed to one instance. The Host header and TLS server name are unchanged."""
-    addressed = object.__new__(httpx.Request)  # `copy.copy` would leave out the body
-    vars(addressed).update(vars(request))
-    addressed.extensions = {"sni_hostname": host.rstrip("."), **request.extensions}
+    instance_request = object.__new__(httpx.Request)  # `copy.copy` would leave out the body
+    vars(instance_request).update(vars(request))
+    instance_request.extensions = {"sni_hostname": host.rstrip("."), **request.extensions}
     try:
-        addressed.url = _InstanceURL(request.url, destination)
+        instance_request.url = _InstanceURL(request.url, destination)
     except httpx.InvalidURL as error:
         raise httpx.ConnectError(f"{host}: {error}", request=request) from error
-    return addressed
+    return instance_request

@@ -62,9 +62,9 @@ class ServiceAdapter(HTTPAdapter):
         attempts, retries = self._plan_attempts(host, request, timeout), _Retries(self.max_retries, request)
         sender = self._single_send_adapter()
         while True:
-            addressed = _InstanceRequest(request, attempts.destination)
+            instance_request = _InstanceRequest(request, attempts.destination)
             try:
-                response = HTTPAdapter.send(sender, addressed, stream, timeout, verify, cert, {})
+                response = HTTPAdapter.send(sender, instance_request, stream, timeout, verify, cert, {})
             except TRANSPORT_ERRORS as error:
                 if _is_timeout(error):
                     attempts.note_timeout()
@@ -102,15 +102,15 @@ class ServiceAdapter(HTTPAdapter):
         self, request: requests.PreparedRequest, verify: Any, cert: Any = None
     ) -> Any:
         """Return pool parameters that connect to the instance but verify its certificate against the service name."""
-        place: Any
+        host_params: Any
         options: Any
-        place, options = super().build_connection_pool_key_attributes(request, verify, cert)
+        host_params, options = super().build_connection_pool_key_attributes(request, verify, cert)
         if isinstance(request, _InstanceRequest):
-            if place["scheme"] == "https":
-                options["server_hostname"] = place["host"].rstrip(".")
+            if host_params["scheme"] == "https":
+                options["server_hostname"] = host_params["host"].rstrip(".")
             address, port = request.destination
-            place.update(host=address, port=port or place["port"])
-        return place, options
+            host_params.update(host=address, port=port or host_params["port"])
+        return host_params, options
 
 
 class _Retries:

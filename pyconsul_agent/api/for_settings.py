@@ -80,11 +80,11 @@ class SettingsKeys(Generic[S]):
         """
         if is_filtered and _has_free_keys(self._model):
             raise self._hidden_keys_error()
-        present = {entry.key for entry in entries}
-        listed = {entry.key.lower() for entry in entries if entry.value or not entry.key.endswith("/")}
-        vanished = [key for key in earlier if key not in present and is_url_safe_key(key)]
-        missing = _missing_keys(self._model, self.folder, listed, is_thorough=bool(is_filtered))
-        keys = list(dict.fromkeys([*missing, *vanished]))
+        present_keys = {entry.key for entry in entries}
+        listed_keys = {entry.key.lower() for entry in entries if entry.value or not entry.key.endswith("/")}
+        vanished_keys = [key for key in earlier if key not in present_keys and is_url_safe_key(key)]
+        missing = _missing_keys(self._model, self.folder, listed_keys, is_thorough=bool(is_filtered))
+        keys = list(dict.fromkeys([*missing, *vanished_keys]))
         if is_filtered and len(keys) > PROBES_MAX:
             raise self._hidden_keys_error()
         for key in keys[:PROBES_MAX]:

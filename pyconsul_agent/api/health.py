@@ -173,8 +173,8 @@ def build_instance(node: Node, service: ServiceInfo, checks: tuple[HealthCheck, 
 
 def worst_status(statuses: Iterable[str]) -> Status:
     """Return the worst of the given check statuses. An unknown status is treated as critical."""
-    found = set(statuses) - {"passing"}
-    return "critical" if found - {"warning"} else "warning" if found else "passing"
+    bad_statuses = set(statuses) - {"passing"}
+    return "critical" if bad_statuses - {"warning"} else "warning" if bad_statuses else "passing"
 
 
 def validate_status(status: Status) -> Status:

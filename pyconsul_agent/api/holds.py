@@ -199,8 +199,8 @@ class Hold(ABC):
         await self._renew_if_due()
         wait_s = max(min(wait_s, min(self._acquire_deadline, self._renew_at) - caller.now()), 0)
         entries = await self._read_keys(caller, wait_s, self._limit_s(wait_s))
-        for earlier in releases.blocking_locks(self.key, entries):
-            await releases.complete_release(earlier, caller, self._limit_s())
+        for blocking_lock in releases.blocking_locks(self.key, entries):
+            await releases.complete_release(blocking_lock, caller, self._limit_s())
             entries = await self._read_keys(caller, 0, self._limit_s())
         token, wait_s = self._fencing_token(entries), WAIT_S
         delay_s = self._contention.delay_s(caller.now(), is_free=self._has_room(entries))
@@ -234,7 +234,7 @@ class Hold(ABC):
         return False
 
     async def _open(self) -> None:
-        ttl_s, sent = self._terms.ttl_s, self._caller.now()
+        ttl_s, sent_at = self._terms.ttl_s, self._caller.now()
         body = {
             "Name": self._name,
             "TTL": duration_text(ttl_s),
@@ -248,7 +248,7 @@ class Hold(ABC):
             self._unanswered_creates += 1
             self.session, self._index = await self._caller.perform(call), 0
             self._unanswered_creates -= 1
-            self._record_renewal(sent)
+            self._record_renewal(sent_at)
 
         await shielded(self._caller, create(), IN_FLIGHT_S)
 
@@ -257,12 +257,12 @@ class Hold(ABC):
 
     async def _renew(self, caller: Caller, limit_s: float) -> bool:
         """Renew the session. Returns False if it no longer exists."""
-        sent = caller.now()
+        sent_at = caller.now()
         try:
             await caller.perform(command("PUT", f"/v1/session/renew/{quote_name(self.session)}", {"timeout": limit_s}))
         except NotFound:
             return False
-        self._record_renewal(sent)
+        self._record_renewal(sent_at)
         return True
 
     def _record_renewal(self, sent: float) -> None:
@@ -349,18 +349,18 @@ class Hold(ABC):
 
         Failures are logged, and retried if `LockSettings.retries_release` is set.
         """
-        unreleased = copy.copy(self)
+        hold = copy.copy(self)
         try:
             await self._remove_all(limit_s)
         except ConsulError as error:
-            if not unreleased.session:
+            if not hold.session:
                 LOG.info("a session for the lock %s may remain until its TTL expires: %r", self.key, error)
                 return
             LOG.warning("the lock %s could not be released: %r", self.key, error)
             if self._terms.retries_release:
-                releases.record_unreleased(unreleased)
+                releases.record_unreleased(hold)
                 if self._caller.retry_release is not None and isinstance(error, RequestFailed):
-                    self._caller.retry_release(unreleased)
+                    self._caller.retry_release(hold)
 
     async def _remove_all(self, limit_s: float) -> None:
         had_session = bool(self.session)

@@ -82,8 +82,8 @@ class TaskBlock:
         """Undo the cancellations made by `stop`, and return whether they are the only reason the block is exiting."""
         task = asyncio.current_task()
         is_cancelled = task in self._cancelled
-        for cancelled in self._cancelled.elements():
-            cancelled.uncancel()
+        for cancelled_task in self._cancelled.elements():
+            cancelled_task.uncancel()
         self._cancelled.clear()
         before = self._initial_cancel_count if task is self._task else 0
         return is_cancelled and kind is asyncio.CancelledError and task is not None and task.cancelling() <= before
@@ -123,7 +123,7 @@ class ThreadBlock:
             kind = self._exception_class = self._exception_class or _interrupt_class(self._last_interrupt)
             send = _sender()
             thread, frames = _find_block_thread(self._frame)
-            place = (frames[0], frames[0].f_lasti) if frames else None
+            position = (frames[0], frames[0].f_lasti) if frames else None
             if not frames or _is_cleaning_up(thread, frames):
                 return TICK_S
             if blocks.can_suspend(self._frame) and not blocks.is_at_checkpoint(frames[0]):
@@ -135,7 +135,7 @@ class ThreadBlock:
                 self._deferred_polls += 1
                 return SOON_S
             if (
-                _thread_position(thread) != place or self._is_interrupt_delivered()
+                _thread_position(thread) != position or self._is_interrupt_delivered()
             ):  # the thread ran while we were inspecting it
                 return SOON_S
             send(thread, kind)
@@ -225,8 +225,10 @@ def _is_cleaning_up(thread: int, frames: list[FrameType]) -> bool:
         frame.f_code in _UNINTERRUPTIBLE_CODE or frame.f_code.co_name in ("__del__", "__exit__") for frame in frames
     ):
         return True
-    handled = _of_all_threads(sys._current_exceptions).get(thread)
-    error = handled[1] if isinstance(handled, tuple) else handled  # a tuple before Python 3.12
+    current_exception = _of_all_threads(sys._current_exceptions).get(thread)
+    error = (
+        current_exception[1] if isinstance(current_exception, tuple) else current_exception
+    )  # a tuple before Python 3.12
     for _ in range(CAUSES_MAX):
         if error is None or isinstance(error, LockInterrupt | LockLost):
             break

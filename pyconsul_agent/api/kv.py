@@ -88,11 +88,13 @@ class KV(Group[M]):
         The `kv keep` command controls which earlier values are retained.
         """
         entry = await self._caller.perform(read_any_key(key, options))
-        known = {version.index: version for version in await versions(self._caller, key, _count(limit), 0, options)}
+        versions_by_index = {
+            version.index: version for version in await versions(self._caller, key, _count(limit), 0, options)
+        }
         if entry is not None:
-            listed = known.get(entry.index) or Version(entry.index, None, None, entry.flags)
-            known[entry.index] = replace(listed, value=entry.value)
-        return [known[index] for index in sorted(known)][-limit:]
+            current_version = versions_by_index.get(entry.index) or Version(entry.index, None, None, entry.flags)
+            versions_by_index[entry.index] = replace(current_version, value=entry.value)
+        return [versions_by_index[index] for index in sorted(versions_by_index)][-limit:]
 
     @procedure
     async def rollback(self, key: str, index: int, *, cas: int | None = None, **options: Unpack[Options]) -> bool:
@@ -102,25 +104,25 @@ class KV(Group[M]):
         index (0 for a missing key). Raises NotFound if the version was not retained, or LockConflict if a session has
         locked the key.
         """
-        index, cas, reads = validate_unsigned("index", index), validate_index(cas), cast("ReadOptions", options)
-        entry = await self._caller.perform(read_any_key(key, reads))
-        present = 0 if entry is None else entry.index
-        if cas not in (None, present):
+        index, cas, read_options = validate_unsigned("index", index), validate_index(cas), cast("ReadOptions", options)
+        entry = await self._caller.perform(read_any_key(key, read_options))
+        current_index = 0 if entry is None else entry.index
+        if cas not in (None, current_index):
             return False
-        if index and index == present:
+        if index and index == current_index:
             return True
         if entry is not None and entry.session:
             raise LockConflict(f"{key!r} is a lock held by the session {entry.session}")
-        version = await version_at(self._caller, key, index, reads) if 0 < index < 2**63 else None
+        version = await version_at(self._caller, key, index, read_options) if 0 < index < 2**63 else None
         if version is None:
             raise NotFound(f"the journal has no version {index} of {key!r}")
         if version.deleted:
-            return entry is None or await self._caller.perform(replace_any_key(key, present, None, 0, options))
+            return entry is None or await self._caller.perform(replace_any_key(key, current_index, None, 0, options))
         if version.value is None:
             raise NotFound(
                 f"the value of version {index} of {key!r} is not kept by any server that responded (see `kv keep`)"
             )
-        return await self._caller.perform(replace_any_key(key, present, version.value, version.flags, options))
+        return await self._caller.perform(replace_any_key(key, current_index, version.value, version.flags, options))
 
     @operation
     def rollback_tree(
@@ -139,8 +141,8 @@ class KV(Group[M]):
         its `reason` explains why. Raises ChangesGone if the journal does not reach back to `index`.
         """
         position: Query = {"index": str(validate_unsigned("index", index)), "history": history}
-        asked: Query = {"prefix": [prefix], "dry-run": dry_run, "cas": validate_index(cas)}
-        return roll_back_tree({**position, **asked}, options)
+        query: Query = {"prefix": [prefix], "dry-run": dry_run, "cas": validate_index(cas)}
+        return roll_back_tree({**position, **query}, options)
 
     @operation
     def forget(self, key: str, *, recurse: bool = False, **options: Unpack[Options]) -> Call[list[str]]:

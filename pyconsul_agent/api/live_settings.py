@@ -113,8 +113,8 @@ class _LiveSettingsBase(Generic[S]):
     ) -> bool:
         """Validate and apply new entries, and return whether the value changed. Raises ConsulError."""
         used_keys = self._keys.used(entries)
-        earlier = self._used_keys if is_filtered is not False else ()
-        await self._keys.check_access(caller, entries, is_filtered, options, earlier)
+        previous_keys = self._used_keys if is_filtered is not False else ()
+        await self._keys.check_access(caller, entries, is_filtered, options, previous_keys)
         if not used_keys and self._value is None:
             self._load_copy()
         if not used_keys and self._used_keys:
@@ -140,18 +140,18 @@ class _LiveSettingsBase(Generic[S]):
 
         Without `replaces`, an existing file is kept. It may have settings that only another process has seen.
         """
-        unsaved = self._save_queue
+        save_queue = self._save_queue
 
         def save_all() -> None:
-            for keys, may_replace in unsaved:
+            for keys, may_replace in save_queue:
                 if may_replace or not os.path.exists(copy.path):
                     copy.save({"prefix": self._keys.folder, "keys": keys})
 
-        if not unsaved.put((texts, replaces)):
+        if not save_queue.put((texts, replaces)):
             return
         threading.Thread(target=save_all, name=f"settings {self._keys.folder}: local copy", daemon=True).start()
         end = caller.now() + SAVE_TIMEOUT_S
-        while unsaved.has_worker:
+        while save_queue.has_worker:
             if caller.now() >= end:
                 LOG.warning(
                     "the local copy %s has not been saved after %g s: check its disk", copy.path, SAVE_TIMEOUT_S
@@ -160,10 +160,10 @@ class _LiveSettingsBase(Generic[S]):
             await caller.pause(SAVE_POLL_S)
 
     def _load_copy(self) -> bool:
-        saved = None if self._local_copy is None else self._local_copy.load()
-        if self._local_copy is None or saved is None:
+        saved_copy = None if self._local_copy is None else self._local_copy.load()
+        if self._local_copy is None or saved_copy is None:
             return False
-        document, _ = saved
+        document, _ = saved_copy
         try:
             if document["prefix"] != self._keys.folder:
                 raise ValueError(f"the file was saved for the prefix {document['prefix']}")
@@ -200,15 +200,18 @@ class _LiveSettingsBase(Generic[S]):
 
     def _report_change(self) -> None:
         """Call `on_change` in a separate job, so that a slow callback does not block reloading."""
-        what, unreported = f"the on_change callback for the settings under {self._keys.folder}", self._report_queue
+        description, report_queue = (
+            f"the on_change callback for the settings under {self._keys.folder}",
+            self._report_queue,
+        )
 
         async def report_all(caller: Caller) -> None:
-            for value in unreported:
+            for value in report_queue:
                 if not self._is_closed:
-                    await call_back(caller, self._on_change, what, value)
+                    await call_back(caller, self._on_change, description, value)
 
-        if self._on_change is not None and self._value is not None and unreported.put(self._value):
-            self._on_change_job = Job(what, self._caller, report_all)
+        if self._on_change is not None and self._value is not None and report_queue.put(self._value):
+            self._on_change_job = Job(description, self._caller, report_all)
 
     def _start(self, work: Callable[[Caller], Any]) -> None:
         self._job = Job(f"settings {self._keys.folder}", self._caller, work)

@@ -149,10 +149,10 @@ class Lock(_LockBase):
         block, self._block = self._block, None
         is_stopped = block is not None and block.leave(kind)
         try:
-            lost = await self._release_once()
+            loss_reason = await self._release_once()
         finally:
             AT_SIGTERM.leave(self)
-        self._raise_if_lost(lost if is_stopped or kind in (None, GeneratorExit) else "")
+        self._raise_if_lost(loss_reason if is_stopped or kind in (None, GeneratorExit) else "")
 
     async def _monitor_loss(self, keeper: asyncio.Task[None]) -> None:
         while not self._hold.lost:
@@ -166,7 +166,7 @@ class Lock(_LockBase):
 
     async def _release_once(self) -> str:
         """Release the lock if it has not been released yet. Returns the reason it was lost, or "" if it was not."""
-        tasks, self._tasks, lost = self._tasks, (), self._hold.lost
+        tasks, self._tasks, loss_reason = self._tasks, (), self._hold.lost
         if not tasks:
             return ""
         for task in tasks:
@@ -178,11 +178,11 @@ class Lock(_LockBase):
 
         self._pid = 0
         try:
-            self._report_loss(lost, self._loss_reported)
+            self._report_loss(loss_reason, self._loss_reported)
             await shielded(self._caller, release())
         finally:
             self._in_use.release()
-        return lost
+        return loss_reason
 
 
 class BlockingLock(_LockBase):
@@ -236,17 +236,17 @@ class BlockingLock(_LockBase):
                 raise
         finally:
             try:
-                lost = self._release_once()
+                loss_reason = self._release_once()
             finally:
                 AT_SIGTERM.leave(self)
-        self._raise_if_lost(lost if is_stopped or kind in (None, GeneratorExit) else "")
+        self._raise_if_lost(loss_reason if is_stopped or kind in (None, GeneratorExit) else "")
 
     def _start_holding(self, block: ThreadBlock | None) -> None:
         assert isinstance(self._caller, BlockingCaller), "a blocking lock requires a blocking client"
         run_blocking(self._acquire())
         try:
-            hold, reported, self._block = self._hold, self._loss_reported, block
-            guard = _LockLossMonitor(hold, block, lambda: self._report_loss(hold.lost, reported))
+            hold, report_guard, self._block = self._hold, self._loss_reported, block
+            guard = _LockLossMonitor(hold, block, lambda: self._report_loss(hold.lost, report_guard))
             self._threads = [BackgroundThread(f"lock {self.key}", self._caller, hold.keep), guard]
             guard.start()
         except BaseException:
@@ -268,14 +268,14 @@ class BlockingLock(_LockBase):
         with self._release_lock:
             if not self._pid:
                 return ""
-            threads, lost = self._threads, self._hold.lost
+            threads, loss_reason = self._threads, self._hold.lost
             self._pid, self._threads, self._block = 0, [], None
         hold, session = self._hold, self._hold.session
 
         def give_back(limit_s: float) -> None:
             for thread in threads:
                 thread.stop()
-            self._report_loss(lost, self._loss_reported)
+            self._report_loss(loss_reason, self._loss_reported)
             hold.session = session  # an interrupted release has cleared the session ID
             run_blocking(hold.give_up(limit_s))
 
@@ -285,7 +285,7 @@ class BlockingLock(_LockBase):
             self._in_use.release()
             for thread in threads:
                 thread.stop(THREAD_JOIN_TIMEOUT_S)  # the release has woken up the blocking query
-        return lost
+        return loss_reason
 
 
 class _LockLossMonitor:

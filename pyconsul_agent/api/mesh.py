@@ -188,18 +188,18 @@ class ConfigEntries(Group[M]):
 
         Returns False if the entry is modified concurrently. Raises NotFound if the journal does not have that version.
         """
-        reads, path = cast("ReadOptions", options), f"{CONFIG}/{quote_name(kind)}/{quote_name(name)}"
-        present = await self._caller.perform(read_call(path, _parse_config_entry, reads, accepted=MISSING))
-        cas = {"cas": 0 if present is None else present["ModifyIndex"]}
-        known = await config_versions(self._caller, kind, name, VERSIONS_MAX, reads)
-        version = next((version for version in known if version.index == index), None)
+        read_options, path = cast("ReadOptions", options), f"{CONFIG}/{quote_name(kind)}/{quote_name(name)}"
+        current_entry = await self._caller.perform(read_call(path, _parse_config_entry, read_options, accepted=MISSING))
+        cas = {"cas": 0 if current_entry is None else current_entry["ModifyIndex"]}
+        entry_versions = await config_versions(self._caller, kind, name, VERSIONS_MAX, read_options)
+        version = next((version for version in entry_versions if version.index == index), None)
         if version is None or (version.entry is None and not version.deleted):
             raise NotFound(f"the journal does not have version {index} of {kind}/{name}")
         if version.entry is not None:
             return await self._caller.perform(
                 write_call("PUT", CONFIG, parser_for(bool), options, _without_legacy_fields(version.entry), cas)
             )
-        return present is None or await self._caller.perform(
+        return current_entry is None or await self._caller.perform(
             write_call("DELETE", path, parser_for(bool), options, None, cas)
         )
 

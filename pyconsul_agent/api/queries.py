@@ -138,9 +138,11 @@ def _build_definition(name: str, service: str, options: QueryOptions) -> tuple[O
 
 
 def _parse_result(value: Any) -> QueryResult:
-    found = tuple(parse_instances(value.get("Nodes")))
+    instances = tuple(parse_instances(value.get("Nodes")))
     peer = value.get("PeerName", "")
-    return QueryResult(value.get("Service", ""), value.get("Datacenter", ""), value.get("Failovers", 0), found, peer)
+    return QueryResult(
+        value.get("Service", ""), value.get("Datacenter", ""), value.get("Failovers", 0), instances, peer
+    )
 
 
 def _comparison_key(result: QueryResult) -> object:

@@ -53,24 +53,24 @@ def can_reload(path: str) -> bool:
 
 def _files_fingerprint(paths: Sequence[str]) -> list[object]:
     """Return a value that changes whenever the files do. Timestamps are too coarse to detect a quick rewrite."""
-    found: list[object] = []
+    fingerprint: list[object] = []
     for path in paths:
         try:
             if os.path.isdir(path):
-                found.append(_list_directory(path))
+                fingerprint.append(_list_directory(path))
             else:
                 with open(path, "rb", buffering=0) as file:
-                    found.append(file.read(min(os.fstat(file.fileno()).st_size, FILE_BYTES_MAX)))
+                    fingerprint.append(file.read(min(os.fstat(file.fileno()).st_size, FILE_BYTES_MAX)))
         except OSError as error:
-            found.append(error.errno)
-    return found
+            fingerprint.append(error.errno)
+    return fingerprint
 
 
 def _list_directory(directory: str) -> dict[str, tuple[int, int, int]]:
-    found = {}
-    for inside, _, names in os.walk(directory):
-        for path in (os.path.join(inside, name) for name in names):
+    stats_by_path = {}
+    for folder, _, names in os.walk(directory):
+        for path in (os.path.join(folder, name) for name in names):
             if os.path.exists(path):
                 status = os.stat(path)
-                found[path] = (status.st_ino, status.st_size, status.st_ctime_ns)
-    return found
+                stats_by_path[path] = (status.st_ino, status.st_size, status.st_ctime_ns)
+    return stats_by_path

@@ -90,24 +90,24 @@ class ServiceConnector(aiohttp.TCPConnector):
         host = req.url.raw_host or ""
         if req.proxy or not self._service_resolver._is_consul_name(host):
             return await super().connect(req, traces, timeout)
-        offered: list[_ResolvedInstance] | OSError
+        candidates: list[_ResolvedInstance] | OSError
         async with time_limit(timeout.connect or None):
             try:
-                offered = await self._service_resolver._resolve_instances(
+                candidates = await self._service_resolver._resolve_instances(
                     host, req.url.port or 0, socket.AddressFamily(self.family)
                 )
             except OSError as error:  # `resolve` raises it inside aiohttp, which converts it to its own kind
-                offered = error
-        picked = None
-        if isinstance(offered, list) and req.method in IDEMPOTENT_METHODS:
-            picked = _peer_address(offered[0])
-        req.proxy_headers = CIMultiDict(instance=str(picked))
-        connection = await self._connect_to(offered, req, traces, timeout)
+                candidates = error
+        picked_address = None
+        if isinstance(candidates, list) and req.method in IDEMPOTENT_METHODS:
+            picked_address = _peer_address(candidates[0])
+        req.proxy_headers = CIMultiDict(instance=str(picked_address))
+        connection = await self._connect_to(candidates, req, traces, timeout)
         peer = connection.transport and connection.transport.get_extra_info("peername")
-        if not peer or peer[:2] != picked:
+        if not peer or peer[:2] != picked_address:
             connection.protocol.force_close()
-        if peer and isinstance(offered, list) and (reached := _avoid_passed_over(offered, peer[:2])):
-            _INSTANCE_BY_CONNECTION[connection.protocol] = reached
+        if peer and isinstance(candidates, list) and (reached_instance := _avoid_passed_over(candidates, peer[:2])):
+            _INSTANCE_BY_CONNECTION[connection.protocol] = reached_instance
             req.response_class = _tracking_response_class(cast("Hashable", req.response_class))
         return connection
 
@@ -117,8 +117,8 @@ class ServiceConnector(aiohttp.TCPConnector):
             return await super().connect(*arguments)
         except (TimeoutError, asyncio.CancelledError):  # a `total` timeout shows up as a cancellation
             if isinstance(offered, list) and boot_clock.now() - started_at >= STALLED_S:
-                found, destination, _ = offered[0]
-                found.avoid(destination)
+                destinations, destination, _ = offered[0]
+                destinations.avoid(destination)
             raise
         finally:
             with suppress(ValueError):  # garbage collection closes abandoned coroutines in another context
@@ -160,11 +160,11 @@ def _avoid_passed_over(offered: list[_ResolvedInstance], peer: tuple[str, int]) 
 
     Note that aiohttp preserves the order only within an address family.
     """
-    for position, (_, reached, result) in enumerate(offered):
+    for position, (_, peer_destination, result) in enumerate(offered):
         if (result["host"], result["port"]) == peer:
-            for number, (found, destination, other) in enumerate(offered[:position]):
-                if destination != reached and (number == 0 or other["family"] == result["family"]):
-                    found.avoid(destination)
+            for number, (destinations, destination, other) in enumerate(offered[:position]):
+                if destination != peer_destination and (number == 0 or other["family"] == result["family"]):
+                    destinations.avoid(destination)
             return offered[position]
     return None
 
@@ -195,10 +195,10 @@ class ServiceResolver(AbstractResolver):
         """Return the addresses of the passing instances in weighted random order. Raises OSError if there are none."""
         if not self._is_consul_name(host):
             return await self._fallback_resolver.resolve(host, port, family)
-        offered = _CURRENT_LOOKUP.get(None) or await self._resolve_instances(host, port, family)
-        if isinstance(offered, OSError):
-            raise offered
-        return [result for _, _, result in offered]
+        candidates = _CURRENT_LOOKUP.get(None) or await self._resolve_instances(host, port, family)
+        if isinstance(candidates, OSError):
+            raise candidates
+        return [result for _, _, result in candidates]
 
     def _is_consul_name(self, host: str) -> bool:
         """Return whether Consul resolves this name."""
@@ -207,21 +207,21 @@ class ServiceResolver(AbstractResolver):
     async def _resolve_instances(self, host: str, port: int, family: socket.AddressFamily) -> list[_ResolvedInstance]:
         """Return the addresses for one request, in order and with their instances. Raises OSError."""
         try:
-            found = await self._instances(host)
+            destinations = await self._instances(host)
         except ConsulError as error:
             code = socket.EAI_NONAME if isinstance(error, NoInstance) else socket.EAI_AGAIN
             raise socket.gaierror(code, f"{host}: {error}") from error
-        offered: list[_ResolvedInstance] = []
+        candidates: list[_ResolvedInstance] = []
         reason = NONE_PASSING
-        for address, own_port in found:  # an address may be a host name; the port defaults to the URL's port
+        for address, own_port in destinations:  # an address may be a host name; the port defaults to the URL's port
             try:
                 results = await self._resolve_address(address, own_port or port, family)
-                offered += [(found, (address, own_port), {**result, "hostname": host}) for result in results]
+                candidates += [(destinations, (address, own_port), {**result, "hostname": host}) for result in results]
             except (OSError, UnicodeError) as error:  # one bad address must not hide the good ones
                 reason = f"{address}: {error}"
-        if not offered:
+        if not candidates:
             raise socket.gaierror(socket.EAI_NONAME, f"{host}: {reason}")
-        return offered
+        return candidates
 
     async def _resolve_address(self, address: str, port: int, family: socket.AddressFamily) -> list[ResolveResult]:
         """Resolve an instance's address.
@@ -229,13 +229,13 @@ class ServiceResolver(AbstractResolver):
         IP addresses skip the lookup, which needs a thread and fails on hosts that have only a loopback interface.
         """
         try:
-            own = socket.AF_INET if ipaddress.ip_address(address).version == 4 else socket.AF_INET6
+            address_family = socket.AF_INET if ipaddress.ip_address(address).version == 4 else socket.AF_INET6
         except ValueError:
             return await self._fallback_resolver.resolve(address, port, family)
         result = ResolveResult(
-            hostname=address, host=address, port=port, family=own, proto=0, flags=socket.AI_NUMERICHOST
+            hostname=address, host=address, port=port, family=address_family, proto=0, flags=socket.AI_NUMERICHOST
         )
-        return [result] if family in (own, socket.AF_UNSPEC) else []
+        return [result] if family in (address_family, socket.AF_UNSPEC) else []
 
     async def _instances(self, host: str) -> Destinations:
         if self._dns is not None:

@@ -87,8 +87,8 @@ def mapping_parser(kind: type[T]) -> Reader[Mapping[str, T]]:
 
 def parse_document(value: Any) -> Document:
     """Parse a JSON object into a read-only mapping."""
-    found: Document = frozen(_require_type(dict, value))
-    return found
+    document: Document = frozen(_require_type(dict, value))
+    return document
 
 
 def parse_documents(values: Any) -> list[Document]:

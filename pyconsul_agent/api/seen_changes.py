@@ -53,7 +53,7 @@ class SeenChanges:
         """Return whether a read of a service at `index` may be missing an event newer than event number `known`."""
         subject = (service.lower(), datacenter.lower(), peer.lower())
         return self._written > known or any(
-            number > known and read == subject and seen > index for number, read, seen in self._reads.copy()
+            number > known and read == subject and seen_index > index for number, read, seen_index in self._reads.copy()
         )
 
     def _may_change_health(self, target: str, body: bytes) -> bool:

@@ -43,8 +43,8 @@ class SemaphoreHold(Hold):
         if entry is None:
             return []
         try:
-            stored = json.loads(entry.value)
-            limit, holders = int(stored["Limit"]), [str(holder) for holder in stored.get("Holders") or ()]
+            document = json.loads(entry.value)
+            limit, holders = int(document["Limit"]), [str(holder) for holder in document.get("Holders") or ()]
         except (ValueError, TypeError, KeyError) as error:
             raise LockConflict(f"failed to decode lock: {error}") from None
         if limit != self._limit:
@@ -83,9 +83,11 @@ class SemaphoreHold(Hold):
             return True
         for _ in range(CONFLICTS_MAX):
             entry, alive = self._own_key(entries), {entry.session for entry in entries}
-            listed = [holder for holder in self._holders(entry) if holder != self.session]
+            other_holders = [holder for holder in self._holders(entry) if holder != self.session]
             holders = [
-                holder for holder in listed if holder in alive or not await self._has_holder_stopped(holder, options)
+                holder
+                for holder in other_holders
+                if holder in alive or not await self._has_holder_stopped(holder, options)
             ]
             if len(holders) >= self._limit:
                 return not alive.issuperset(holders)
@@ -121,7 +123,7 @@ class SemaphoreHold(Hold):
         for _ in range(CONFLICTS_MAX):  # if all attempts fail, others remove this holder once its session is gone
             entry = self._own_key(await self._read_keys_for_release(limit_s))
             holders = self._holders(entry)
-            others = [holder for holder in holders if holder != self.session]
-            if others == holders or await self._write(entry, others, options):
+            other_holders = [holder for holder in holders if holder != self.session]
+            if other_holders == holders or await self._write(entry, other_holders, options):
                 break
         await self._delete_key(self.session, options)

@@ -59,7 +59,10 @@ class Service:
 
     def _check_status(self, instances: list[Instance]) -> str | None:
         checks = (
-            check for found in instances if (found.node, found.id) == (self.node, self.id) for check in found.checks
+            check
+            for instance in instances
+            if (instance.node, instance.id) == (self.node, self.id)
+            for check in instance.checks
         )
         return next((check.status for check in checks if check.id == self._check_id), None)
 
@@ -83,10 +86,10 @@ async def register(
     determine its health, pass a `check` such as `{"HTTP": url, "Interval": "1s"}`. A mapping is sent unchanged, so
     numeric durations in it are in nanoseconds.
     """
-    own = await caller.get("/v1/agent/self")
-    service = Service(caller, name, id or name, own.json()["Config"]["NodeName"])
-    judged = Check.ttl(ttl) if check is None else check
-    fields = judged.definition if isinstance(judged, Check) else dict(judged)
+    self_reply = await caller.get("/v1/agent/self")
+    service = Service(caller, name, id or name, self_reply.json()["Config"]["NodeName"])
+    health_check = Check.ttl(ttl) if check is None else check
+    fields = health_check.definition if isinstance(health_check, Check) else dict(health_check)
     document = service_definition(name, port, address, service.id, tags, meta)
     document["Check"] = {"Status": validate_status(status), **fields, "CheckID": f"service:{service.id}"}
     await caller.perform(register_call({}, document))

@@ -34,8 +34,8 @@ class StopSignals:
     def __exit__(self, *_: object) -> None:
         self._on_stop = None
         if threading.current_thread() is threading.main_thread():
-            for number, (own, previous) in self._installed_handlers.items():
-                if signal.getsignal(number) is own:
+            for number, (own_handler, previous) in self._installed_handlers.items():
+                if signal.getsignal(number) is own_handler:
                     signal.signal(number, previous)
 
     def install(self) -> None:
@@ -49,9 +49,9 @@ class StopSignals:
         for number in self._signals:
             previous = signal.getsignal(number)
             if previous not in (None, signal.SIG_IGN, self._installed_handlers.get(number, (None, None))[0]):
-                own = self._chain_handler(previous)
-                self._installed_handlers[number] = (own, previous)
-                signal.signal(number, own)
+                handler = self._chain_handler(previous)
+                self._installed_handlers[number] = (handler, previous)
+                signal.signal(number, handler)
 
     def _chain_handler(self, previous: Any) -> Callable[[int, FrameType | None], None]:
         def handle(number: int, frame: FrameType | None) -> None:

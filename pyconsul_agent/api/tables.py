@@ -65,13 +65,13 @@ class Table(Generic[T]):
 
     async def value(self, caller: Caller, end: float) -> T:
         """Return the cached result, refreshing it if necessary before the deadline `end`. Raises ConsulError."""
-        now, seen = caller.now(), SEEN_CHANGES.latest
+        now, latest_change = caller.now(), SEEN_CHANGES.latest
         self._used_at = now
-        if self._is_in_doubt(now, seen):
+        if self._is_in_doubt(now, latest_change):
             refreshes = self._refreshes
             while (now := caller.now()) < min(self._reading_until, end):
                 await caller.pause(POLL_INTERVAL_S)
-            is_settled = self._refreshes != refreshes and (self._seen >= seen or self._last_error is not None)
+            is_settled = self._refreshes != refreshes and (self._seen >= latest_change or self._last_error is not None)
             if now < end and not is_settled:
                 await self._refresh(caller, end)
         if (
@@ -101,7 +101,7 @@ class Table(Generic[T]):
 
     async def _refresh(self, caller: Caller, end: float) -> None:
         """Refresh the result from the leader, which has every acknowledged write, or failing that from any server."""
-        now, seen = caller.now(), SEEN_CHANGES.latest
+        now, latest_change = caller.now(), SEEN_CHANGES.latest
         if not self._index and self._last_error is None:
             self._load_shared(now)
         if self._value is not None and now - self._confirmed_at < USABLE_IN_OUTAGE_S:
@@ -118,7 +118,7 @@ class Table(Generic[T]):
             self._record_failure(error)
         finally:
             self._reading_until = -math.inf
-        self._seen, self._refreshes = seen, self._refreshes + 1
+        self._seen, self._refreshes = latest_change, self._refreshes + 1
 
     def _error(self) -> RequestFailed:
         """Return a copy of the last error, because raising the same exception repeatedly accumulates tracebacks."""
@@ -155,7 +155,7 @@ class Table(Generic[T]):
         wait_s = longest_wait_s(caller)
         while (started_at := caller.now()) - self._used_at < IDLE_TIMEOUT_S:
             try:
-                found = await self._read(
+                new_index = await self._read(
                     caller, CONNECT_TIMEOUT_S + (wait_s * JITTER if index else 0), index=index, stale=True
                 )
             except RequestFailed as error:
@@ -167,15 +167,15 @@ class Table(Generic[T]):
                 failures, index = failures + 1, 0  # Consul may come back with a lower index
                 continue
             self._is_watch_healthy, waited_s = True, caller.now() - started_at
-            if index or not found:  # with streaming, plain reads can succeed while every blocking query fails
+            if index or not new_index:  # with streaming, plain reads can succeed while every blocking query fails
                 failures = 0
                 self._note_recovery()
-            if not found:  # the endpoint does not support blocking queries
+            if not new_index:  # the endpoint does not support blocking queries
                 await caller.pause(WAIT_S)
-            elif found == index and waited_s < POLL_S:  # Consul did not wait
+            elif new_index == index and waited_s < POLL_S:  # Consul did not wait
                 await caller.pause(POLL_S)
             # A snapshot restore ends the wait early with the old result, and the new index may be lower.
-            index = 0 if found == index and waited_s < wait_s - POLL_S else self._index
+            index = 0 if new_index == index and waited_s < wait_s - POLL_S else self._index
 
     async def _read(self, caller: Caller, limit_s: float | None, *, index: int = 0, stale: bool = False) -> int:
         """Fetch and store the result, and return the response's index. Raises ConsulError."""
@@ -207,18 +207,18 @@ class Table(Generic[T]):
 
     def _load_shared(self, now: float) -> None:
         """Use another worker's cached result as a fallback, if it is newer than this table's result."""
-        saved = None if self._shared is None else self._shared.load()
-        if saved is None:
+        saved_copy = None if self._shared is None else self._shared.load()
+        if saved_copy is None:
             return
-        rows, age_s = saved
+        rows, age_s = saved_copy
         try:
-            weighted = [((str(host), int(port)), int(weight)) for (host, port), weight in rows]
+            weighted_addresses = [((str(host), int(port)), int(weight)) for (host, port), weight in rows]
         except PARSE_ERRORS as error:
             LOG.warning("the saved instances of %s are damaged: %s", self._service, error)
             return
         if now - age_s > self._confirmed_at:
-            found: Any = Destinations(weighted, is_ordered=bool(self._call.query.get("near")))
-            self._value, self._confirmed_at = found, now - age_s
+            destinations: Any = Destinations(weighted_addresses, is_ordered=bool(self._call.query.get("near")))
+            self._value, self._confirmed_at = destinations, now - age_s
 
     def _mark_fresh(self, now: float) -> None:
         self._confirmed_at, self._last_error = now, None

@@ -49,8 +49,8 @@ class Reply:
         try:
             return json.loads(self.body)
         except (ValueError, RecursionError):
-            shown = "got a web page instead" if self.body.lstrip().startswith(b"<") else repr(self.body[:200])
-            raise APIError(f"expected JSON in the response with status {self.status}: {shown}", self.status) from None
+            preview = "got a web page instead" if self.body.lstrip().startswith(b"<") else repr(self.body[:200])
+            raise APIError(f"expected JSON in the response with status {self.status}: {preview}", self.status) from None
 
 
 class Transport(Protocol):
@@ -80,8 +80,8 @@ def build_reply(status: int, header: Callable[[str], str | None], body: bytes) -
     """Build a Reply. `header` is a function that looks up a response header by name."""
     is_filtered = header("X-Consul-Results-Filtered-By-ACLs") == "true"
     policy = header("X-Consul-Default-ACL-Policy") or ""
-    hides = is_filtered or (None if policy == "deny" else False)
-    return Reply(status, parse_index(header("X-Consul-Index")), body, hides, policy, header(CODE_HEADER) or "")
+    was_filtered = is_filtered or (None if policy == "deny" else False)
+    return Reply(status, parse_index(header("X-Consul-Index")), body, was_filtered, policy, header(CODE_HEADER) or "")
 
 
 def validate_request(target: str, body: bytes) -> str:
@@ -126,8 +126,8 @@ def blocked_s(target: str) -> float:
 def with_wait(target: str, seconds: float) -> str:
     """Return a blocking query with another `wait`. The minimum is 1 ms, because 0 would mean five minutes."""
     path, _, query = target.partition("?")
-    kept = [pair for pair in query.split("&") if not pair.startswith("wait=")]
-    return f"{path}?{'&'.join(kept)}&wait={max(round(seconds * 1000), 1)}ms"
+    pairs = [pair for pair in query.split("&") if not pair.startswith("wait=")]
+    return f"{path}?{'&'.join(pairs)}&wait={max(round(seconds * 1000), 1)}ms"
 
 
 def with_remaining_wait(target: str, elapsed_s: float) -> str:

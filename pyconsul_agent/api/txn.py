@@ -93,10 +93,10 @@ class Txn:
     def _kv_operation(cls, verb: str, key: str, value: str | bytes = b"", *, flags: int = 0, **fields: Any) -> Self:
         if not isinstance(key, str):  # null would be treated as a prefix that matches every key
             raise TypeError(f"a key must be a str, not {type(key).__name__}")
-        stored = omit_empty(
+        payload = omit_empty(
             Value=base64.b64encode(encode_value(value)).decode(), Flags=validate_unsigned("flags", flags or 0), **fields
         )
-        return cls({"KV": {"Verb": verb, "Key": key, **stored}})
+        return cls({"KV": {"Verb": verb, "Key": key, **payload}})
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,10 +134,10 @@ def _parse_result(body: bytes) -> TxnResult:
         error.failures = tuple((failure.op_index, failure.what) for failure in failures)
         raise error
     rows = answer.get("Results") or ()
-    found: list[Any] = [
+    result_lists: list[Any] = [
         tuple(parser_for(kind)(row[name]) for row in rows if row.get(name)) for name, kind in _RESULT_TYPES.items()
     ]
-    return TxnResult(*found)
+    return TxnResult(*result_lists)
 
 
 class _Denied(TransactionFailed, PermissionDenied):

@@ -62,7 +62,7 @@ class Watch(Generic[T]):
         while True:
             started_at = caller.now()
             try:
-                value, found = await self._read(index, end - started_at)
+                value, new_index = await self._read(index, end - started_at)
             except RequestFailed as error:
                 if not is_passing(error) or caller.now() >= end:
                     raise
@@ -80,10 +80,10 @@ class Watch(Generic[T]):
                     return value
                 if caller.now() >= end:
                     raise RequestTimeout(f"{call.path} did not change within {call.timeout_s:g} s")
-                waited_s = caller.now() - started_at if found == index else math.inf
-                pause_s, failures = POLL_S if waited_s < POLL_S or not found else 0, 0  # Consul did not wait
+                waited_s = caller.now() - started_at if new_index == index else math.inf
+                pause_s, failures = POLL_S if waited_s < POLL_S or not new_index else 0, 0  # Consul did not wait
                 # A snapshot restore ends the wait early with the old result, and the new index may be lower.
-                index = 0 if found < index or waited_s < self._wait_s - POLL_S else found
+                index = 0 if new_index < index or waited_s < self._wait_s - POLL_S else new_index
             if pause_s:
                 await caller.pause(max(min(pause_s, end - caller.now()), 0))
 

@@ -101,17 +101,17 @@ class WebService(Generic[C, R]):
         `sync.Consul` configured from the current environment. In an event loop, accessing it before startup raises
         ConsulError.
         """
-        started = self._lifespan_state or self._wsgi_state
-        consul: Any = self._client_without_start() if started is None else started[0]
-        found: C = consul
-        return found
+        state = self._lifespan_state or self._wsgi_state
+        consul: Any = self._client_without_start() if state is None else state[0]
+        client: C = consul
+        return client
 
     @property
     def sync_consul(self) -> blocking.Consul:
         """A `sync.Consul` client, regardless of the framework. Use it in WSGI handlers and FastAPI `def` handlers."""
-        started = self._lifespan_state or self._wsgi_state
-        if started is not None and isinstance(started[0], blocking.Consul):
-            return started[0]
+        state = self._lifespan_state or self._wsgi_state
+        if state is not None and isinstance(state[0], blocking.Consul):
+            return state[0]
         return self._blocking_client()
 
     @property
@@ -121,15 +121,15 @@ class WebService(Generic[C, R]):
         Before the service has started, this logs a warning and returns an inactive registration, or raises ConsulError
         in an event loop.
         """
-        started = self._lifespan_state or self._wsgi_state
+        state = self._lifespan_state or self._wsgi_state
         registration: Any
-        if started is None:
+        if state is None:
             registration = self._client_without_start().registered(self.name, **self._definition)
             LOG.warning("%s has not been started, so it is not registered and its status cannot be set", self.name)
         else:
-            registration = started[1]
-        found: R = registration
-        return found
+            registration = state[1]
+        typed_registration: R = registration
+        return typed_registration
 
     def _client_without_start(self) -> blocking.Consul:
         if _is_in_event_loop():
@@ -138,22 +138,22 @@ class WebService(Generic[C, R]):
 
     def _blocking_client(self) -> blocking.Consul:
         """Return a blocking client that uses the running lifespan's connection settings, or else the environment's."""
-        running, known = self._lifespan_state, self._fallback_client
-        connection = self._connection_settings() if running is None else running[0]._connection
-        if known is None or connection_key(known[0]) != connection_key(connection):
+        state, fallback = self._lifespan_state, self._fallback_client
+        connection = self._connection_settings() if state is None else state[0]._connection
+        if fallback is None or connection_key(fallback[0]) != connection_key(connection):
             with _CLIENT_SWAP_LOCK:
-                if self._fallback_client is known:
+                if self._fallback_client is fallback:
                     self._close_fallback_client()
                     self._fallback_client = (
                         connection,
                         blocking.Consul.of(connection, timeout=self._timeout, limits=self._limits),
                     )
                     self._close_at_exit()
-                known = self._fallback_client
-        assert known is not None, "the client must have been created by now"
-        if running is not None:
-            known[1]._directory.shared_prefix = running[0]._directory.shared_prefix
-        return known[1]
+                fallback = self._fallback_client
+        assert fallback is not None, "the client must have been created by now"
+        if state is not None:
+            fallback[1]._directory.shared_prefix = state[0]._directory.shared_prefix
+        return fallback[1]
 
     def _connection_settings(self) -> Connection:
         return with_fallbacks(os.environ, self._url, self._token, self._tls)
@@ -261,9 +261,9 @@ class WebService(Generic[C, R]):
         self.close()
 
     def _close_fallback_client(self) -> None:
-        known, self._fallback_client = self._fallback_client, None
-        if known is not None:
-            known[1].close()
+        fallback, self._fallback_client = self._fallback_client, None
+        if fallback is not None:
+            fallback[1].close()
 
     @contextmanager
     def _registered(self) -> Iterator[tuple[blocking.Consul, BlockingRegistration, StopSignals]]:
@@ -294,7 +294,7 @@ def _deregister_on_signal(
     """
 
     def withdraw() -> None:
-        with blocking.Consul.of(connection) as own:  # the interrupted code may be using the client
-            registration.withdraw(BlockingCaller(own), DEREGISTER_TIMEOUT_S)
+        with blocking.Consul.of(connection) as client:  # the interrupted code may be using the client
+            registration.withdraw(BlockingCaller(client), DEREGISTER_TIMEOUT_S)
 
     return StopSignals(withdraw, with_quit=workers.is_supervised)

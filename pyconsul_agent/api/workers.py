@@ -90,19 +90,19 @@ class Workers:
 
     def _clear_if_unused(self) -> None:
         """Clear the stored status if no worker is running, so that new workers do not inherit it from crashed ones."""
-        alone = self._open_locked(fcntl.LOCK_EX)
-        self.is_first = alone is not None
-        if alone is not None:
+        exclusive_fd = self._open_locked(fcntl.LOCK_EX)
+        self.is_first = exclusive_fd is not None
+        if exclusive_fd is not None:
             try:
-                os.ftruncate(alone, 0)
+                os.ftruncate(exclusive_fd, 0)
             finally:
-                _release_lock_file(alone)
+                _release_lock_file(exclusive_fd)
 
     def read(self) -> bytes:
         """Read the shared status record. Returns empty bytes if this process has not joined the group."""
         try:
-            held = self._checked_descriptor()
-            return b"" if held is None else os.pread(held, RECORD_BYTES_MAX, 0)
+            descriptor = self._checked_descriptor()
+            return b"" if descriptor is None else os.pread(descriptor, RECORD_BYTES_MAX, 0)
         except OSError as error:
             LOG.warning("%s cannot read the status of other workers: %s", self._service_id, error)
             return b""
@@ -110,9 +110,9 @@ class Workers:
     def write(self, data: bytes) -> None:
         """Write the shared status record to the lock file."""
         try:
-            held = self._checked_descriptor()
-            if held is not None:
-                os.pwrite(held, data, 0)
+            descriptor = self._checked_descriptor()
+            if descriptor is not None:
+                os.pwrite(descriptor, data, 0)
         except OSError as error:
             LOG.warning(
                 "%s cannot share its status with other workers, and they may undo it: %s", self._service_id, error
@@ -123,16 +123,16 @@ class Workers:
 
         Raises OSError if a forked child has closed it, since the number may now refer to another file.
         """
-        held = self._held
-        if held is not None and self._file is not None and not os.path.samestat(os.fstat(held), self._file):
+        descriptor = self._held
+        if descriptor is not None and self._file is not None and not os.path.samestat(os.fstat(descriptor), self._file):
             raise OSError(f"{self._path} has been closed")
-        return held
+        return descriptor
 
     def leave(self) -> None:
         """Leave the group without deleting the shared files."""
-        held, self._held = self._held, None
-        if held is not None:
-            _release_lock_file(held)
+        descriptor, self._held = self._held, None
+        if descriptor is not None:
+            _release_lock_file(descriptor)
 
     @contextmanager
     def leaving(self) -> Iterator[bool]:
@@ -142,22 +142,22 @@ class Workers:
             yield True
             return
         try:
-            alone = self._open_locked(fcntl.LOCK_EX)
+            exclusive_fd = self._open_locked(fcntl.LOCK_EX)
         except OSError as error:
             LOG.warning(
                 "%s is left to expire with its TTL, because other workers may still serve it: %s",
                 self._service_id,
                 error,
             )
-            alone = None
+            exclusive_fd = None
         try:
-            yield alone is not None
+            yield exclusive_fd is not None
         finally:
-            if alone is not None:
+            if exclusive_fd is not None:
                 for path in (*glob.glob(f"{glob.escape(self.tables_prefix)}*"), self._path):
                     with suppress(FileNotFoundError, PermissionError):  # the file may belong to another user
                         os.unlink(path)
-                _release_lock_file(alone)
+                _release_lock_file(exclusive_fd)
 
     def _open_locked(self, kind: int) -> int | None:
         """Open and lock the file, and return its descriptor.
@@ -167,12 +167,12 @@ class Workers:
         descriptor = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
         is_locked = False
         try:
-            own = os.fstat(descriptor)
-            if own.st_uid != os.geteuid():
+            file_stat = os.fstat(descriptor)
+            if file_stat.st_uid != os.geteuid():
                 raise PermissionError(f"{self._path} belongs to another user")
             with suppress(BlockingIOError, FileNotFoundError):
                 fcntl.flock(descriptor, kind | fcntl.LOCK_NB)
-                is_locked = os.path.samestat(own, os.stat(self._path))
+                is_locked = os.path.samestat(file_stat, os.stat(self._path))
         finally:
             if not is_locked:
                 os.close(descriptor)

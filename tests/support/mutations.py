@@ -397,6 +397,6 @@ MUTANTS = (
     # --- the Python client's locks and elections ----------------------------------------------------------------
     Mutant("holder_has_no_time_to_stop", "api/holds.py", "self._guaranteed_s - terms.margin_s", "self._guaranteed_s", "candidates"),
     Mutant("candidate_ignores_the_lock_delay", "api/election_holds.py", "(entry.session or self._delay_left_s(entry) > 0)", "entry.session", "candidates"),
-    Mutant("candidate_misses_a_whole_term", "api/election_holds.py", "for step in (unchanged, lock)]", "for step in (lock,)]", "candidates"),
+    Mutant("candidate_misses_a_whole_term", "api/election_holds.py", "for step in (precondition, lock)]", "for step in (lock,)]", "candidates"),
     Mutant("restore_elects_a_second_leader", "api/election_holds.py", "(entry is None or entry.index < before.index)", "entry is None", "candidates"),
 )  # fmt: skip

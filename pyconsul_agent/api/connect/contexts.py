@@ -30,8 +30,10 @@ class _CheckedSocket(CheckedSocket):
 
     def accept(self) -> tuple[ssl.SSLSocket, Any]:
         """Accept a connection using the current credentials, which may have changed since the listener was wrapped."""
-        accepted, address = socket.socket.accept(self)
-        return self.outer.wrap_socket(accepted, True, self.do_handshake_on_connect, self.suppress_ragged_eofs), address
+        client_socket, address = socket.socket.accept(self)
+        return self.outer.wrap_socket(
+            client_socket, True, self.do_handshake_on_connect, self.suppress_ragged_eofs
+        ), address
 
 
 class _InnerContext(ssl.SSLContext):
@@ -79,10 +81,10 @@ class ServiceContext(ssl.SSLContext):
     def wrap_for(self, expected: Identity | None, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO) -> ssl.SSLObject:
         """Wrap memory BIOs as a client that connects to the `expected` service, or as a server if it is None."""
         inner = self._current_context()
-        wrapped = inner.wrap_bio(incoming, outgoing, server_side=expected is None)
-        assert isinstance(wrapped, CheckedSSLObject)
-        wrapped.check = self._make_peer_check(inner.made_of[0], expected)
-        return wrapped
+        ssl_object = inner.wrap_bio(incoming, outgoing, server_side=expected is None)
+        assert isinstance(ssl_object, CheckedSSLObject)
+        ssl_object.check = self._make_peer_check(inner.made_of[0], expected)
+        return ssl_object
 
     def wrap_socket(
         self,
@@ -95,23 +97,23 @@ class ServiceContext(ssl.SSLContext):
     ) -> ssl.SSLSocket:
         inner = self._current_context()
         check = self._make_peer_check(inner.made_of[0], self._expected_peer(server_side, server_hostname))
-        wrapped = inner.wrap_socket(sock, server_side, False, suppress_ragged_eofs)
-        assert isinstance(wrapped, _CheckedSocket)
-        wrapped.check, wrapped.outer, wrapped.do_handshake_on_connect = check, self, do_handshake_on_connect
+        ssl_socket = inner.wrap_socket(sock, server_side, False, suppress_ragged_eofs)
+        assert isinstance(ssl_socket, _CheckedSocket)
+        ssl_socket.check, ssl_socket.outer, ssl_socket.do_handshake_on_connect = check, self, do_handshake_on_connect
         if do_handshake_on_connect:
-            handshake_if_connected(wrapped)
-        return wrapped
+            handshake_if_connected(ssl_socket)
+        return ssl_socket
 
     def _expected_peer(self, server_side: bool, host: str | bytes | None) -> Identity | None:
         if server_side != self._server_side:
             raise ValueError("use `server_context()` for servers and `client_context()` for clients")
         if server_side or self._expected_identity is not None:
             return self._expected_identity
-        named = NAME_PATTERN.fullmatch(host.decode() if isinstance(host, bytes) else host or "")
-        if named is None:
+        match = NAME_PATTERN.fullmatch(host.decode() if isinstance(host, bytes) else host or "")
+        if match is None:
             raise PeerRefused(f"the host {host!r} is not a service name such as db.service.consul")
-        own = self._credentials.leaf.value.identity
-        return Identity(own.trust_domain, named["dc"] or own.datacenter, named["service"])
+        own_identity = self._credentials.leaf.value.identity
+        return Identity(own_identity.trust_domain, match["dc"] or own_identity.datacenter, match["service"])
 
     def _make_peer_check(self, roots: Roots, expected: Identity | None) -> PeerCheck:
         def check(connection: ssl.SSLObject | ssl.SSLSocket) -> None:

@@ -136,8 +136,8 @@ def peer_identity(certificate: Any) -> Identity:
 
 
 async def _parse_roots(document: Any) -> Roots:
-    found = frozenset(der for root in document["Roots"] or () for der in certificates(root["RootCert"]))
-    return Roots(document["TrustDomain"].lower(), found)
+    root_certificates = frozenset(der for root in document["Roots"] or () for der in certificates(root["RootCert"]))
+    return Roots(document["TrustDomain"].lower(), root_certificates)
 
 
 async def _leaf(document: Any) -> Leaf:

@@ -80,7 +80,7 @@ class Listeners:
         loop, listener = asyncio.get_running_loop(), self._sockets[address]
         try:
             check_room()
-            accepted, peer = listener.accept()
+            client_socket, peer = listener.accept()
         except (BlockingIOError, ConnectionAbortedError):
             return
         except OSError as error:
@@ -88,9 +88,9 @@ class Listeners:
             loop.remove_reader(listener.fileno())
             loop.call_later(ACCEPT_PAUSE_S, self._resume_accepting, address)
             return
-        accepted.setblocking(False)
-        task = loop.create_task(self._connect(self.routes[address], accepted))
-        self._connect_tasks[task] = accepted
+        client_socket.setblocking(False)
+        task = loop.create_task(self._connect(self.routes[address], client_socket))
+        self._connect_tasks[task] = client_socket
         task.add_done_callback(partial(self._on_connected, peer or "a local process", address))
 
     async def _connect(self, route: Inbound | Outbound, accepted: socket.socket) -> None:
@@ -99,12 +99,12 @@ class Listeners:
         relay.start()
 
     def _on_connected(self, peer: Address, address: Address, task: asyncio.Task[None]) -> None:
-        accepted = self._connect_tasks.pop(task)
+        client_socket = self._connect_tasks.pop(task)
         self._slot_freed.set()
         if task.cancelled():
-            accepted.close()
+            client_socket.close()
         elif (error := task.exception()) is not None:
-            accepted.close()
+            client_socket.close()
             reason = describe(error) if isinstance(error, OSError | ConsulError) else repr(error)
             log = LOG.debug if isinstance(error, NothingSent | PeerRefused) else LOG.error  # the check logs refusals
             log("connection from %s to %s failed: %s", format_address(peer), format_address(address), reason)

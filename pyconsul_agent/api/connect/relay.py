@@ -59,7 +59,7 @@ class TLSSession:
     async def handshake(self) -> None:
         """Perform the TLS handshake. Raises OSError."""
         loop = asyncio.get_running_loop()
-        closed: type[OSError] = NothingSent
+        error_type: type[OSError] = NothingSent
         data = b""
         while True:
             try:
@@ -78,8 +78,8 @@ class TLSSession:
             except ConnectionResetError:
                 data = b""
             if not data:
-                raise closed(CUT_IN_HANDSHAKE)
-            closed = ConnectionResetError
+                raise error_type(CUT_IN_HANDSHAKE)
+            error_type = ConnectionResetError
 
     def _step_handshake(self, data: bytes) -> bool:
         try:
@@ -109,15 +109,15 @@ class TLSSession:
 
         The result is valid until the next call in this thread.
         """
-        incoming, plain, filled, is_last = _BUFFERS.incoming, _BUFFERS.decrypted, 0, False
+        incoming, plaintext, size, is_last = _BUFFERS.incoming, _BUFFERS.decrypted, 0, False
         tls = self._tls
         # Skip the peer check on each record, since `handshake` has already done it.
         read: Callable[..., Any] = ssl.SSLObject.read
         try:
             incoming.write(data)
             while incoming.pending and not is_last:
-                count = read(tls, RECORD_BYTES, plain[filled:])
-                filled, is_last = filled + count, not count
+                count = read(tls, RECORD_BYTES, plaintext[size:])
+                size, is_last = size + count, not count
         except ssl.SSLWantReadError:
             pass
         except ssl.SSLZeroReturnError:
@@ -127,7 +127,7 @@ class TLSSession:
             self._unsent += _BUFFERS.outgoing.read()
         if len(self._unsent) > RECORD_BYTES:
             raise ConnectionAbortedError("too many TLS messages after the handshake")
-        return plain[:filled], is_last
+        return plaintext[:size], is_last
 
 
 class _Direction:
@@ -168,24 +168,26 @@ class _Direction:
 
     def forward(self, received: memoryview, *, is_last: bool) -> None:
         try:
-            data, ended = self._convert(received)
+            data, is_eof = self._convert(received)
         except OSError as error:
             self._relay.close(error)
             return
-        self._is_last_chunk = is_last or ended
-        sent = self._send(data)
-        if sent == len(data):
+        self._is_last_chunk = is_last or is_eof
+        sent_bytes = self._send(data)
+        if sent_bytes == len(data):
             self._next_read = self._relay.loop.call_soon(self._on_readable)
-        elif sent is not None:
-            self._unsent = memoryview(data)[sent:] if isinstance(data, bytes) else memoryview(bytes(data[sent:]))
+        elif sent_bytes is not None:
+            self._unsent = (
+                memoryview(data)[sent_bytes:] if isinstance(data, bytes) else memoryview(bytes(data[sent_bytes:]))
+            )
             self._relay.loop.remove_reader(self._source.fileno())
             self._relay.loop.add_writer(self._sink.fileno(), self._on_writable)
 
     def _on_writable(self) -> None:
         assert self._unsent is not None
-        if (sent := self._send(self._unsent)) is None:
+        if (sent_bytes := self._send(self._unsent)) is None:
             return
-        self._unsent = self._unsent[sent:] or None
+        self._unsent = self._unsent[sent_bytes:] or None
         if self._unsent is None:
             self._relay.loop.remove_writer(self._sink.fileno())
             self._relay.loop.add_reader(self._source.fileno(), self._on_readable)
@@ -194,9 +196,9 @@ class _Direction:
         """Send data and return the number of bytes sent, or None if this direction has finished."""
         failure = None
         try:
-            sent = self._sink.send(data) if data else 0
-            if not self._is_last_chunk or sent < len(data):
-                return sent
+            sent_bytes = self._sink.send(data) if data else 0
+            if not self._is_last_chunk or sent_bytes < len(data):
+                return sent_bytes
             self._sink.shutdown(socket.SHUT_WR)
         except BlockingIOError:
             return 0
@@ -223,10 +225,10 @@ class Relay:
 
     def start(self) -> None:
         """Start relaying, beginning with any data that arrived with the end of the handshake."""
-        plain, secured = self._plain_socket, self._tls_session
-        unread, secured.unread = secured.unread, b""
-        _Direction(self, plain, secured.sock, secured.encrypt)
-        _Direction(self, secured.sock, plain, secured.decrypt).forward(memoryview(unread), is_last=False)
+        plain_socket, session = self._plain_socket, self._tls_session
+        unread, session.unread = session.unread, b""
+        _Direction(self, plain_socket, session.sock, session.encrypt)
+        _Direction(self, session.sock, plain_socket, session.decrypt).forward(memoryview(unread), is_last=False)
 
     def direction_ended(self, error: OSError | None) -> None:
         """Record that one direction has finished. `error` is the send failure that caused this, if any."""

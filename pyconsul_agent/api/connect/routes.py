@@ -57,12 +57,12 @@ class Inbound:
 
         Raises OSError or ConsulError.
         """
-        secured = TLSSession(accepted, self._context, None)
+        session = TLSSession(accepted, self._context, None)
         async with timeout(self._local_service.handshake_timeout_s):
-            await secured.handshake()
+            await session.handshake()
         try:
             async with timeout(self._local_service.connect_timeout_s):
-                return await dial(self._local_service.address), secured
+                return await dial(self._local_service.address), session
         except TimeoutError:
             raise NetError(f"dial {format_address(self._local_service.address)}: i/o timeout") from None
 
@@ -91,17 +91,17 @@ class Outbound:
             if self._refreshed_at <= started_at - (INSTANCES_KEPT_S if self._known_instances else 0):
                 await self._refresh_instances()
         # compat: Consul tries one instance only.
-        left = random.sample(self._known_instances, min(len(self._known_instances), ATTEMPTS_MAX))
+        candidates = random.sample(self._known_instances, min(len(self._known_instances), ATTEMPTS_MAX))
         reason = "no healthy instances found"
-        while left:
-            share_s = (started_at + upstream.connect_timeout_s - now()) / len(left)
-            address, expected = left.pop()
+        while candidates:
+            share_s = (started_at + upstream.connect_timeout_s - now()) / len(candidates)
+            address, expected = candidates.pop()
             try:
                 async with timeout(share_s):
                     return accepted, await self._connect_tls(address, expected)
             except (OSError, NetError) as error:
                 reason = str(error) if isinstance(error, NetError) else f"{format_address(address)}: {describe(error)}"
-                if left:
+                if candidates:
                     LOG.warning("trying another instance of %s: %s", upstream.name, reason)
         self._refreshed_at = -math.inf
         raise NetError(f"failed to dial {upstream.name}: {reason}")
@@ -128,12 +128,12 @@ class Outbound:
     async def _connect_tls(self, address: Address, expected: Identity) -> TLSSession:
         sock = await dial(address)
         try:
-            secured = TLSSession(sock, self._context, expected)
-            await secured.handshake()
+            session = TLSSession(sock, self._context, expected)
+            await session.handshake()
         except BaseException:
             sock.close()
             raise
-        return secured
+        return session
 
     async def _instances(self) -> list[tuple[Address, Identity]]:
         expected, is_query = self._expected_identity, self._upstream.is_query

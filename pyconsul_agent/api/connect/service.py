@@ -64,8 +64,10 @@ class ServiceTLS:
         """
         if datacenter and not service:
             raise ValueError("the datacenter argument requires a service argument")
-        own = self.identity
-        expected = Identity(own.trust_domain, datacenter or own.datacenter, service) if service else None
+        own_identity = self.identity
+        expected = (
+            Identity(own_identity.trust_domain, datacenter or own_identity.datacenter, service) if service else None
+        )
         return ServiceContext(self._credentials, server_side=False, expected=expected)
 
     def connector(self) -> aiohttp.TCPConnector:

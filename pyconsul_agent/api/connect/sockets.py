@@ -36,8 +36,8 @@ async def dial(address: Address) -> socket.socket:
     """Connect to an address. The caller must apply a timeout. Raises NetError."""
     if isinstance(address, str):
         return await _connect_socket(address)
-    *others, last = await _resolve_host(address[0])
-    for host in others:
+    *first_hosts, last = await _resolve_host(address[0])
+    for host in first_hosts:
         try:
             return await _connect_socket((host, address[1]))
         except NetError:
@@ -98,7 +98,7 @@ async def _resolve_host(host: str) -> list[str]:
     except ValueError:
         loop = asyncio.get_running_loop()
     try:
-        found = await loop.getaddrinfo(host, None, type=socket.SOCK_STREAM)
+        address_infos = await loop.getaddrinfo(host, None, type=socket.SOCK_STREAM)
     except (OSError, ValueError):
         raise NetError(f"lookup {host}: no such host") from None
-    return [str(address_info[4][0]) for address_info in sorted(found, key=lambda each: each[0])]
+    return [str(address_info[4][0]) for address_info in sorted(address_infos, key=lambda each: each[0])]

@@ -44,36 +44,36 @@ class WatchedValue(Generic[T]):
 
     async def load(self) -> None:
         """Fetch the value once. Raises ConsulError."""
-        known, self._index = self._index, 0
-        reply = await self._caller.get(self._path, {**self._query, "index": known} if known else self._query)
+        last_index, self._index = self._index, 0
+        reply = await self._caller.get(self._path, {**self._query, "index": last_index} if last_index else self._query)
         if reply.status == NOT_FOUND:
             raise APIError(f"GET {self._path}: not found", reply.status)
         try:
             self.value = await self._read(reply.json())
         except PARSE_ERRORS as error:
             raise APIError(f"GET {self._path}: unusable response: {error}", reply.status) from None
-        self._index = reply.index if reply.index >= known else 0
+        self._index = reply.index if reply.index >= last_index else 0
         self.failure, self.answered_at = "", time.monotonic()
 
     async def follow(self) -> None:
         """Keep the value up to date until cancelled, retrying during outages."""
-        failures, logged = 0, ""
+        failures, logged_error = 0, ""
         try:
             while True:
                 try:
                     is_blocking = self._index > 0
                     await self.load()
                     if is_blocking:  # an agent without servers answers other queries from its cache
-                        failures, logged = 0, ""
+                        failures, logged_error = 0, ""
                     await sleep(PAUSE_S)
                 except ConsulError as error:
                     if isinstance(error, APIError) and error.status >= 500:
                         self.answered_at = time.monotonic()
                     else:
                         self.failure = str(error)
-                    if str(error) != logged:
+                    if str(error) != logged_error:
                         LOG.warning("the watch of %s is waiting for Consul: %s", self._path, error)
-                    failures, logged = failures + 1, str(error)
+                    failures, logged_error = failures + 1, str(error)
                     await sleep(backoff_s(failures, PAUSE_S, PAUSE_S_MAX))
         finally:
             self.failure = "stopped"

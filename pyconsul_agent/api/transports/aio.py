@@ -94,9 +94,11 @@ def _duplicate_socket(link: Link) -> socket.socket | None:
 
     Returns None if the socket is closed or the process is out of file descriptors.
     """
-    own = link.transport.get_extra_info("socket") if link.transport else None
+    link_socket = link.transport.get_extra_info("socket") if link.transport else None
     try:
-        return None if own is None else socket.fromfd(own.fileno(), own.family, own.type)
+        return (
+            None if link_socket is None else socket.fromfd(link_socket.fileno(), link_socket.family, link_socket.type)
+        )
     except OSError:
         return None
 

@@ -272,9 +272,9 @@ class HTTPTransport:
         """Close connections that have been idle for too long or are no longer needed after a burst."""
         now = boot_clock.now()
         for lane, links in list(self._idle.items()):
-            wanted = min(lane.idle_max, self._idle_max) + len(lane.turns)
-            expired = sum(now - link.idle_since >= lane.idle_s for link in links.copy())
-            for _ in range(max(expired, len(links) - wanted)):
+            keep_count = min(lane.idle_max, self._idle_max) + len(lane.turns)
+            expired_count = sum(now - link.idle_since >= lane.idle_s for link in links.copy())
+            for _ in range(max(expired_count, len(links) - keep_count)):
                 if (link := _pop_connection(links, oldest=True)) is not None:
                     link.close()
 

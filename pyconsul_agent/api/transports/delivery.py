@@ -101,14 +101,16 @@ class Delivery:
     def poll_if_crowded(self) -> float:
         """Turn a blocking query into a poll if the watch limit is reached. Returns how long to pause before sending."""
         lanes = self._lanes
-        if self.lane is not lanes.watches or len(self.lane.turns) < (most := lanes.watches_max(self._started_at)):
+        if self.lane is not lanes.watches or len(self.lane.turns) < (
+            watches_max := lanes.watches_max(self._started_at)
+        ):
             return 0
         if lanes.warned_at is None or self._started_at >= lanes.warned_at + WARNING_INTERVAL_S:
             lanes.warned_at = self._started_at
             _warn(
                 "more than %d watches and locks are waiting at %s: the others poll every second; "
                 "see Limits(watches=...)",
-                most,
+                watches_max,
                 self._url,
             )
         pause_s = min(
@@ -161,9 +163,9 @@ class Delivery:
 
     def _prepare_retry(self, pause_s: float) -> float:
         """Prepare the next attempt, and return `pause_s`."""
-        resumed = boot_clock.now() + pause_s
-        self.target = with_remaining_wait(self.target, resumed - self._waiting_since)
-        self.was_sent, self._waiting_since = False, resumed
+        resume_at = boot_clock.now() + pause_s
+        self.target = with_remaining_wait(self.target, resume_at - self._waiting_since)
+        self.was_sent, self._waiting_since = False, resume_at
         return pause_s
 
 

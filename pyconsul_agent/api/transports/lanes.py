@@ -95,10 +95,10 @@ class Lanes:
 
         Returns False if the limit was not changed.
         """
-        present = min(len(self.watches.turns), self.watches_max(now))
-        if present <= WATCHES_MIN or now < self._halved_at + HALVING_INTERVAL_S:
+        watch_count = min(len(self.watches.turns), self.watches_max(now))
+        if watch_count <= WATCHES_MIN or now < self._halved_at + HALVING_INTERVAL_S:
             return False
-        self._halved_at, self._halved_to = now, max(present // 2, WATCHES_MIN)
+        self._halved_at, self._halved_to = now, max(watch_count // 2, WATCHES_MIN)
         return True
 
     def of(self, method: str, target: str) -> Lane:
