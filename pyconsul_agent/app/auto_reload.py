@@ -14,10 +14,10 @@ async def reload_when_changed(look: Callable[[], Awaitable[object]], request: Ca
 
     The second poll leaves time to replace both a certificate and its key.
     """
-    taken = last = await look()
+    loaded_state = last = await look()
     while True:
         await sleep(INTERVAL_S)
         before, last = last, await look()
-        if last == before != taken:
-            taken = last
+        if last == before != loaded_state:
+            loaded_state = last
             request()

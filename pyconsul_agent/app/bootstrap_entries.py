@@ -17,8 +17,8 @@ def bootstrap_entries(section: Mapping[str, Any]) -> tuple[ConfigEntry, ...]:
     foreign = sorted(key for key in section if key != "bootstrap")
     if foreign:
         raise ConfigError(f"invalid config key config_entries.{foreign[0]}")
-    given = section.get("bootstrap", [])
-    rows = given if isinstance(given, list | tuple) else [given]
+    raw_entries = section.get("bootstrap", [])
+    rows = raw_entries if isinstance(raw_entries, list | tuple) else [raw_entries]
     if not rows:
         return ()
     from pyconsul_agent.server.leader.entries import prepare_entry

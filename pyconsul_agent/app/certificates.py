@@ -36,8 +36,10 @@ class CertificateInspector:
         self._cached_evaluation: tuple[Contexts, list[Lifetime], list[str]] | None = None
 
     def _certificates(self) -> Iterator[Certificate]:
-        used = self._tls.now.certificates
-        self._parsed_certificates = {der: self._parsed_certificates.get(der) or read_certificate(der) for der in used}
+        der_certificates = self._tls.now.certificates
+        self._parsed_certificates = {
+            der: self._parsed_certificates.get(der) or read_certificate(der) for der in der_certificates
+        }
         return iter(self._parsed_certificates.values())
 
     def _left_s(self, certificate: Certificate) -> float:
@@ -55,8 +57,8 @@ class CertificateInspector:
 
     def gauges(self) -> Iterator[tuple[str, float, Mapping[str, str]]]:
         """Yield a gauge with the seconds until the first certificate expires."""
-        if left := [self._left_s(certificate) for certificate in self._certificates()]:
-            yield "agent.tls.cert.expiry", max(min(left), 0.0), {}
+        if remaining_s := [self._left_s(certificate) for certificate in self._certificates()]:
+            yield "agent.tls.cert.expiry", max(min(remaining_s), 0.0), {}
 
     def findings(self) -> Iterator[Finding]:
         """Yield the certificates' current and imminent problems."""
@@ -100,11 +102,15 @@ class CertificateInspector:
         materials = {
             material.chain[0]: material for material in (now.https_material, now.rpc_material) if material.chain
         }
-        for own, der in zip(self._certificates(), now.certificates, strict=True):
+        for own_cert, der in zip(self._certificates(), now.certificates, strict=True):
             issuer = "from enrollment" if now.issued_lifetime_s else "from auto_encrypt"
             name = issuer if der == now.issued_certificate else materials[der].settings.cert_file
             yield Lifetime(
-                "certificate", f"The agent's certificate {name}", own.begins, own.ends, self._warning_period_s(own)
+                "certificate",
+                f"The agent's certificate {name}",
+                own_cert.begins,
+                own_cert.ends,
+                self._warning_period_s(own_cert),
             )
         for material in (now.rpc_material, now.https_material):
             for certificate in _signers(material):
@@ -166,14 +172,16 @@ def _signers(material: TLSMaterial) -> Iterator[Certificate]:
 
     Of several CAs with the same subject, the one that expires last is used.
     """
-    known: dict[str, Certificate] = {}
+    ca_by_subject: dict[str, Certificate] = {}
     for der in (*material.chain[1:], *material.authorities):
         with suppress(ValueError):  # skip CAs that only OpenSSL can parse
-            each = read_certificate(der)
-            known[each.subject] = max(each, known.get(each.subject, each), key=attrgetter("ends"))
+            certificate = read_certificate(der)
+            ca_by_subject[certificate.subject] = max(
+                certificate, ca_by_subject.get(certificate.subject, certificate), key=attrgetter("ends")
+            )
     issuer = read_certificate(material.chain[0]).issuer if material.chain else ""
-    if known and issuer not in known:
-        yield max(known.values(), key=attrgetter("ends"))
-    while signer := known.pop(issuer, None):
+    if ca_by_subject and issuer not in ca_by_subject:
+        yield max(ca_by_subject.values(), key=attrgetter("ends"))
+    while signer := ca_by_subject.pop(issuer, None):
         yield signer
         issuer = signer.issuer

@@ -218,8 +218,8 @@ class Agent:
         gate = ACLGate(node.tokens, tokens, refusals, node, options.datacenter) if options.acl.enabled else None
         self._outside = factories.make_non_api_handler(options, env, gate)
         self._pipeline = factories.make_pipeline(options, env, node, table, self._outside, gate, self._metrics, log)
-        quick = shortcuts(options, node, self._cache, tokens) if has_shortcuts(env.environ) else None
-        self._http = factories.make_http(options, env, self._pipeline, quick, log)
+        shortcut_parts = shortcuts(options, node, self._cache, tokens) if has_shortcuts(env.environ) else None
+        self._http = factories.make_http(options, env, self._pipeline, shortcut_parts, log)
         self._logs.watch_debug(self._http.log_requests)
         self._dns = factories.make_dns(options, env, node, self._cache, tokens, self._metrics, log)
         self._ipc = None
@@ -388,9 +388,9 @@ class Agent:
             await recover_if_asked(self._env, f"{options.data_dir}/raft", lambda: self._storage_factory(options), log)
 
     async def _stop_if_copy(self) -> None:
-        twin = await self.delegate.wait_for_duplicate_id()
+        duplicate_name = await self.delegate.wait_for_duplicate_id()
         text = (
-            f"Member {twin} has this agent's node ID '{self.node_id}': "
+            f"Member {duplicate_name} has this agent's node ID '{self.node_id}': "
             "is this data directory a copy of another agent's?"
         )
         if self._enrollment is not None:

@@ -41,16 +41,16 @@ class ConfigCheck:
         if not self._can_reread_config(self._options.origins):
             return
         worker = self._env.blocking.worker("configuration check")
-        validated = tuple(self._options.origins.files), await worker(self._tls_files)
+        validated_files = tuple(self._options.origins.files), await worker(self._tls_files)
         while True:
             await sleep(INTERVAL_S)
             try:
                 on_disk = await worker(self._config_files), await worker(self._tls_files)
-                if on_disk != validated:
-                    fresh = await worker(self._reread)
-                    with add_error_locations(fresh.origins):
-                        self._load_tls(fresh)
-                    self._options, validated = fresh, on_disk
+                if on_disk != validated_files:
+                    new_options = await worker(self._reread)
+                    with add_error_locations(new_options.origins):
+                        self._load_tls(new_options)
+                    self._options, validated_files = new_options, on_disk
             except (ConfigError, OSError, ValueError) as error:
                 self.error = str(error)
             else:

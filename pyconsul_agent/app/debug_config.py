@@ -56,7 +56,7 @@ JWT_CONFIG = {
 
 def debug_config(options: Options, node_id: str) -> Mapping[str, Any]:
     """Return the effective configuration under Consul's names, without secrets."""
-    shown = {
+    config = {
         **dict(_declared_fields(options)),
         **_identity_fields(options, node_id),
         **_network_fields(options),
@@ -73,8 +73,8 @@ def debug_config(options: Options, node_id: str) -> Mapping[str, Any]:
     if options.presented.extended_debug_config:
         from pyconsul_agent.app.debug_config_layout import to_grouped_layout
 
-        shown = to_grouped_layout(shown, options)
-    return dict(sorted(shown.items()))
+        config = to_grouped_layout(config, options)
+    return dict(sorted(config.items()))
 
 
 def _declared_fields(section: Any) -> Iterator[tuple[str, Any]]:
@@ -128,30 +128,30 @@ def _grpc_port(options: Options) -> int:
 
 
 def _network_fields(options: Options) -> dict[str, Any]:
-    at, ports = options.resolved, options.ports
-    lan, wan = at.advertise, at.advertise_wan or at.advertise
+    addresses, ports = options.resolved, options.ports
+    lan, wan = addresses.advertise, addresses.advertise_wan or addresses.advertise
     lan_family, wan_family = (6 if ":" in text else 4 for text in (lan, wan))
-    tagged = {"lan": lan, f"lan_ipv{lan_family}": lan, "wan": wan, f"wan_ipv{wan_family}": wan}
+    tagged_addresses = {"lan": lan, f"lan_ipv{lan_family}": lan, "wan": wan, f"wan_ipv{wan_family}": wan}
     has_wan = options.server and ports.serf_wan > 0
     return {
         "AdvertiseAddrLAN": lan,
         "AdvertiseAddrWAN": wan,
-        "BindAddr": at.bind,
-        "ClientAddrs": list(at.client),
-        "GRPCAddrs": _tcp(at.grpc, ports.grpc),
+        "BindAddr": addresses.bind,
+        "ClientAddrs": list(addresses.client),
+        "GRPCAddrs": _tcp(addresses.grpc, ports.grpc),
         "GRPCPort": _grpc_port(options),
         **(
-            {"GRPCTLSAddrs": _tcp(at.grpc_tls, ports.grpc_tls), "GRPCTLSPort": ports.grpc_tls}
+            {"GRPCTLSAddrs": _tcp(addresses.grpc_tls, ports.grpc_tls), "GRPCTLSPort": ports.grpc_tls}
             if ports.grpc_tls > 0
             else {}
         ),
         "RPCAdvertiseAddr": f"tcp://{endpoint(lan, ports.server)}",
-        "RPCBindAddr": f"tcp://{endpoint(at.bind, ports.server)}",
+        "RPCBindAddr": f"tcp://{endpoint(addresses.bind, ports.server)}",
         "SerfAdvertiseAddrLAN": f"tcp://{endpoint(lan, ports.serf_lan)}",
         "SerfAdvertiseAddrWAN": f"tcp://{endpoint(wan, ports.serf_wan)}" if has_wan else "",
-        "SerfBindAddrLAN": f"tcp://{endpoint(at.serf_lan_bind, ports.serf_lan)}",
-        "SerfBindAddrWAN": f"tcp://{endpoint(at.serf_wan_bind, ports.serf_wan)}" if has_wan else "",
-        "TaggedAddresses": {**options.tagged_addresses, **tagged},
+        "SerfBindAddrLAN": f"tcp://{endpoint(addresses.serf_lan_bind, ports.serf_lan)}",
+        "SerfBindAddrWAN": f"tcp://{endpoint(addresses.serf_wan_bind, ports.serf_wan)}" if has_wan else "",
+        "TaggedAddresses": {**options.tagged_addresses, **tagged_addresses},
     }
 
 
@@ -262,10 +262,10 @@ def _dns_fields(options: Options) -> dict[str, Any]:
 
 
 def _http_fields(options: Options) -> dict[str, Any]:
-    ports, at, ui = options.ports, options.resolved, options.ui_config
+    ports, addresses, ui = options.ports, options.resolved, options.ui_config
     return {
-        "HTTPAddrs": _tcp(at.http, ports.http),
-        "HTTPSAddrs": _tcp(at.https, ports.https),
+        "HTTPAddrs": _tcp(addresses.http, ports.http),
+        "HTTPSAddrs": _tcp(addresses.https, ports.https),
         "UIConfig": {
             "ContentPath": ui.content_path,
             "DashboardURLTemplates": dict(ui.dashboard_url_templates),

@@ -192,9 +192,9 @@ class Enrollment:
         The servers record a promotion before the machine does. If it misses their response and then starts without the
         token, they count it as a server, and it holds a server's secrets.
         """
-        own = self._identity_store
-        await own.changed.until(lambda: own.identity.grant.role == SERVER)
-        while own.stored.grant.role != SERVER:
+        store = self._identity_store
+        await store.changed.until(lambda: store.identity.grant.role == SERVER)
+        while store.stored.grant.role != SERVER:
             await sleep(STORED_POLL_S)
         fatal(StartAgain("the servers recorded this client's promotion; restarting it as a server"))
 
@@ -248,17 +248,19 @@ async def keep_ca_copy(path: str, identity_store: IdentityStore, env: Env, log: 
 
     The file is written at startup and whenever the CAs change, until cancelled. During a rotation it has both CAs.
     """
-    throttled, written = ThrottledLog(env.clock.monotonic), b""
+    throttled_log, written_pem = ThrottledLog(env.clock.monotonic), b""
     while True:
         # Take the version before reading the CAs, so that a rotation during the write causes another write.
-        seen = identity_store.changed.version
-        wanted = "".join(authority.certificate for authority in identity_store.trust.authorities).encode()
+        seen_version = identity_store.changed.version
+        ca_pem = "".join(authority.certificate for authority in identity_store.trust.authorities).encode()
         try:
-            if wanted != written:
-                await env.blocking(partial(env.files.write_atomic, path, wanted, mode=0o644))
+            if ca_pem != written_pem:
+                await env.blocking(partial(env.files.write_atomic, path, ca_pem, mode=0o644))
         except OSError as error:
-            throttled.emit(log.error, "cannot write enrollment.ca_copy, trying again", file=path, error=error.strerror)
+            throttled_log.emit(
+                log.error, "cannot write enrollment.ca_copy, trying again", file=path, error=error.strerror
+            )
             await sleep(CA_COPY_RETRY_S)
         else:
-            written = wanted
-            await identity_store.changed.after(seen)
+            written_pem = ca_pem
+            await identity_store.changed.after(seen_version)

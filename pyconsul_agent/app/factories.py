@@ -150,16 +150,25 @@ def make_auto_encrypt(
     from pyconsul_agent.client.auto_encrypt import AutoEncrypt
 
     dialer = ServerDialer(env.net, tls=tls, datacenter=options.datacenter)
-    wanted, named = certificate_request(options), log.named("auto_config")
+    cert_request, logger = certificate_request(options), log.named("auto_config")
     return AutoEncrypt(
-        wanted, dialer, env.resolver, env.clock, env.random, named, take, lambda: tokens.agent, node.lan_members, find
+        cert_request,
+        dialer,
+        env.resolver,
+        env.clock,
+        env.random,
+        logger,
+        take,
+        lambda: tokens.agent,
+        node.lan_members,
+        find,
     )
 
 
 def make_own_tokens(options: Options, env: Env, log: Log) -> OwnTokens:
     """Load the agent's own tokens, including those set over HTTP if they are persisted. Raises ConfigError."""
-    keeps = options.acl.enabled and options.acl.enable_token_persistence
-    tokens = OwnTokens(own_secrets(options), load_tokens(env.files, options.data_dir) if keeps else {})
+    is_persistent = options.acl.enabled and options.acl.enable_token_persistence
+    tokens = OwnTokens(own_secrets(options), load_tokens(env.files, options.data_dir) if is_persistent else {})
     if options.acl.enabled and options.data_dir:
         try:
             tokens.add_recovery(recovery_token(env.files, options.data_dir, env.uuid))
@@ -365,14 +374,14 @@ def make_pipeline(
 
 def make_ui(options: Options, env: Env) -> UIFiles | None:
     """Create the web interface, or return None if it is disabled."""
-    wanted = options.ui_config
-    if not wanted.enabled and not wanted.dir:
+    ui_config = options.ui_config
+    if not ui_config.enabled and not ui_config.dir:
         return None
-    since = "" if options.presented.undated_ui else format_date_time(env.clock.wall_ns() // 1_000_000_000)
-    settings: dict[str, object] = {"dashboards": dict(wanted.dashboard_url_templates)}
+    last_modified = "" if options.presented.undated_ui else format_date_time(env.clock.wall_ns() // 1_000_000_000)
+    settings: dict[str, object] = {"dashboards": dict(ui_config.dashboard_url_templates)}
     if options.enrolled is not None:
         settings["isEnrolled"] = True
-    return UIFiles(wanted.content_path, since=since, settings=settings, folder=wanted.dir)
+    return UIFiles(ui_config.content_path, since=last_modified, settings=settings, folder=ui_config.dir)
 
 
 def make_non_api_handler(options: Options, env: Env, gate: ACLGate | None) -> NonAPIPaths:

@@ -21,7 +21,7 @@ from pyconsul_agent.telemetry.sinks import FileSink
 @contextlib.contextmanager
 def log_sinks(options: Options, logs: LogStream, wall_ns: Callable[[], int]) -> Iterator[None]:
     """Also log to `log_file` and syslog within this context. Raises ConfigError if they cannot be opened."""
-    with contextlib.ExitStack() as opened:
+    with contextlib.ExitStack() as stack:
         if options.log_file:
             try:
                 file = FileSink(
@@ -33,14 +33,14 @@ def log_sinks(options: Options, logs: LogStream, wall_ns: Callable[[], int]) -> 
                 )
             except OSError as error:
                 raise ConfigError(f"Failed to setup logging: {_error_text('open', error, options.log_file)}") from error
-            opened.callback(file.close)
+            stack.callback(file.close)
             logs.add_sink(file)
         if options.enable_syslog:
             try:
                 syslog = SyslogSink(options.syslog_facility)
             except (OSError, ValueError) as error:
                 raise ConfigError(f"Failed to setup logging: Syslog setup failed: {error}") from error
-            opened.callback(syslog.close)
+            stack.callback(syslog.close)
             logs.add_sink(syslog)
         yield
 
@@ -96,16 +96,16 @@ def socket_owner(options: Options) -> tuple[int, tuple[int, int]]:
 
     Raises ConfigError with Consul's error message.
     """
-    given = options.unix_sockets
+    socket_options = options.unix_sockets
     try:
-        mode = int(given.mode, 8) if given.mode else UNIX_MODE
+        mode = int(socket_options.mode, 8) if socket_options.mode else UNIX_MODE
         if not 0 <= mode <= 0o7777:
             raise ValueError
     except ValueError:
-        raise ConfigError(f"unix_sockets.mode: invalid mode specified: {given.mode}") from None
-    if given.group and not given.group.isdecimal():
-        raise ConfigError(f"unix_sockets.group: invalid group specified: {given.group}")
-    return mode, (_user_id(given.user), int(given.group) if given.group else -1)
+        raise ConfigError(f"unix_sockets.mode: invalid mode specified: {socket_options.mode}") from None
+    if socket_options.group and not socket_options.group.isdecimal():
+        raise ConfigError(f"unix_sockets.group: invalid group specified: {socket_options.group}")
+    return mode, (_user_id(socket_options.user), int(socket_options.group) if socket_options.group else -1)
 
 
 def _user_id(text: str) -> int:

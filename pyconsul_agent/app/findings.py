@@ -182,22 +182,24 @@ class Findings:
         )
         if is_requested:
             await self._retry_silent_members(others, asked_at)
-        seen = Observations(node=options.node_name, is_server=options.server, is_enrolled=options.enrolled is not None)
-        seen = await self._with_tokens(await self._with_leader(seen))
+        observations = Observations(
+            node=options.node_name, is_server=options.server, is_enrolled=options.enrolled is not None
+        )
+        observations = await self._with_tokens(await self._with_leader(observations))
         if self._disk is not None:
-            seen = await self._disk.observe(seen)
+            observations = await self._disk.observe(observations)
         if not isinstance(node, ClientNode):
-            seen = replace(seen, server=await node.observer.observe())
-            seen = replace(seen, failing_receivers=self._sources.failing_receivers())
-            seen = replace(seen, notification_settings=self._sources.notification_settings())
-        seen = replace(
-            self._with_overload(seen),
-            has_leader_report=seen.server.leads or any(self._reports_leading(member) for member in others),
+            observations = replace(observations, server=await node.observer.observe())
+            observations = replace(observations, failing_receivers=self._sources.failing_receivers())
+            observations = replace(observations, notification_settings=self._sources.notification_settings())
+        observations = replace(
+            self._with_overload(observations),
+            has_leader_report=observations.server.leads or any(self._reports_leading(member) for member in others),
             wall_s=clock.wall_ns() / 1e9,
             peers=tuple(self._describe_peer(member, asked_at) for member in others),
             join_error=self._sources.join_error() if is_alone else "",
             name_taken_by=node.name_taken_by or "",
-            wrong_keys=node.wrong_keys(CATCH_UP_S if seen.is_enrolled else 0.0),
+            wrong_keys=node.wrong_keys(CATCH_UP_S if observations.is_enrolled else 0.0),
             lifetimes=tuple(self._certificates.lifetimes()),
             unfit_certificates=tuple(self._certificates.usage_problems()),
             acls=options.acl.default_policy if options.acl.enabled else ACLS_OFF,
@@ -210,46 +212,47 @@ class Findings:
             takeover=self._sources.enrollment.takeover_status() if self._sources.enrollment else TakeoverStatus(),
             is_trial=options.enrolled is not None and options.enrolled.is_trial,
         )
-        self._tracker.evaluate(seen, clock.monotonic())
+        self._tracker.evaluate(observations, clock.monotonic())
         node.reports.publish(
             self._tracker.reported_faults,
-            leads=seen.server.leads,
-            acls=seen.acls,
-            notifications=seen.notification_settings,
+            leads=observations.server.leads,
+            acls=observations.acls,
+            notifications=observations.notification_settings,
             certificate_ends=self._certificates.issued_expires_at(),
             valid_s=DIAGNOSIS_VALID_INTERVALS * INTERVAL_S * self._interval_scale,
         )
         self._update_gauges()
-        if seen.backups.age_s is not None:
-            self._registry.gauge("backup.age_seconds", seen.backups.age_s)
+        if observations.backups.age_s is not None:
+            self._registry.gauge("backup.age_seconds", observations.backups.age_s)
 
     async def _retry_silent_members(self, members: Sequence[Member], asked_at: float) -> None:
         """Repeat the request to members that have just stopped responding, so that one lost packet is no finding."""
-        late = [
+        late_members = [
             member
             for member in members
-            if (heard := self._recent_report(member)) and self._requested_at <= heard.report.stamp < asked_at
+            if (received_report := self._recent_report(member))
+            and self._requested_at <= received_report.report.stamp < asked_at
         ]
         self._requested_at = asked_at
-        await asyncio.gather(*map(self._node.reports.responds, late))
+        await asyncio.gather(*map(self._node.reports.responds, late_members))
 
     def _recent_report(self, member: Member) -> ReceivedReport | None:
-        heard = self._node.reports.received.get(member.name)
+        received_report = self._node.reports.received.get(member.name)
         if (
-            heard
-            and self._env.clock.monotonic() - heard.report.stamp
+            received_report
+            and self._env.clock.monotonic() - received_report.report.stamp
             > REPORT_VALID_INTERVALS * INTERVAL_S * self._interval_scale
         ):
             return None
-        return heard
+        return received_report
 
     def _reports_leading(self, member: Member) -> bool:
-        heard = self._recent_report(member)
-        return heard is not None and heard.report.leads
+        received_report = self._recent_report(member)
+        return received_report is not None and received_report.report.leads
 
     def _describe_peer(self, member: Member, asked_at: float) -> Peer:
-        heard = self._recent_report(member)
-        report = heard.report if heard else None
+        received_report = self._recent_report(member)
+        report = received_report.report if received_report else None
         # An outdated report's faults still apply, but its claim to leadership does not.
         if report and report.leads and report.stamp < asked_at:
             report = replace(report, leads=False)
@@ -260,7 +263,7 @@ class Findings:
             can_report=supports(member, Capability.REPORTS),
             has_probes=supports(member, Capability.HEALTH_PROBES),
             report=report,
-            clock_ahead_s=heard.clock_ahead_s if heard else None,
+            clock_ahead_s=received_report.clock_ahead_s if received_report else None,
             has_gone_silent=report is not None and report.stamp < self._requested_at,
             lapses=self._node.reports.lapses(member.name),
         )
@@ -283,9 +286,9 @@ class Findings:
         """
         node = self._node
         servers = node.servers_to_call()
-        doubted = self._unreachable_servers()
+        unreachable_names = self._unreachable_servers()
         in_use = node.servers_in_use() if isinstance(node, ClientNode) else servers[:1]
-        at_once = [server for server in servers if server in in_use or server.name in doubted]
+        at_once = [server for server in servers if server in in_use or server.name in unreachable_names]
         leaders: dict[str, str] = {}
         errors: dict[str, str] = {}
 
@@ -297,9 +300,9 @@ class Findings:
             except (ConsulError, TimeoutError) as error:
                 errors[server.name] = _error_reason(error)
 
-        for some in (at_once, [server for server in servers if server not in at_once]):
-            if some and not any(leaders.values()):
-                await run_all([call(server) for server in some])
+        for batch in (at_once, [server for server in servers if server not in at_once]):
+            if batch and not any(leaders.values()):
+                await run_all([call(server) for server in batch])
         reason = self._node.diagnosis(brief=True).reason
         if not self._options.server and leaders and not any(leaders.values()):
             reason = f"{', '.join(sorted(leaders))} responded but reported no leader"
@@ -318,34 +321,48 @@ class Findings:
         """
         if not isinstance(self._node, ClientNode):
             return set()
-        reported = {
+        reported_names = {
             finding.node for finding in self._tracker.findings if finding.kind in ("server-silent", "link-broken")
         }
-        return reported | {server.name for server in self._node.unreachable_servers()}
+        return reported_names | {server.name for server in self._node.unreachable_servers()}
 
     async def _with_tokens(self, seen: Observations) -> Observations:
         if not self._options.acl.enabled or seen.leaderless or seen.call_errors:
             return seen
-        used, now = self._used_tokens(), self._env.clock.monotonic()
-        known = self._known_tokens = {key: known for key, known in self._known_tokens.items() if key in used.values()}
+        used_tokens, now = self._used_tokens(), self._env.clock.monotonic()
+        known_tokens = self._known_tokens = {
+            key: known_tokens for key, known_tokens in self._known_tokens.items() if key in used_tokens.values()
+        }
 
         async def check(secret: str) -> None:
-            known.pop(secret, None)
+            known_tokens.pop(secret, None)
             if (exists := await _token_exists(self._node.look_up_token(secret))) is not None:
-                known[secret] = exists, now + RECHECK_S * self._interval_scale
+                known_tokens[secret] = exists, now + RECHECK_S * self._interval_scale
 
-        due = [secret for secret in dict.fromkeys(used.values()) if secret not in known or known[secret][1] <= now]
-        if due:
-            await run_all([check(secret) for secret in due])
-        unknown = tuple(name for name, secret in used.items() if secret in known and not known[secret][0])
-        unseen = () if known.keys() >= set(used.values()) else ("whether the servers recognize its tokens",)
+        due_secrets = [
+            secret
+            for secret in dict.fromkeys(used_tokens.values())
+            if secret not in known_tokens or known_tokens[secret][1] <= now
+        ]
+        if due_secrets:
+            await run_all([check(secret) for secret in due_secrets])
+        unknown = tuple(
+            name for name, secret in used_tokens.items() if secret in known_tokens and not known_tokens[secret][0]
+        )
+        unseen = (
+            () if known_tokens.keys() >= set(used_tokens.values()) else ("whether the servers recognize its tokens",)
+        )
         return replace(seen, unknown_tokens=unknown, unseen=seen.unseen + unseen)
 
     def _used_tokens(self) -> dict[str, str]:
         """Return the secrets that the servers must know, by configuration key."""
-        used = {f"acl.tokens.{name}": secret for name, secret in self._tokens.secrets_for_servers().items()}
+        secrets_by_setting = {
+            f"acl.tokens.{name}": secret for name, secret in self._tokens.secrets_for_servers().items()
+        }
         external = self._options.external_checks
-        return used | ({"external_checks.token": external.token} if external.enabled and external.token else {})
+        return secrets_by_setting | (
+            {"external_checks.token": external.token} if external.enabled and external.token else {}
+        )
 
     def _with_overload(self, seen: Observations) -> Observations:
         sources, now = self._sources, self._env.clock.monotonic()

@@ -143,8 +143,11 @@ def _token_mismatch(text: str, files: Files, data_dir: str) -> str | None:
     if identity is None:
         return None
     trust = identity.grant.trust
-    known = [*certificates.ca_fingerprints(trust.succession), *map(certificates.ca_fingerprint, trust.authorities)]
-    if token.authority not in known:
+    fingerprints = [
+        *certificates.ca_fingerprints(trust.succession),
+        *map(certificates.ca_fingerprint, trust.authorities),
+    ]
+    if token.authority not in fingerprints:
         return (
             "the token is for another cluster or predates a restore, so this machine stays in its own cluster. To move "
             f"the machine, stop the agent and empty {data_dir}"
@@ -199,19 +202,19 @@ async def _founded_as_prepared(
     options: Options, env: Env, log: Log, key: issuing.Key, path: str, census: ServerProber
 ) -> Identity:
     try:
-        prepared = parse_init_secret(env.files.read(path, bytes_max=FILE_BYTES_MAX))
+        init_secret = parse_init_secret(env.files.read(path, bytes_max=FILE_BYTES_MAX))
     except OSError as error:
         raise ConfigError(f"-init-file: open {format_os_error(error)}; `cluster prepare` creates the file") from None
     except DecodeError as error:
         raise ConfigError(f"-init-file: {path} {error.reason}: copy it again") from None
-    if (prepared.datacenter, prepared.domain) != (options.datacenter, options.domain.strip(".")):
-        raise ConfigError(f"{path} was prepared for -datacenter={prepared.datacenter} -domain={prepared.domain}")
+    if (init_secret.datacenter, init_secret.domain) != (options.datacenter, options.domain.strip(".")):
+        raise ConfigError(f"{path} was prepared for -datacenter={init_secret.datacenter} -domain={init_secret.domain}")
     for server in (
-        await census.probe_servers([certificates.ca_fingerprint(prepared.authority)], with_seeds=True)
+        await census.probe_servers([certificates.ca_fingerprint(init_secret.authority)], with_seeds=True)
     ).greetings:
         raise ConfigError(cluster_exists_message(server, options.node_name))
     await check_no_running_servers(census, options.node_name)
-    if prepared.ends <= env.clock.wall_ns() // 10**9:
+    if init_secret.ends <= env.clock.wall_ns() // 10**9:
         raise ConfigError(
             f"{path} has expired according to this machine's clock: if its cluster exists, enroll with a new join "
             "token instead of -init; for a new cluster run `cluster prepare` with another directory"
@@ -220,9 +223,9 @@ async def _founded_as_prepared(
         log.warn(
             "Without -retry-join, this server cannot tell whether the cluster described by -init-file already exists"
         )
-    plain = _create_cluster(options, env, key)
-    grant = replace(plain.grant, trust=with_prepared_ca(plain.grant.trust, prepared))
-    return replace(plain, grant=grant, join_tokens=token_rows(prepared))
+    base_identity = _create_cluster(options, env, key)
+    grant = replace(base_identity.grant, trust=with_prepared_ca(base_identity.grant.trust, init_secret))
+    return replace(base_identity, grant=grant, join_tokens=token_rows(init_secret))
 
 
 async def _join_cluster(options: Options, env: Env, log: Log, key: issuing.Key, token: JoinToken) -> Identity:

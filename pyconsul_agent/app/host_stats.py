@@ -81,36 +81,41 @@ def _parse_number(text: str) -> int:
 
 
 def _memory_stats(text: str) -> Ordered:
-    known = _parse_pairs(text, ":")
-    sizes = {ours: _parse_number(known.get(theirs, "")) * KIB for ours, theirs in MEMINFO_FIELDS.items()}
-    used = max(0, sizes["total"] - sizes["free"] - sizes["buffers"] - sizes["cached"])
-    percent = used / sizes["total"] * 100 if sizes["total"] else 0.0
-    return Ordered(total=sizes.pop("total"), available=sizes.pop("available"), used=used, usedPercent=percent, **sizes)
+    meminfo = _parse_pairs(text, ":")
+    sizes = {
+        field_name: _parse_number(meminfo.get(meminfo_key, "")) * KIB
+        for field_name, meminfo_key in MEMINFO_FIELDS.items()
+    }
+    used_bytes = max(0, sizes["total"] - sizes["free"] - sizes["buffers"] - sizes["cached"])
+    percent = used_bytes / sizes["total"] * 100 if sizes["total"] else 0.0
+    return Ordered(
+        total=sizes.pop("total"), available=sizes.pop("available"), used=used_bytes, usedPercent=percent, **sizes
+    )
 
 
 def _cpu_info(text: str) -> list[Ordered]:
-    found = []
+    cpus = []
     for block in text.split("\n\n"):
-        known = _parse_pairs(block, ":")
-        if "processor" not in known:
+        cpu_fields = _parse_pairs(block, ":")
+        if "processor" not in cpu_fields:
             continue
-        speed = known.get("cpu MHz", "0")
-        found.append(
+        speed = cpu_fields.get("cpu MHz", "0")
+        cpus.append(
             Ordered(
-                cpu=_parse_number(known["processor"]),
-                vendorId=known.get("vendor_id", ""),
-                family=known.get("cpu family", ""),
-                model=known.get("model", ""),
-                physicalId=known.get("physical id", ""),
-                coreId=known.get("core id", ""),
+                cpu=_parse_number(cpu_fields["processor"]),
+                vendorId=cpu_fields.get("vendor_id", ""),
+                family=cpu_fields.get("cpu family", ""),
+                model=cpu_fields.get("model", ""),
+                physicalId=cpu_fields.get("physical id", ""),
+                coreId=cpu_fields.get("core id", ""),
                 cores=1,
-                modelName=known.get("model name", ""),
+                modelName=cpu_fields.get("model name", ""),
                 mhz=float(speed) if speed.replace(".", "", 1).isdigit() else 0.0,
-                cacheSize=_parse_number(known.get("cache size", "")),
-                flags=known.get("flags", "").split(),
+                cacheSize=_parse_number(cpu_fields.get("cache size", "")),
+                flags=cpu_fields.get("flags", "").split(),
             )
         )
-    return found
+    return cpus
 
 
 def _system_info(files: Files, hostname: str, now_ns: int) -> Ordered:
@@ -138,16 +143,16 @@ def _disk(path: str) -> Mapping[str, Any]:
         disk = os.statvfs(path)
     except OSError:
         return Ordered(path=path)
-    total, free = disk.f_blocks * disk.f_frsize, disk.f_bavail * disk.f_frsize
-    used = (disk.f_blocks - disk.f_bfree) * disk.f_frsize
+    total, free_bytes = disk.f_blocks * disk.f_frsize, disk.f_bavail * disk.f_frsize
+    used_bytes = (disk.f_blocks - disk.f_bfree) * disk.f_frsize
     inodes_used = disk.f_files - disk.f_ffree
     return Ordered(
         path=path,
         fstype="",
         total=total,
-        free=free,
-        used=used,
-        usedPercent=used / (used + free) * 100 if used + free else 0.0,
+        free=free_bytes,
+        used=used_bytes,
+        usedPercent=used_bytes / (used_bytes + free_bytes) * 100 if used_bytes + free_bytes else 0.0,
         inodesTotal=disk.f_files,
         inodesUsed=inodes_used,
         inodesFree=disk.f_ffree,

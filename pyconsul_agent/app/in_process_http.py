@@ -51,7 +51,7 @@ async def send_request(
     response = await pipeline.answer(target, request)
     if response.stream is not None:
         try:
-            response.body = b"".join([piece async for piece in response.stream])
+            response.body = b"".join([chunk async for chunk in response.stream])
         finally:
             await close_stream(response)
     return _to_watch_response(response)
@@ -62,6 +62,6 @@ async def _single_chunk(body: bytes) -> AsyncIterator[bytes]:
 
 
 def _to_watch_response(response: Response) -> WatchResponse:
-    given = {name.lower(): value for name, value in response.headers.items()}
-    index = given.get("x-consul-index", "")
+    headers = {name.lower(): value for name, value in response.headers.items()}
+    index = headers.get("x-consul-index", "")
     return WatchResponse(response.status, int(index) if index.isdecimal() else 0, response.body)

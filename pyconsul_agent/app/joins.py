@@ -126,7 +126,7 @@ def cloud_warnings(options: Options) -> list[str]:
                 f"{key} does not accept provider= or exec=: "
                 f"cloud auto-join works only in {key.replace('start', 'retry')}"
             )
-    return [f"{key}: {doubt}" for key in ("retry_join", "retry_join_wan") for doubt in _join_warnings(options, key)]
+    return [f"{key}: {warning}" for key in ("retry_join", "retry_join_wan") for warning in _join_warnings(options, key)]
 
 
 def _join_warnings(options: Options, key: str) -> Iterator[str]:
@@ -147,8 +147,8 @@ def cloud_resolver(options: Options, env: Env, log: Log) -> ResolveAddresses:
     """Return the function that resolves the configured cloud auto-join strings. Raises ConfigError."""
     for warning in cloud_warnings(options):
         log.warn(warning)
-    configured = (*options.retry_join, *options.retry_join_wan)
-    if not any(map(is_cloud, configured)):
+    join_addresses = (*options.retry_join, *options.retry_join_wan)
+    if not any(map(is_cloud, join_addresses)):
         return _unchanged_addresses
     from pyconsul_agent.agent.cloud.azure import AzureProvider
     from pyconsul_agent.agent.cloud.command import addresses_from_command
@@ -168,4 +168,4 @@ def cloud_resolver(options: Options, env: Env, log: Log) -> ResolveAddresses:
         "gce": GCEProvider(env, rest),
         "k8s": KubernetesProvider(credentials.access, functools.partial(make_http_client, env)),
     }
-    return Discovery(configured, providers, log).addresses
+    return Discovery(join_addresses, providers, log).addresses

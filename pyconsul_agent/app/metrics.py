@@ -73,11 +73,11 @@ class Metrics:
         now = self._env.clock.monotonic
         while True:
             self._read(gauges)
-            due = now() + INTERVAL_S - self._env.clock.wall_ns() / 1e9 % INTERVAL_S
-            while (left := due - now()) > 0:
-                wanted = now() + min(LAG_PROBE_S, left)
-                await sleep(min(LAG_PROBE_S, left))
-                late_s, has_descriptors = now() - wanted, self._env.host.can_accept_clients()
+            due_at = now() + INTERVAL_S - self._env.clock.wall_ns() / 1e9 % INTERVAL_S
+            while (remaining_s := due_at - now()) > 0:
+                wake_at = now() + min(LAG_PROBE_S, remaining_s)
+                await sleep(min(LAG_PROBE_S, remaining_s))
+                late_s, has_descriptors = now() - wake_at, self._env.host.can_accept_clients()
                 self._loop_lag_s = max(self._loop_lag_s, late_s)
                 self._was_full = self._was_full or not has_descriptors
                 self.overload.sample(now(), late_s=late_s, has_descriptors=has_descriptors)
@@ -142,12 +142,12 @@ class Metrics:
 
 def create_sinks(options: TelemetryOptions, env: Env, log: Log) -> tuple[StatsdSink, ...]:
     """Create the configured external sinks. Raises ConfigError."""
-    named = log.named("telemetry")
-    made: list[StatsdSink] = []
+    logger = log.named("telemetry")
+    sinks: list[StatsdSink] = []
 
     def add(address: str, render: Render, *, stream: bool = False) -> None:
         try:
-            made.append(StatsdSink(address, render, env.user_net, env.user_resolver, named, stream=stream))
+            sinks.append(StatsdSink(address, render, env.user_net, env.user_resolver, logger, stream=stream))
         except ValueError:
             raise ConfigError(f"telemetry: {address!r} is not host:port") from None
 
@@ -158,4 +158,4 @@ def create_sinks(options: TelemetryOptions, env: Env, log: Log) -> tuple[StatsdS
     if options.dogstatsd_addr:
         hostname = "" if options.disable_hostname else env.hostname
         add(options.dogstatsd_addr, dogstatsd_renderer(options.dogstatsd_tags, hostname))
-    return tuple(made)
+    return tuple(sinks)

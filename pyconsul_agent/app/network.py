@@ -28,9 +28,9 @@ async def wait_for_network(options: Options, reread: Reread, env: Env, log: Log)
 
 def remember_address(options: Options, env: Env, log: Log) -> None:
     """Store the address with which the agent has started. A full disk does not stop the agent."""
-    known = options.enrolled.address if options.enrolled else None
-    if known is not None and known.ip != options.resolved.advertise:
-        log.info("This machine's address has changed", before=known.ip, now=options.resolved.advertise)
+    stored_address = options.enrolled.address if options.enrolled else None
+    if stored_address is not None and stored_address.ip != options.resolved.advertise:
+        log.info("This machine's address has changed", before=stored_address.ip, now=options.resolved.advertise)
     try:
         store_address(env.files, options, env.interfaces.addresses())
     except OSError as error:

@@ -73,10 +73,10 @@ class Notifications:
 
     def failing_receivers(self) -> dict[str, str]:
         """Return the error of each receiver that does not accept messages, including the heartbeat's."""
-        failing = self._notifier.failing_receivers()
+        errors_by_receiver = self._notifier.failing_receivers()
         if self._heartbeat.error:
-            failing[f"heartbeat ({urlsplit(self._heartbeat.url).hostname})"] = self._heartbeat.error
-        return failing
+            errors_by_receiver[f"heartbeat ({urlsplit(self._heartbeat.url).hostname})"] = self._heartbeat.error
+        return errors_by_receiver
 
     async def close(self, fatal_error: str) -> None:
         """Stop, and then report the fatal error if there is one."""

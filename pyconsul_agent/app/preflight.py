@@ -65,9 +65,11 @@ def _directory_warnings(options: Options, files: Files) -> Iterator[str]:
     """Yield a warning for each missing directory that the agent does not create at startup."""
     paths = [("log_file", options.log_file), ("pid_file", options.pid_file)]
     for name in ("http", "https", "grpc", "grpc_tls", "rpc"):
-        used = getattr(options.resolved, name) if getattr(options.ports, name) > 0 else ()
+        addresses = getattr(options.resolved, name) if getattr(options.ports, name) > 0 else ()
         paths += [
-            (f"addresses.{name}", address.removeprefix("unix://")) for address in used if address.startswith("unix://")
+            (f"addresses.{name}", address.removeprefix("unix://"))
+            for address in addresses
+            if address.startswith("unix://")
         ]
     for key, path in paths:
         if (folder := posixpath.dirname(path)) and not files.is_dir(folder):

@@ -80,13 +80,13 @@ async def preload(options: Options, log: Log) -> None:
 
 def needed_modules(options: Options) -> Iterator[str]:
     """Yield the names of the modules that an agent with these options can import."""
-    skipped = {
+    skipped_modules = {
         *NOT_IN_AGENTS,
         *(package_files.module_name(name).removeprefix(f"{ROOT_PACKAGE}.") for name in package_files.PROGRAMS),
     }
     if not options.server and options.enrolled is None:
-        skipped.update(NOT_IN_PLAIN_CLIENTS)
-    yield from _submodules(ROOT_PACKAGE, skipped)
+        skipped_modules.update(NOT_IN_PLAIN_CLIENTS)
+    yield from _submodules(ROOT_PACKAGE, skipped_modules)
     yield from LIBRARIES
     if any("k8s" in text for text in (*options.retry_join, *options.retry_join_wan)):
         from importlib.util import find_spec
@@ -98,8 +98,8 @@ def needed_modules(options: Options) -> Iterator[str]:
 def _submodules(package: str, skipped: set[str]) -> Iterator[str]:
     from pkgutil import iter_modules
 
-    for found in iter_modules(importlib.import_module(package).__path__, f"{package}."):
-        if found.name.removeprefix(f"{ROOT_PACKAGE}.") not in skipped:
-            yield found.name
-            if found.ispkg:
-                yield from _submodules(found.name, skipped)
+    for module_info in iter_modules(importlib.import_module(package).__path__, f"{package}."):
+        if module_info.name.removeprefix(f"{ROOT_PACKAGE}.") not in skipped:
+            yield module_info.name
+            if module_info.ispkg:
+                yield from _submodules(module_info.name, skipped)

@@ -122,19 +122,19 @@ async def _run(options: Options, env: Env, scratch: str, reread: Reread | None) 
     notices = SystemdNotifier(env.environ)
     undo = on_signals(lambda word: None if signals.full() else signals.put_nowait(word))
     agent: Agent | None = None
-    code, stopped = 1, 0 if env.environ.get(CLEAN_STOP_ENV_VAR) == "1" else 1
-    opened = contextlib.ExitStack()
+    code, stop_code = 1, 0 if env.environ.get(CLEAN_STOP_ENV_VAR) == "1" else 1
+    stack = contextlib.ExitStack()
     try:
-        opened.enter_context(log_sinks(options, logs, env.clock.wall_ns))
+        stack.enter_context(log_sinks(options, logs, env.clock.wall_ns))
         write_address_file(options, env.environ)
         _log_warnings(options, log, env.clock.wall_ns())
         check_options(options, env.environ)
         check_ca_file(options, env.files)
         if options.resolved.missing_network and reread is not None:
-            code = EXIT_RESTART if await _wait_for_network(options, reread, env, signals, logs) else stopped
+            code = EXIT_RESTART if await _wait_for_network(options, reread, env, signals, logs) else stop_code
             return code
         if options.enrolled is not None and not await _enroll(options, env, signals, logs):
-            return stopped
+            return stop_code
         with add_error_locations(options.origins):
             agent = Agent(options, env, logs, storage_factory(env, logs, scratch), reread=reread)
         if logs.format == "classic":
@@ -144,10 +144,10 @@ async def _run(options: Options, env: Env, scratch: str, reread: Reread | None) 
             logs.release()
         if await _start(agent, signals, logs):
             tasks = TaskOwner(log)
-            opened.callback(tasks.start_task(HeapTuner().run(agent.wait_restored), "heap").cancel)
+            stack.callback(tasks.start_task(HeapTuner().run(agent.wait_restored), "heap").cancel)
             if env.environ.get(preload.PRELOAD_ENV_VAR) != "0":
-                opened.callback(tasks.start_task(preload.preload(options, log), "preload").cancel)
-            opened.enter_context(pid_file(options.pid_file, log))
+                stack.callback(tasks.start_task(preload.preload(options, log), "preload").cancel)
+            stack.enter_context(pid_file(options.pid_file, log))
             if options.enrolled is not None:
                 from pyconsul_agent.app.network import remember_address
 
@@ -156,11 +156,11 @@ async def _run(options: Options, env: Env, scratch: str, reread: Reread | None) 
             if address := ui_address(options):
                 log.event("web_interface", address=address)
             notices.ready()
-            code = await _run_until_stopped(agent, signals, logs, notices, stopped)
+            code = await _run_until_stopped(agent, signals, logs, notices, stop_code)
             if agent.failure and logs.format == "classic":
                 _warn(f"==> Error: {agent.failure}\n")
         else:
-            code = stopped
+            code = stop_code
     except Exception as error:  # top-level handler: report any error in one line and shut down cleanly
         code = _report_failure(logs, error, started=agent is not None)
     finally:
@@ -173,7 +173,7 @@ async def _run(options: Options, env: Env, scratch: str, reread: Reread | None) 
         # Without an agent, no log has been shown, and the error on stderr is enough.
         if agent is not None and code != EXIT_RESTART:
             log.event("exit_code", code=code)
-        opened.close()
+        stack.close()
     return code
 
 

@@ -92,18 +92,20 @@ async def reenroll(
 
 def _join_token(options: Options, files: Files) -> str:
     """Return the join token provided for this start, falling back to the saved token."""
-    given = options.enrolled and (options.enrolled.join_token or options.enrolled.unused_token)
-    if given and role_of_token(given):
-        return given
+    configured_token = options.enrolled and (options.enrolled.join_token or options.enrolled.unused_token)
+    if configured_token and role_of_token(configured_token):
+        return configured_token
     try:
-        saved = files.read(f"{options.data_dir}/{TOKEN_FILE}", bytes_max=TOKEN_FILE_BYTES_MAX).decode(errors="replace")
+        saved_token = files.read(f"{options.data_dir}/{TOKEN_FILE}", bytes_max=TOKEN_FILE_BYTES_MAX).decode(
+            errors="replace"
+        )
     except FileNotFoundError:
-        saved = ""
-    if not role_of_token(saved):
+        saved_token = ""
+    if not role_of_token(saved_token):
         raise ConfigError(
             _failure_message(options, f"{TOKEN_FILE} is missing or damaged: start the agent with -join-token")
         )
-    return saved
+    return saved_token
 
 
 def _read_key(files: Files, path: str) -> issuing.Key:
@@ -130,8 +132,8 @@ async def _retry_until_response(
     attempts_max = PROMOTION_ATTEMPTS_MAX if options.server else options.retry_max
     for attempt in itertools.count(1):
         failures: dict[str, ConsulError] = {}
-        async with aclosing(seeds.addresses(failures.__setitem__)) as configured:
-            addresses = [*map(parse_address, identity.servers), *[address async for address in configured]]
+        async with aclosing(seeds.addresses(failures.__setitem__)) as seed_addresses:
+            addresses = [*map(parse_address, identity.servers), *[address async for address in seed_addresses]]
         for host, port in dict.fromkeys(addresses):
             try:
                 return await exchange.ask(

@@ -114,10 +114,10 @@ class Reloader:
     async def _reload(self) -> None:
         if self._reread is None:
             raise ConfigError("this agent has no configuration to reload")
-        fresh = await self._blocking(self._reread)
-        with add_error_locations(fresh.origins):
-            definitions = validate_definitions(self._registry, Definitions(fresh.services, fresh.checks))
-            for text in fresh.warnings:
+        new_options = await self._blocking(self._reread)
+        with add_error_locations(new_options.origins):
+            definitions = validate_definitions(self._registry, Definitions(new_options.services, new_options.checks))
+            for text in new_options.warnings:
                 self._log.warn(text)
-            self._apply_reloaded_options(fresh)
+            self._apply_reloaded_options(new_options)
         reload_definitions(self._registry, definitions)

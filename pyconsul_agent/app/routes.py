@@ -109,8 +109,8 @@ def routes(
         *_enrollment_endpoints(options, delegate, defaults),
         *(_enrolled_ui(delegate, defaults, findings, uuid, monotonic) if options.enrolled else ()),
     )
-    absent = () if defaults.presented.operator_usage else (USAGE_PATH,)
-    return [route for family in families for route in family.routes() if route.pattern not in absent]
+    omitted_paths = () if defaults.presented.operator_usage else (USAGE_PATH,)
+    return [route for family in families for route in family.routes() if route.pattern not in omitted_paths]
 
 
 def shortcuts(options: Options, delegate: ServerNode | ClientNode, cache: Cache, tokens: OwnTokens) -> ShortcutParts:
@@ -119,8 +119,8 @@ def shortcuts(options: Options, delegate: ServerNode | ClientNode, cache: Cache,
 
     def handlers(caller: Caller) -> dict[str, Handler]:
         families = (KV(caller, defaults), Catalog(caller, defaults, cache), Health(caller, defaults, cache))
-        plain = [route for family in families for route in family.routes() if route.plain_read]
-        return {route.pattern: dict(route.methods)["GET"] for route in plain}
+        plain_routes = [route for family in families for route in family.routes() if route.plain_read]
+        return {route.pattern: dict(route.methods)["GET"] for route in plain_routes}
 
     writes = WritePath(delegate.writes, lambda caller: KV(caller, defaults).put)
     return ShortcutParts(delegate.reads, delegate, handlers, writes)

@@ -91,13 +91,13 @@ def tls_settings(options: Options) -> tuple[TLSSettings, TLSSettings, str]:
     certificates.
     """
     rpc = options.tls.internal_rpc
-    called = replace(
+    rpc_settings = replace(
         _port_tls_settings(rpc),
         verify_outgoing=bool(rpc.verify_outgoing) or options.auto_encrypt.tls,
         verify_server_hostname=bool(rpc.verify_server_hostname),
     )
     name = (options.server_name or options.node_name) if options.enable_agent_tls_for_checks else ""
-    return called, _port_tls_settings(options.tls.https), name
+    return rpc_settings, _port_tls_settings(options.tls.https), name
 
 
 def grpc_tls_settings(options: Options) -> TLSSettings:
@@ -193,14 +193,14 @@ def _member_options(options: Options, node_id: str) -> dict[str, Any]:
 
 def server_config(options: Options, node_id: str) -> ServerConfig:
     """Return the configuration of a server node."""
-    at = options.resolved
+    addresses = options.resolved
     pilot = options.autopilot
     return ServerConfig(
         **_member_options(options, node_id),
         presented=options.presented,
-        bind=at.bind,
-        serf_wan_bind=at.serf_wan_bind,
-        advertise_wan=at.advertise_wan,
+        bind=addresses.bind,
+        serf_wan_bind=addresses.serf_wan_bind,
+        advertise_wan=addresses.advertise_wan,
         rpc_port=options.ports.server,
         wan_port=max(options.ports.serf_wan, 0),
         grpc_port=max(options.ports.grpc, 0) if options.presented.separate_grpc_tls else 0,
@@ -281,15 +281,17 @@ def client_config(options: Options, node_id: str) -> ClientConfig:
 def node_info(options: Options, node_id: str) -> NodeInfo:
     """Return this node's own catalog registration."""
     lan, wan = options.resolved.advertise, options.resolved.advertise_wan or options.resolved.advertise
-    tagged = dict(options.tagged_addresses)
-    tagged.update({"lan": lan, f"lan_ipv{_ip_version(lan)}": lan, "wan": wan, f"wan_ipv{_ip_version(wan)}": wan})
+    tagged_addresses = dict(options.tagged_addresses)
+    tagged_addresses.update(
+        {"lan": lan, f"lan_ipv{_ip_version(lan)}": lan, "wan": wan, f"wan_ipv{_ip_version(wan)}": wan}
+    )
     version = {"consul-version": options.presented.version} if options.presented.node_meta_has_version else {}
     return NodeInfo(
         name=options.node_name,
         id=node_id,
         address=lan,
         datacenter=options.datacenter,
-        tagged_addresses=tagged,
+        tagged_addresses=tagged_addresses,
         meta={**options.node_meta, "consul-network-segment": "", **version},
     )
 
@@ -338,8 +340,8 @@ def servers_among(members: Iterable[Member]) -> list[ServerInfo]:
 def http_timeouts(options: Options) -> Timeouts:
     """Return the timeouts for HTTP clients."""
     http = options.http_config
-    given = (http.read_header_timeout, http.read_timeout, http.write_timeout, http.idle_timeout)
-    return Timeouts(*(span_s if span_s > 0 else UNLIMITED_S for span_s in given))
+    timeouts_s = (http.read_header_timeout, http.read_timeout, http.write_timeout, http.idle_timeout)
+    return Timeouts(*(span_s if span_s > 0 else UNLIMITED_S for span_s in timeouts_s))
 
 
 def http_rules(options: Options) -> Rules:
@@ -400,11 +402,13 @@ def _recursor(text: str) -> tuple[str, int]:
 
 def _peering_host(options: Options) -> str:
     """Return the address on which a server listens for peers, or "" if the `ports.grpc_tls` listener covers it."""
-    at = options.resolved
+    addresses = options.resolved
     if options.ports.grpc_tls <= 0:
-        return at.bind
-    own = at.advertise if dialable_host(at.bind) != at.bind else at.bind  # a wildcard would collide with that listener
-    return "" if any(host == own or dialable_host(host) != host for host in at.grpc_tls) else own
+        return addresses.bind
+    own_host = (
+        addresses.advertise if dialable_host(addresses.bind) != addresses.bind else addresses.bind
+    )  # a wildcard would collide with that listener
+    return "" if any(host == own_host or dialable_host(host) != host for host in addresses.grpc_tls) else own_host
 
 
 def notifications_digest(options: Options) -> str:

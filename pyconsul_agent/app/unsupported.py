@@ -56,9 +56,9 @@ def _services_without_address(options: Options) -> Iterator[str]:
 
 def ca_warnings(options: Options) -> list[str]:
     """Return warnings about the CA's settings. They are not fatal, since they apply only until the cluster has a CA."""
-    connect, given = options.connect, [name for name in CA_KEYS if _is_set(options, name)]
-    if not given or not connect.enabled:
-        return [f"{name} is set, but has no effect without connect.enabled" for name in given]
+    connect, set_keys = options.connect, [name for name in CA_KEYS if _is_set(options, name)]
+    if not set_keys or not connect.enabled:
+        return [f"{name} is set, but has no effect without connect.enabled" for name in set_keys]
     if (provider := connect.ca_provider) not in ("consul", "vault"):
         return [
             f'connect.ca_provider is "{provider}", but this version supports only the providers "consul" and "vault"'

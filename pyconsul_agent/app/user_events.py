@@ -24,17 +24,17 @@ class UserEventHandler:
         if not event.name.startswith(USER_EVENT_PREFIX):
             return
         try:
-            taken = self._events.ingest(event)
+            new_event = self._events.ingest(event)
         except DecodeError as error:
             self._log.warn("user event ignored", name=event.name, error=str(error))
             return
-        if taken is None:
+        if new_event is None:
             return
         # Servers authorize the event's outer name, not the one in its payload.
-        if taken.name == REMOTE_EXEC and event.name == USER_EVENT_PREFIX + REMOTE_EXEC:
-            self._on_remote_exec(taken)
+        if new_event.name == REMOTE_EXEC and event.name == USER_EVENT_PREFIX + REMOTE_EXEC:
+            self._on_remote_exec(new_event)
         else:
-            self._log.debug("new event", event_name=taken.name, event_id=taken.id)
+            self._log.debug("new event", event_name=new_event.name, event_id=new_event.id)
 
     def _on_remote_exec(self, event: Event) -> None:
         if self._remote_exec is None:
