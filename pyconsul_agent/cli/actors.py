@@ -52,15 +52,17 @@ class ActorNames:
         """Return the actor that matches a token description or AccessorID prefix. Raises ValueError or ConsulError."""
         if not text or text == UNKNOWN or text.startswith(("leader:", "acl:", "agent:")) or UUID.fullmatch(text):
             return text
-        known = {token.accessor: token.description for token in self._consul.acl.tokens()}
-        deleted = self._consul.changes(kind="acl", type="token", op="delete", newest=True, limit=DELETED_TOKENS_MAX)
-        known |= {change.id: change.name for change in deleted}
+        names_by_accessor = {token.accessor: token.description for token in self._consul.acl.tokens()}
+        deletions = self._consul.changes(kind="acl", type="token", op="delete", newest=True, limit=DELETED_TOKENS_MAX)
+        names_by_accessor |= {change.id: change.name for change in deletions}
         is_id = len(text) >= SHORT_ID_CHARACTERS
-        found = sorted(
-            accessor for accessor, name in known.items() if name == text or (is_id and accessor.startswith(text))
+        matches = sorted(
+            accessor
+            for accessor, name in names_by_accessor.items()
+            if name == text or (is_id and accessor.startswith(text))
         )
-        if not found:
+        if not matches:
             raise ValueError(f"no token has this description or AccessorID: {text}")
-        if len(found) > 1:
-            raise ValueError(f"{len(found)} tokens match {text}; specify one AccessorID: {', '.join(found[:10])}")
-        return found[0]
+        if len(matches) > 1:
+            raise ValueError(f"{len(matches)} tokens match {text}; specify one AccessorID: {', '.join(matches[:10])}")
+        return matches[0]

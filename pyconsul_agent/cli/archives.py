@@ -46,11 +46,11 @@ def open_archive(context: Context, path: str) -> Iterator[IO[bytes]]:
         if not file.peek(len(backup.MAGIC)).startswith(backup.MAGIC):
             yield file
             return
-        with tempfile.TemporaryFile() as plain:
+        with tempfile.TemporaryFile() as decrypted_file:
             with fail_on_os_error(f"Error decrypting {path}: "), fail_on_error(f"Error decrypting {path}", DecodeError):
-                plain.writelines(backup.decrypt_backup(read_chunks(file), read_backup_keys(context)))
-                plain.seek(0)
-            yield plain
+                decrypted_file.writelines(backup.decrypt_backup(read_chunks(file), read_backup_keys(context)))
+                decrypted_file.seek(0)
+            yield decrypted_file
 
 
 @contextmanager
@@ -67,15 +67,15 @@ def open_state(context: Context, path: str) -> Iterator[tuple[SnapshotMeta, Iter
 def read_archive(file: IO[bytes], write_state: Callable[[bytes], object]) -> SnapshotMeta:
     """Read a whole archive, and return its metadata. Raises OSError, DecodeError."""
     reader = ArchiveReader(write_state)
-    for piece in read_chunks(file):
-        reader.feed(piece)
+    for chunk in read_chunks(file):
+        reader.feed(chunk)
     return reader.finish()
 
 
 def read_chunks(file: IO[bytes]) -> Iterator[bytes]:
     """Yield the remaining contents of a file in chunks."""
-    while piece := file.read(CHUNK_BYTES):
-        yield piece
+    while chunk := file.read(CHUNK_BYTES):
+        yield chunk
 
 
 def create_private_file(path: str, data: bytes) -> None:

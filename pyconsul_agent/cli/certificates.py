@@ -88,13 +88,13 @@ def sign(
         names=names,
         purposes={"server": usages, "client": usages[::-1], "cli": []}[kind],
     )
-    made = issuing.issue(template, signer, parent)
-    if forbidden := forbidden_names(certificates(made)[0], signers):
+    certificate_pem = issuing.issue(template, signer, parent)
+    if forbidden := forbidden_names(certificates(certificate_pem)[0], signers):
         raise Refused(
             "x509: a root or intermediate certificate is not authorized to sign for this name: "
             f"the CA's name constraints forbid {', '.join(forbidden)}"
         )
-    return made.encode(), issuing.key_pem(key).encode()
+    return certificate_pem.encode(), issuing.key_pem(key).encode()
 
 
 def _subject_alt_names(
@@ -107,10 +107,10 @@ def _subject_alt_names(
         return [x509.DNSName(name), x509.DNSName("localhost")]
     further = [text.strip() for text in dns if text]
     try:
-        given = [ipaddress.ip_address(text.strip()) for text in addresses if text]
+        ip_addresses = [ipaddress.ip_address(text.strip()) for text in addresses if text]
         return [
             *(x509.DNSName(dns_name) for dns_name in [*further, *own, name, "localhost"]),
-            *(x509.IPAddress(ip) for ip in [*given, ipaddress.ip_address("127.0.0.1")]),
+            *(x509.IPAddress(ip) for ip in [*ip_addresses, ipaddress.ip_address("127.0.0.1")]),
         ]
     except ValueError:
         raise Refused("failed to parse certificate") from None

@@ -195,10 +195,10 @@ class Command:
 
     def usage_text(self, program: str, example: str = "") -> str:
         """Return the full help text. `example` is a command line without the program name."""
-        shared = [flag for group in self.shared_flags for flag in group.flags]
+        api_flags = [flag for group in self.shared_flags for flag in group.flags]
         line = program + self.usage_line.removeprefix("consul")
         text = f"Example:\n\n  $ {program} {example}\n\n{self.help}" if example else self.help
-        return usage(line, text, [("Command Options", self.flags), ("HTTP API Options", shared)])
+        return usage(line, text, [("Command Options", self.flags), ("HTTP API Options", api_flags)])
 
     def usage_hint(self, call: str, flag: str) -> str:
         """Return the text to print after an error about a flag. `call` is the command's invocation."""

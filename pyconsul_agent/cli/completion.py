@@ -23,7 +23,7 @@ FlagLookup = Callable[[str], Sequence[str]]
 
 def completions_for(line: str, commands: Sequence[str], flags_of: FlagLookup) -> list[str]:
     """Return the completions for the end of `line`. `commands` holds full names such as `kv get`, and group names."""
-    *done, begun = _split_words(line[:LINE_CHARACTERS_MAX])
+    *done, partial_word = _split_words(line[:LINE_CHARACTERS_MAX])
     name = ""
     for word in done[1:]:
         longer = f"{name} {word}".strip()
@@ -31,13 +31,15 @@ def completions_for(line: str, commands: Sequence[str], flags_of: FlagLookup) ->
             break
         name = longer
     prefix = f"{name} " if name else ""
-    if begun.startswith("-"):
-        dashes = "--" if begun.startswith("--") else "-"
-        return sorted(word for flag in flags_of(name) if (word := f"{dashes}{flag}").startswith(begun))
+    if partial_word.startswith("-"):
+        dashes = "--" if partial_word.startswith("--") else "-"
+        return sorted(word for flag in flags_of(name) if (word := f"{dashes}{flag}").startswith(partial_word))
     if len(done) > 1 + len(name.split()):
         return []  # no subcommand can follow flags or arguments
-    below = (command.removeprefix(prefix) for command in commands if command.startswith(prefix) and command != name)
-    return sorted(word for word in below if " " not in word and word.startswith(begun))
+    subcommands = (
+        command.removeprefix(prefix) for command in commands if command.startswith(prefix) and command != name
+    )
+    return sorted(word for word in subcommands if " " not in word and word.startswith(partial_word))
 
 
 def _split_words(line: str) -> list[str]:
@@ -100,8 +102,8 @@ def update_shell_setup(
         (_install if install else _uninstall)(Path(home), environ, program, changes)
     except OSError as error:
         changes.problems.append(f"{error.filename}: {(error.strerror or '').lower()}")
-    for made in changes.changes:
-        out.write(f"{made}\n")
+    for change in changes.changes:
+        out.write(f"{change}\n")
     if changes.changes and install:
         out.write("Tab completion for commands and flags will be available in new shells.\n")
     for problem in changes.problems:
@@ -154,12 +156,12 @@ def _uninstall(home: Path, environ: Mapping[str, str], program: str, changes: _F
         path = home / file
         if not path.exists():
             continue
-        ours = {line for line in lines if line != ZSH_PREPARE}  # other completions may need the zsh setup line
+        own_lines = {line for line in lines if line != ZSH_PREPARE}  # other completions may need the zsh setup line
         text = _read(path).splitlines(keepends=True)
-        kept = [line for line in text if line.rstrip("\r\n") not in ours]
-        if len(kept) != len(text):
-            _write(path, "".join(kept))
-            changes.changes.append(f"Removed from {path}: {len(text) - len(kept)} lines")
+        kept_lines = [line for line in text if line.rstrip("\r\n") not in own_lines]
+        if len(kept_lines) != len(text):
+            _write(path, "".join(kept_lines))
+            changes.changes.append(f"Removed from {path}: {len(text) - len(kept_lines)} lines")
     for _, path in _fish_files(home, environ):
         if path.exists():
             path.unlink()

@@ -30,8 +30,8 @@ def preview(value: bytes) -> str:
     """Return the beginning of a value on one line."""
     if not (text := _text_or_none(value)):
         return f"({len(value)} bytes, not text)" if value else "(empty)"
-    shown = printable(text[:PREVIEW_CHARACTERS])
-    return shown if len(text) <= PREVIEW_CHARACTERS else f"{shown}... ({len(value)} bytes)"
+    excerpt = printable(text[:PREVIEW_CHARACTERS])
+    return excerpt if len(text) <= PREVIEW_CHARACTERS else f"{excerpt}... ({len(value)} bytes)"
 
 
 def diff_lines(old: bytes, new: bytes) -> Iterator[str]:
@@ -51,5 +51,5 @@ def diff_lines(old: bytes, new: bytes) -> Iterator[str]:
 
 
 def _split_lines(text: str) -> list[str]:
-    *whole, last = text.split("\n")
-    return [f"{line}\n" for line in whole] + ([last] if last else [])
+    *full_lines, last = text.split("\n")
+    return [f"{line}\n" for line in full_lines] + ([last] if last else [])

@@ -43,7 +43,7 @@ class EnvoyAdmin:
 
     def get(self, path: str) -> Json:
         """Return the JSON object at a path. Raises Failure."""
-        where = f"{self.host}:{self.port}"
+        address = f"{self.host}:{self.port}"
         try:
             with closing(http.client.HTTPConnection(self.host, self.port, timeout=TIMEOUT_S)) as connection:
                 connection.request("GET", path)
@@ -54,7 +54,7 @@ class EnvoyAdmin:
             if type(error) is http.client.BadStatusLine:
                 reason = "the response is not HTTP/1"
             raise Failure(
-                f"Cannot read Envoy's admin API at {where}: {reason}. Check that Envoy is running, and that "
+                f"Cannot read Envoy's admin API at {address}: {reason}. Check that Envoy is running, and that "
                 "-envoy-admin-endpoint is the -admin-bind of `connect envoy`."
             ) from None
         try:
@@ -62,7 +62,9 @@ class EnvoyAdmin:
         except (ValueError, RecursionError):
             document = None
         if not isinstance(document, dict):
-            raise Failure(f"{where} is not Envoy's admin API: GET {path} returned status {status} and no JSON object.")
+            raise Failure(
+                f"{address} is not Envoy's admin API: GET {path} returned status {status} and no JSON object."
+            )
         return document
 
 
@@ -105,15 +107,15 @@ class EnvoyConfig:
 
     def upstream_ids(self) -> list[str]:
         """Return the IDs of the explicit upstreams, or the services that a gateway routes to."""
-        found: set[str] = set()
+        ids: set[str] = set()
         for listener in self.listeners:
             if _is_of_gateway(listener):
-                found.update(
+                ids.update(
                     _service_of(cluster) for path in self._traffic_paths([listener]) for cluster in path.clusters
                 )
             elif listener.get("traffic_direction") != "INBOUND":
-                found.add(_listener_id(listener))
-        return sorted(found.difference(NON_UPSTREAM_LISTENERS, [""]))
+                ids.add(_listener_id(listener))
+        return sorted(ids.difference(NON_UPSTREAM_LISTENERS, [""]))
 
     def paths_of(self, identifier: str) -> list[TrafficPath]:
         """Return the traffic paths of the listeners with this ID."""
@@ -121,12 +123,12 @@ class EnvoyConfig:
 
     def gateway_paths(self, service: str) -> list[TrafficPath]:
         """Return the gateway's traffic paths to a service, each reduced to that service's clusters."""
-        found = []
+        paths = []
         for path in self._traffic_paths([listener for listener in self.listeners if _is_of_gateway(listener)]):
             clusters = [cluster for cluster in path.clusters if f".{_service_of(cluster)}".endswith(f".{service}")]
             if clusters:
-                found.append(replace(path, clusters=clusters))
-        return found
+                paths.append(replace(path, clusters=clusters))
+        return paths
 
     def transparent_paths(self) -> list[TrafficPath]:
         """Return the traffic paths that a transparent proxy selects by destination address."""

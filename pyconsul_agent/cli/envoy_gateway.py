@@ -37,16 +37,16 @@ def find_only_gateway(api: API, kind: str, name: str) -> str:
         services = api.json(call(LocalAgent.services))
     except APIError as error:
         raise ValueError(f"Failed looking up {kind} instances: {error}") from None
-    found = [
+    gateway_ids = [
         service["ID"]
         for service in services.values()
         if service.get("Kind") == kind and name in ("", service["Service"])
     ]
-    if not found:
+    if not gateway_ids:
         raise ValueError(f"No {kind} services registered with this agent")
-    if len(found) > 1:
+    if len(gateway_ids) > 1:
         raise ValueError(f"Cannot lookup the {kind}'s proxy ID because multiple are registered with the agent")
-    return str(found[0])
+    return str(gateway_ids[0])
 
 
 def local_address(context: Context) -> str:
@@ -66,8 +66,8 @@ def register(context: Context, api: API, kind: str, proxy_id: str) -> None:
         "Interval": "2s" if kind == "mesh-gateway" else "10s",
         "DeregisterCriticalServiceAfter": context.text("deregister-after-critical"),
     }
-    tagged = {tag: address for tag, address in (("lan", lan), ("wan", wan)) if address["Address"]}
-    service = {"Kind": kind, "Name": name, "ID": proxy_id, **lan, "TaggedAddresses": tagged}
+    tagged_addresses = {tag: address for tag, address in (("lan", lan), ("wan", wan)) if address["Address"]}
+    service = {"Kind": kind, "Name": name, "ID": proxy_id, **lan, "TaggedAddresses": tagged_addresses}
     if kind != "api-gateway":
         service["Check"] = check
     if binding := _bind_config(context, lan["Address"], wan["Address"]):

@@ -32,8 +32,8 @@ def agent_grpc_target(context: Context, api: API) -> tuple[dict[str, Any], dict[
         with_tls = _speaks_tls(context, api, url)
     else:
         url, with_tls = _discover_address(context, api)
-    at = resolve_address("grpc-addr", url if url.startswith("unix://") else url.rpartition("://")[2])
-    return at, _tls(context, api, at) if with_tls else None
+    grpc_address = resolve_address("grpc-addr", url if url.startswith("unix://") else url.rpartition("://")[2])
+    return grpc_address, _tls(context, api, grpc_address) if with_tls else None
 
 
 def resolve_address(flag: str, text: str) -> dict[str, Any]:
@@ -59,8 +59,8 @@ def _flag_or_env(context: Context, flag: str, variable: str) -> str:
 
 def _fetch_grpc_ports(api: API) -> _Ports:
     agent = api.json(call(LocalAgent.info))
-    plain, secure = (agent["DebugConfig"].get(key) or [] for key in ("GRPCAddrs", "GRPCTLSAddrs"))
-    return _Ports(plain, secure, bool(secure) or "Ports" in (agent.get("xDS") or ()))
+    plain_addresses, secure = (agent["DebugConfig"].get(key) or [] for key in ("GRPCAddrs", "GRPCTLSAddrs"))
+    return _Ports(plain_addresses, secure, bool(secure) or "Ports" in (agent.get("xDS") or ()))
 
 
 def _speaks_tls(context: Context, api: API, url: str) -> bool:
@@ -108,8 +108,8 @@ def _own_ca_paths(context: Context) -> tuple[str, str]:
 
 
 def _ca_paths(context: Context) -> tuple[str, str]:
-    if any(own := _own_ca_paths(context)):
-        return own
+    if any(own_paths := _own_ca_paths(context)):
+        return own_paths
     return _flag_or_env(context, "ca-file", "CONSUL_CACERT"), _flag_or_env(context, "ca-path", "CONSUL_CAPATH")
 
 
@@ -142,16 +142,16 @@ def _may_need_certificate(at: dict[str, Any]) -> bool:
     probe.check_hostname, probe.verify_mode = False, ssl.CERT_NONE  # nothing is sent or trusted
     probe.set_alpn_protocols(["h2"])
     if "pipe" in at:
-        family, place = socket.AF_UNIX, at["pipe"]["path"]
+        family, address = socket.AF_UNIX, at["pipe"]["path"]
     else:
-        place = at["socket_address"]["address"], at["socket_address"]["port_value"]
-        family = socket.AF_INET6 if ":" in place[0] else socket.AF_INET
-    with socket.socket(family) as plain:
-        plain.settimeout(PROBE_TIMEOUT_S)
-        if plain.connect_ex(place):
+        address = at["socket_address"]["address"], at["socket_address"]["port_value"]
+        family = socket.AF_INET6 if ":" in address[0] else socket.AF_INET
+    with socket.socket(family) as plain_socket:
+        plain_socket.settimeout(PROBE_TIMEOUT_S)
+        if plain_socket.connect_ex(address):
             return "pipe" not in at
         try:
-            with probe.wrap_socket(plain) as secure:
+            with probe.wrap_socket(plain_socket) as secure:
                 return not secure.recv(1)  # an HTTP/2 server speaks first
         except TimeoutError:
             return False

@@ -13,9 +13,9 @@ def expiring_keys(api: API, prefixes: Sequence[str]) -> set[str]:
 
     The result is empty if the agent or the leader does not support expiry.
     """
-    reads = (command_calls.key_expiries(prefix) for prefix in prefixes)
+    calls = (command_calls.key_expiries(prefix) for prefix in prefixes)
     try:
-        return {row["Key"] for read in reads for row in api.json(read)}
+        return {row["Key"] for read in calls for row in api.json(read)}
     except APIError as error:
         if error.status in (404, 501):
             return set()

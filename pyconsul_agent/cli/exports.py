@@ -26,11 +26,13 @@ def add_exports(api: API, services: Sequence[str], peers: Sequence[str]) -> None
     for _ in range(ATTEMPTS_MAX):
         with fail_on_error(f"Error reading config entry {KIND}/{NAME}", APIError):
             entry = api.json(call(ConfigEntries.get, KIND, NAME), absent=404) or {}
-        exported = [dict(export) for export in entry.get("Services") or ()]
+        exports = [dict(export) for export in entry.get("Services") or ()]
         for service in services:
-            _add(exported, service, peers)
-        changed = {"Kind": KIND, "Name": NAME, "Services": exported, "Meta": entry.get("Meta")}
-        if api.perform("Error writing config entry", call(ConfigEntries.put, changed, cas=entry.get("ModifyIndex", 0))):
+            _add(exports, service, peers)
+        new_entry = {"Kind": KIND, "Name": NAME, "Services": exports, "Meta": entry.get("Meta")}
+        if api.perform(
+            "Error writing config entry", call(ConfigEntries.put, new_entry, cas=entry.get("ModifyIndex", 0))
+        ):
             return
     raise Failure("Config entry was changed during update. Please try again")
 
@@ -41,5 +43,5 @@ def _add(exported: list[dict[str, Any]], service: str, peers: Sequence[str]) -> 
         row = {"Name": service}
         exported.append(row)
     consumers = list(row.get("Consumers") or ())
-    known = {consumer.get("Peer") for consumer in consumers}
-    row["Consumers"] = consumers + [{"Peer": peer} for peer in dict.fromkeys(peers) if peer not in known]
+    existing_peers = {consumer.get("Peer") for consumer in consumers}
+    row["Consumers"] = consumers + [{"Peer": peer} for peer in dict.fromkeys(peers) if peer not in existing_peers]

@@ -53,8 +53,8 @@ class HelpRequested(Exception):
 
 def parse(flags: Sequence[Flag], arguments: Sequence[str]) -> tuple[dict[str, Value], list[str]]:
     """Return the given flags by name, and the remaining arguments. Raises UsageError or HelpRequested."""
-    known = {flag.name: flag for flag in flags}
-    given: dict[str, Value] = {}
+    flags_by_name = {flag.name: flag for flag in flags}
+    values: dict[str, Value] = {}
     rest = list(arguments)
     while rest:
         argument = rest[0]
@@ -66,26 +66,30 @@ def parse(flags: Sequence[Flag], arguments: Sequence[str]) -> tuple[dict[str, Va
         name, equals, text = argument.removeprefix("-").removeprefix("-").partition("=")
         if not name or name.startswith("-"):
             raise UsageError(f"bad flag syntax: {argument}", name)
-        flag = known.get(name)
+        flag = flags_by_name.get(name)
         if flag is None:
             if name in ("h", "help"):
                 raise HelpRequested
             raise UsageError(f"flag provided but not defined: -{name}", name)
         if flag.kind == "bool":
-            given[flag.store or name] = _parse_boolean(name, text) if equals else True
+            values[flag.store or name] = _parse_boolean(name, text) if equals else True
             continue
         if not equals:
             if not rest:
                 raise UsageError(f"flag needs an argument: -{name}", name)
             text = rest.pop(0)
-        kept = flag.store or name
-        given[kept] = _parse_value(flag, text, given.get(kept))
-    return given, rest
+        store_key = flag.store or name
+        values[store_key] = _parse_value(flag, text, values.get(store_key))
+    return values, rest
 
 
 def with_defaults(flags: Sequence[Flag], given: Mapping[str, Value]) -> dict[str, Value]:
     """Return `given` with the defaults filled in."""
-    return {kept: given.get(kept, default_value(flag)) for flag in flags for kept in (flag.store or flag.name,)}
+    return {
+        store_key: given.get(store_key, default_value(flag))
+        for flag in flags
+        for store_key in (flag.store or flag.name,)
+    }
 
 
 def default_value(flag: Flag) -> Value:
@@ -152,10 +156,10 @@ def usage(usage_line: str, text: str, groups: Sequence[tuple[str, Sequence[Flag]
     if text:
         parts.append(f"\n{_indent(text, 2)}\n")
     for title, flags in groups:
-        listed = sorted((flag for flag in flags if not flag.hidden), key=lambda flag: flag.name)
-        if listed:
+        visible_flags = sorted((flag for flag in flags if not flag.hidden), key=lambda flag: flag.name)
+        if visible_flags:
             parts += [f"\n{title}\n"] if title else []
-            parts += [f"\n{_flag_text(flag)}\n" for flag in listed]
+            parts += [f"\n{_flag_text(flag)}\n" for flag in visible_flags]
     return "".join(parts)
 
 
@@ -163,20 +167,20 @@ def usage_hint(command: str, flags: Sequence[Flag], name: str) -> str:
     """Return the text that follows a flag error: that flag's help or similar flags, and how to list all flags."""
     from difflib import get_close_matches  # imported lazily, because it is only needed after a usage error
 
-    known = next((flag for flag in flags if flag.name == name), None)
-    told = f"\n{_flag_text(known)}\n" if known else f"\n  {command} [options]\n"
-    similar = () if known else get_close_matches(name, [flag.name for flag in flags if not flag.hidden])
+    known_flag = next((flag for flag in flags if flag.name == name), None)
+    usage_text = f"\n{_flag_text(known_flag)}\n" if known_flag else f"\n  {command} [options]\n"
+    similar = () if known_flag else get_close_matches(name, [flag.name for flag in flags if not flag.hidden])
     hint = f" Did you mean {' or '.join(f'-{candidate}' for candidate in similar)}?" if similar else ""
-    wrong = f"The usage of -{name} is shown above." if known else f"There is no flag -{name}.{hint}"
-    return f"Usage:\n{told}\n{wrong} All flags: {command} -help\n"
+    explanation = f"The usage of -{name} is shown above." if known_flag else f"There is no flag -{name}.{hint}"
+    return f"Usage:\n{usage_text}\n{explanation} All flags: {command} -help\n"
 
 
 def _flag_text(flag: Flag) -> str:
     names = {"bool": "", "int": "=<int>", "uint": "=<uint>", "duration": "=<duration>", "pairs": "=<key=value>"}
-    shown = f"=<{flag.shown}>" if flag.shown else names.get(flag.kind, "=<string>")
+    placeholder = f"=<{flag.shown}>" if flag.shown else names.get(flag.kind, "=<string>")
     shown_default = "true" if flag.default is True else flag.default
     default = f" The default is {shown_default}." if flag.default not in ("", False, 0) else ""
-    return f"  -{flag.name}{shown}\n{_indent(flag.help + default, 5)}"
+    return f"  -{flag.name}{placeholder}\n{_indent(flag.help + default, 5)}"
 
 
 def _indent(text: str, blanks: int) -> str:

@@ -71,8 +71,8 @@ def call(make: Callable[P, Call[Any] | Coroutine[Any, Any, Any]], /, *values: P.
         return Unchecked(value) if isinstance(value, str) else value
 
     build: Callable[..., Any] = partial(make.__wrapped__, None) if hasattr(make, "__wrapped__") else make
-    made: Call[Any] = build(*map(unchecked, values), **{name: unchecked(value) for name, value in named.items()})
-    return made
+    api_call: Call[Any] = build(*map(unchecked, values), **{name: unchecked(value) for name, value in named.items()})
+    return api_call
 
 
 @dataclass(frozen=True)
@@ -179,11 +179,11 @@ class API:
             if answer.status != 200:
                 body = answer.read(ERROR_BODY_BYTES_MAX)
                 return self._require_agent_reply(call, build_reply(answer.status, answer.getheader, body))
-            received = bytearray()
-            while piece := answer.read(PIECE_BYTES):
-                count(len(piece))
-                received += piece
-            return build_reply(answer.status, answer.getheader, bytes(received))
+            response_body = bytearray()
+            while chunk := answer.read(PIECE_BYTES):
+                count(len(chunk))
+                response_body += chunk
+            return build_reply(answer.status, answer.getheader, bytes(response_body))
 
     @contextmanager
     def download(self, call: Call[Any]) -> Iterator[tuple[Callable[[str], str | None], Iterator[bytes]]]:
@@ -198,9 +198,9 @@ class API:
         self, method: str, target: str, body: bytes = b"", *, timeout: Duration | None = None, token: str | None = None
     ) -> Reply:
         """Send a typed client's request with the flags' parameters. See `api.transport.BlockingTransport`."""
-        shared = {name: value for name, value in self.shared_query.items() if name != "stale"}
-        if shared:
-            target += ("&" if "?" in target else "?") + urlencode(shared)
+        shared_query = {name: value for name, value in self.shared_query.items() if name != "stale"}
+        if shared_query:
+            target += ("&" if "?" in target else "?") + urlencode(shared_query)
         self.contact.has_failed = False
         return HTTPTransport(self.connection, idle_max=0).send(method, target, body, timeout=timeout, token=token)
 
@@ -250,8 +250,8 @@ class API:
         if has_code(error, ErrorCode.TLS_NOT_SPOKEN):
             return "http: server gave HTTP response to HTTPS client"
         if isinstance(error, ssl.SSLError):
-            doubted = isinstance(error, ssl.SSLCertVerificationError)
-            return (TLS_VERIFY_ERROR if doubted else "") + tls_reason(error)
+            is_verify_error = isinstance(error, ssl.SSLCertVerificationError)
+            return (TLS_VERIFY_ERROR if is_verify_error else "") + tls_reason(error)
         if isinstance(error, socket.gaierror):
             host = self.host.rpartition(":")[0] or self.host
             return f"dial tcp: lookup {host}: no such host"
@@ -271,8 +271,8 @@ class API:
 def _unexpected_status(status: int, body: bytes) -> str:
     # compat: Go's client follows the redirect, and so reads another key or reports a write that it has not made.
     text = REDIRECT_ERROR if status == 301 else body.decode("utf-8", "replace")
-    shortened = "" if text.endswith("\n\n") else text.rstrip("\n")
-    return f"Unexpected response code: {status} ({shortened or text})"
+    trimmed_text = "" if text.endswith("\n\n") else text.rstrip("\n")
+    return f"Unexpected response code: {status} ({trimmed_text or text})"
 
 
 def expect_ok(reply: Reply) -> Reply:

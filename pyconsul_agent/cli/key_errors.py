@@ -17,10 +17,10 @@ def key_error(api: API, status: int, text: str) -> str:
     if status < 400:  # no response, or a redirect, which this client explains itself
         return text
     try:  # omit the token and the flags, which may have caused the error
-        shown = replace(api.with_token(""), shared_query={}).json(call(LocalAgent.version))
+        version_info = replace(api.with_token(""), shared_query={}).json(call(LocalAgent.version))
     except APIError:  # the first error is the one to report
         return text
-    presented = PRESENTABLE_VERSIONS.get(shown.get("HumanVersion", "")) if isinstance(shown, dict) else None
-    if presented is None or presented.cli_shows_key_error_reason or shown.get("PyconsulAdditions"):
+    release = PRESENTABLE_VERSIONS.get(version_info.get("HumanVersion", "")) if isinstance(version_info, dict) else None
+    if release is None or release.cli_shows_key_error_reason or version_info.get("PyconsulAdditions"):
         return text
     return f"Unexpected response code: {status}"

@@ -51,10 +51,12 @@ def members(context: Context, client: IPCClient, wanted: Callable[[str], bool]) 
     """Print the Consul 0.7 member table, sorted by name and without segments. Return 2 if no member matches."""
     command = "members-wan" if context.on("wan") else "members-lan"
     rows = client.ask(command, Members).members or ()
-    shown = sorted((row for row in rows if wanted(row.status)), key=lambda row: row.name)
-    if not shown:
+    matching_rows = sorted((row for row in rows if wanted(row.status)), key=lambda row: row.name)
+    if not matching_rows:
         return NOTHING_TO_SHOW
-    context.print_line(columnize(_detailed_rows(shown) if context.on("detailed") else _standard_rows(shown)))
+    context.print_line(
+        columnize(_detailed_rows(matching_rows) if context.on("detailed") else _standard_rows(matching_rows))
+    )
     return 0
 
 
@@ -89,8 +91,8 @@ def _detailed_rows(rows: Sequence[MemberRow]) -> list[list[str]]:
 @_with_connection("Error joining the cluster")
 def join(context: Context, client: IPCClient, addresses: Sequence[str]) -> int:
     """Join with all addresses in one request."""
-    joined = client.ask("join", Joined, Join(existing=tuple(addresses), wan=context.on("wan")))
-    context.print_line(f"Successfully joined cluster by contacting {joined.num} nodes.")
+    reply = client.ask("join", Joined, Join(existing=tuple(addresses), wan=context.on("wan")))
+    context.print_line(f"Successfully joined cluster by contacting {reply.num} nodes.")
     return 0
 
 

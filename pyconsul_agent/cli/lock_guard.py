@@ -22,9 +22,9 @@ def main() -> None:
     group, deadline, rest = 0, float("inf"), b""
     while True:
         if select.select([0], [], [], TICK_S)[0]:
-            if not (piece := os.read(0, 4096)):
+            if not (chunk := os.read(0, 4096)):
                 break
-            *lines, rest = (rest + piece).split(b"\n")
+            *lines, rest = (rest + chunk).split(b"\n")
             for line in lines:
                 if line == b"done":
                     return

@@ -397,8 +397,8 @@ def _flags_of(name: str) -> list[str]:
     if not name:
         return ["autocomplete-install", "autocomplete-uninstall", "help", "version"]
     entry = COMMANDS[name]
-    known = [flag.name for flag in load(entry).all_flags() if not flag.hidden] if entry.target else []
-    return [*known, "help"]
+    flag_names = [flag.name for flag in load(entry).all_flags() if not flag.hidden] if entry.target else []
+    return [*flag_names, "help"]
 
 
 def _program() -> str:
@@ -408,17 +408,17 @@ def _program() -> str:
 
 
 def _dispatch(context: Context, words: list[str], program: str) -> int:
-    completed = _handle_completion(context, words)
-    if completed is not None:
-        return completed
+    completion_code = _handle_completion(context, words)
+    if completion_code is not None:
+        return completion_code
     if words and words[0] in ("-v", "-version", "--version"):
         words = ["version", *words[1:]]
     if words and words[0] in (*HELP_FLAGS, "help"):
-        about, _ = _find_command(words[1:])
-        if not about:
+        topic, _ = _find_command(words[1:])
+        if not topic:
             context.out.write(_top_usage(program))
             return 0
-        words = [*about.split(), "-help"]
+        words = [*topic.split(), "-help"]
     name, rest = _find_command(words)
     if not name:
         context.err.write(_top_usage(program).removesuffix("\n") + _unknown_command_message(program, "", words))
@@ -427,12 +427,12 @@ def _dispatch(context: Context, words: list[str], program: str) -> int:
     if entry.old_form and rest and rest[0].replace("--", "-", 1).startswith(entry.old_form[1]):
         entry = Entry(entry.synopsis, entry.old_form[0])
     if not entry.target:
-        asked = bool(rest) and rest[0] in HELP_FLAGS
+        is_help_request = bool(rest) and rest[0] in HELP_FLAGS
         text = _group_usage(program, name, entry)
-        (context.out if asked else context.err).write(
-            text if asked else text + _unknown_command_message(program, name, rest)
+        (context.out if is_help_request else context.err).write(
+            text if is_help_request else text + _unknown_command_message(program, name, rest)
         )
-        return 0 if asked else 1
+        return 0 if is_help_request else 1
     command = load(entry)
     if name != "agent" and signal.getsignal(signal.SIGINT) is signal.SIG_DFL:
         signal.signal(signal.SIGINT, signal.default_int_handler)  # some commands handle Ctrl-C themselves
@@ -454,13 +454,13 @@ def _run(context: Context, command: Command, arguments: Sequence[str], program: 
     flags = command.all_flags()
     try:
         context.given, rest = parse(flags, arguments)
-        unparsed = [] if command.runs_program else _before_double_dash(arguments, rest)
-        if any(word in HELP_FLAGS for word in unparsed):
+        unparsed_words = [] if command.runs_program else _before_double_dash(arguments, rest)
+        if any(word in HELP_FLAGS for word in unparsed_words):
             raise HelpRequested
         if command.flags_follow and rest:
-            end = next((at for at in range(1, len(rest)) if rest[at].startswith("-")), len(rest))
-            later, rest[end:] = parse(flags, rest[end:])
-            context.given = {**context.given, **later}
+            end = next((index for index in range(1, len(rest)) if rest[index].startswith("-")), len(rest))
+            trailing_flags, rest[end:] = parse(flags, rest[end:])
+            context.given = {**context.given, **trailing_flags}
     except HelpRequested:
         context.out.write(context.usage)
         return 0
@@ -476,11 +476,13 @@ def _run(context: Context, command: Command, arguments: Sequence[str], program: 
         return context.print_error(f"Error connecting to Consul agent: {error}")
     if code and context.contact.has_failed and name not in EXPLAIN_A_MISSING_AGENT:
         context.print_error(NO_AGENT_ADVICE)
-    known = {flag.name for flag in flags}
-    misplaced = [word for word in unparsed if word.startswith("-") and word.lstrip("-").partition("=")[0] in known]
-    if code and misplaced and not command.flags_follow:
+    flag_names = {flag.name for flag in flags}
+    misplaced_flags = [
+        word for word in unparsed_words if word.startswith("-") and word.lstrip("-").partition("=")[0] in flag_names
+    ]
+    if code and misplaced_flags and not command.flags_follow:
         context.print_error(
-            f"Flags must come before arguments: move {misplaced[0].partition('=')[0]} before the first argument."
+            f"Flags must come before arguments: move {misplaced_flags[0].partition('=')[0]} before the first argument."
         )
     return code
 
@@ -494,13 +496,13 @@ def _before_double_dash(arguments: Sequence[str], rest: Sequence[str]) -> Sequen
 
 def _find_command(words: Sequence[str]) -> tuple[str, list[str]]:
     """Return the longest command name that the words start with, and the remaining words."""
-    name, used = "", 0
+    name, word_count = "", 0
     for count in range(1, len(words) + 1):
         candidate = " ".join(words[:count])
         if candidate not in COMMANDS:
             break
-        name, used = candidate, count
-    return name, list(words[used:])
+        name, word_count = candidate, count
+    return name, list(words[word_count:])
 
 
 def _format_command_list(names: Sequence[str], aligned_with: Sequence[str] = ()) -> str:
@@ -522,8 +524,8 @@ def _unknown_command_message(program: str, group: str, words: Sequence[str]) -> 
 
     similar = get_close_matches(words[0], [name.split()[-1] for name in _subcommands(group)])
     hint = f" Did you mean {' or '.join(similar)}?" if similar else ""
-    named = without_join_tokens(" ".join([program, *group.split(), words[0]]))
-    return f"\nThere is no command {quote(named)}.{hint}\n"
+    command_text = without_join_tokens(" ".join([program, *group.split(), words[0]]))
+    return f"\nThere is no command {quote(command_text)}.{hint}\n"
 
 
 def _top_usage(program: str) -> str:

@@ -34,17 +34,17 @@ def overview(api: API, service: str) -> Document:
     if service:
         instances = [(node, instance) for node, instance in instances if instance["Service"].lower() == service.lower()]
     problems = [] if catalog_error else read_problems(api)
-    doubts = [problem for problem in problems if problem["Severity"] == "unknown"]
+    unknown_problems = [problem for problem in problems if problem["Severity"] == "unknown"]
     if service:
         problems = [problem for problem in problems if service.lower() in map(str.lower, problem["Services"])]
     if service and not instances and not catalog_error and not problems:
-        hidden = ", or ACLs hide it from this token" if is_partial is not False else ""
-        raise Failure(f"The service {quote(service)} has no instances{hidden}")
-    failing = [row for node, instance in instances if (row := _failing_row(node, instance))]
+        acl_hint = ", or ACLs hide it from this token" if is_partial is not False else ""
+        raise Failure(f"The service {quote(service)} has no instances{acl_hint}")
+    failing_rows = [row for node, instance in instances if (row := _failing_row(node, instance))]
     if not service:
-        failing += [row for node in nodes if not node["Services"] and (row := _failing_row(node, None))]
-    failing.sort(key=lambda row: (STATUS_ORDER.index(row["Status"]), row["Service"], row["Node"], row["ID"]))
-    _add_start_times(api, failing, is_stale=not leader)
+        failing_rows += [row for node in nodes if not node["Services"] and (row := _failing_row(node, None))]
+    failing_rows.sort(key=lambda row: (STATUS_ORDER.index(row["Status"]), row["Service"], row["Node"], row["ID"]))
+    _add_start_times(api, failing_rows, is_stale=not leader)
     names = {server["Address"]: server["Name"] for server in diagnosis.get("Servers") or ()}
     return {
         "Leader": names.get(leader) or leader or "",
@@ -54,8 +54,8 @@ def overview(api: API, service: str) -> Document:
         "Partial": bool(is_partial),
         "CatalogError": catalog_error,
         "Findings": diagnosis.get("Findings") or [],
-        "Problems": [*problems, *doubts] if service else problems,
-        "Failing": failing,
+        "Problems": [*problems, *unknown_problems] if service else problems,
+        "Failing": failing_rows,
         **({"Passing": _passing_rows(instances)} if service else {}),
     }
 
@@ -63,7 +63,7 @@ def overview(api: API, service: str) -> Document:
 def read_problems(api: API) -> list[Row]:
     """Return the servers' problems. If some are hidden or cannot be read, one of unknown severity says so."""
     try:
-        listed = api.json(command_calls.problems()) or {}
+        reply = api.json(command_calls.problems()) or {}
     except APIError as error:
         if error.status == 403:  # the findings are hidden too, and say so
             return []
@@ -71,9 +71,9 @@ def read_problems(api: API) -> list[Row]:
             summary = "Missing services and machines are not known: this agent or its servers cannot list them."
             return [_unknown_problem(summary, "Upgrade them, or run the command on an upgraded server.")]
         return [_unknown_problem(f"The problems of services and machines could not be read: {error}", "")]
-    problems: list[Row] = list(listed.get("Problems") or ())
-    if hidden := listed.get("Hidden"):
-        summary = f"ACLs hide further problems from this token: {hidden}."
+    problems: list[Row] = list(reply.get("Problems") or ())
+    if hidden_count := reply.get("Hidden"):
+        summary = f"ACLs hide further problems from this token: {hidden_count}."
         problems.append(_unknown_problem(summary, "Use a token that can read all nodes and services."))
     return problems
 
@@ -128,8 +128,8 @@ def _hidden_findings(*, has_leader: bool) -> Row:
     else:
         summary = "The findings are not shown: the token cannot be checked without a leader, or lacks agent:read."
         action = "Run `sudo pyconsul troubleshoot` on the agent's machine."
-    hidden = {"Kind": "findings-hidden", "Severity": "unknown", "Node": "", "Summary": summary}
-    return hidden | {"Since": "", "Action": action}
+    finding = {"Kind": "findings-hidden", "Severity": "unknown", "Node": "", "Summary": summary}
+    return finding | {"Since": "", "Action": action}
 
 
 def _leader(api: API) -> str:
@@ -208,10 +208,10 @@ def _add_start_times(api: API, failing: Sequence[Document], *, is_stale: bool) -
             changes = api.json(command_calls.check_changes(node, CHANGES_READ_MAX, is_stale=is_stale))["Changes"]
         except APIError:
             return
-        started = dict(_status_changes(changes or ()))
+        start_times = dict(_status_changes(changes or ()))
         for row in failing:
             if row["Node"] == node:
-                row["Since"] = started.get(row["CheckID"], "")
+                row["Since"] = start_times.get(row["CheckID"], "")
 
 
 def _status_changes(changes: Sequence[Row]) -> Iterator[tuple[str, str]]:

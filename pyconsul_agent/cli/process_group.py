@@ -140,7 +140,7 @@ class ProcessGroup:
 
 def _set_foreground_group(owner: int, to: int) -> bool:
     """Make `to` the terminal's foreground group, if there is a terminal and `owner` is that group now."""
-    blocked = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTTOU})
+    old_mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTTOU})
     try:
         with open("/dev/tty", "rb", buffering=0) as terminal:
             is_owner = os.tcgetpgrp(terminal.fileno()) == owner
@@ -150,4 +150,4 @@ def _set_foreground_group(owner: int, to: int) -> bool:
     except OSError:
         return False
     finally:
-        signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
+        signal.pthread_sigmask(signal.SIG_SETMASK, old_mask)

@@ -45,15 +45,15 @@ def candidate_clients(context: Context, problems: list[str], name: str = FILE_NA
 
     `name` is the file's name. A token that the user did not specify is never sent to another machine.
     """
-    api, named = context.api(), context.text("data-dir")
+    api, flag_dir = context.api(), context.text("data-dir")
     is_given = bool(context.text("token") or context.text("token-file"))
-    guessed = DEFAULT_DATA_DIRS if not api.connection.token and _is_local_agent(api) else ()
-    for folder in () if is_given else (named,) if named else guessed:
+    default_dirs = DEFAULT_DATA_DIRS if not api.connection.token and _is_local_agent(api) else ()
+    for folder in () if is_given else (flag_dir,) if flag_dir else default_dirs:
         path = Path(folder, name)
         try:
             secret = path.read_text("ascii", "replace").strip()
         except OSError as error:
-            if named or (isinstance(error, PermissionError) and Path(folder).is_dir()):
+            if flag_dir or (isinstance(error, PermissionError) and Path(folder).is_dir()):
                 problems.append(f"{path} cannot be read: {error.strerror}")
         else:
             yield api.with_token(secret)

@@ -107,9 +107,11 @@ class Firewall:
 
     def apply(self, wanted: Redirection) -> bool:
         """Install the redirection rules, and return whether they replaced existing rules."""
-        saved = self._run("iptables", "--wait", str(LOCK_WAIT_S), "--table", "nat", "--list-rules")
-        self._run("iptables-restore", "--wait", str(LOCK_WAIT_S), "--noflush", given=iptables_script(wanted, saved))
-        return f"-N {OUTBOUND}" in saved.splitlines()
+        current_rules = self._run("iptables", "--wait", str(LOCK_WAIT_S), "--table", "nat", "--list-rules")
+        self._run(
+            "iptables-restore", "--wait", str(LOCK_WAIT_S), "--noflush", given=iptables_script(wanted, current_rules)
+        )
+        return f"-N {OUTBOUND}" in current_rules.splitlines()
 
     def _find_program(self, program: str, package: str) -> str:
         path = shutil.which(program, path=self._search_path)

@@ -76,8 +76,12 @@ def build(requirements: Sequence[str], active: Path | None, environ: Mapping[str
         _run([*pip, *requirements], environ, "pip cannot install the new release")
         if DISTRIBUTION not in _distributions(release):
             raise Failure(f"Error: {requirements[0]} is not a release of pyconsul")
-        if added := _added_packages(active, release):
-            _run([*pip, *added], environ, f"pip cannot reinstall {', '.join(added)}; specify a source with -with")
+        if added_packages := _added_packages(active, release):
+            _run(
+                [*pip, *added_packages],
+                environ,
+                f"pip cannot reinstall {', '.join(added_packages)}; specify a source with -with",
+            )
         os.sync()  # the unit must never refer to files that could be lost in a power failure
     except BaseException:
         discard(release)
@@ -116,19 +120,19 @@ def _added_packages(active: Path | None, release: Path) -> list[str]:
     """
     if active is None:
         return []
-    present = {*PACKAGING_TOOLS, *_distributions(release)}
+    installed_names = {*PACKAGING_TOOLS, *_distributions(release)}
     return [
         f"{name}=={distribution.version}"
         for name, distribution in sorted(_distributions(active).items())
-        if name not in present and (name in EXTRA_PACKAGES or distribution.read_text("REQUESTED") is not None)
+        if name not in installed_names and (name in EXTRA_PACKAGES or distribution.read_text("REQUESTED") is not None)
     ]
 
 
 def version_of(program: Sequence[str]) -> str:
     """Return a release's version and location, for messages."""
     environment = environment_directory(program)
-    found = _distributions(environment).get(DISTRIBUTION)
-    return f"pyconsul {found.version} in {environment}" if found else f"pyconsul in {environment}"
+    distribution = _distributions(environment).get(DISTRIBUTION)
+    return f"pyconsul {distribution.version} in {environment}" if distribution else f"pyconsul in {environment}"
 
 
 def is_same(one: Path, other: Path) -> bool:
@@ -176,10 +180,10 @@ def linked_environment() -> Path | None:
 
 def link_commands(environment: Path, earlier: Path | None) -> None:
     """Point the command symlinks at a release, leaving links to other programs unchanged. Raises OSError."""
-    ours = [INSTALL_DIR.resolve(), *([earlier / "bin"] if earlier else [])]
+    own_dirs = [INSTALL_DIR.resolve(), *([earlier / "bin"] if earlier else [])]
     for link in (COMMAND_PATH, *OPTIONAL_COMMAND_LINKS):
         target = environment / "bin" / link.name
-        is_ours = link.is_symlink() and any(link.resolve().is_relative_to(directory) for directory in ours)
+        is_ours = link.is_symlink() and any(link.resolve().is_relative_to(directory) for directory in own_dirs)
         is_missing = link == COMMAND_PATH and not os.path.lexists(link)
         if (is_ours or is_missing) and target.exists():
             temporary = link.with_name(f".{link.name}.new")
@@ -196,13 +200,13 @@ def discard(release: Path) -> None:
 
 def prune(active: Path) -> None:
     """Delete all releases but the active one, the previous one, and any that a running process uses."""
-    kept = {active, *([environment_directory(previous_program())] if previous_program() else [])}
+    kept_releases = {active, *([environment_directory(previous_program())] if previous_program() else [])}
     command_lines = b""
     for path in Path("/proc").glob("[0-9]*/cmdline"):
         with suppress(OSError):  # the process has exited
             command_lines += path.read_bytes()
     for release in _release_directories():
-        if release not in kept and os.fsencode(f"{release}/") not in command_lines:
+        if release not in kept_releases and os.fsencode(f"{release}/") not in command_lines:
             discard(release)
 
 
@@ -224,6 +228,6 @@ def make_readable(environment: Path) -> None:
 
 def _let_all_read(path: Path) -> None:
     mode = path.lstat().st_mode
-    wanted = mode | (0o555 if mode & stat.S_IXUSR else 0o444)
-    if wanted != mode and not stat.S_ISLNK(mode):
-        path.chmod(stat.S_IMODE(wanted))
+    new_mode = mode | (0o555 if mode & stat.S_IXUSR else 0o444)
+    if new_mode != mode and not stat.S_ISLNK(mode):
+        path.chmod(stat.S_IMODE(new_mode))

@@ -14,13 +14,13 @@ PERMISSION_QUERIES_MAX = 64
 
 def check_permissions(api: API, questions: Sequence[tuple[str, str, str]]) -> list[bool]:
     """Return whether the token has each (resource, name, access) permission. Raises APIError."""
-    found: list[bool] = []
+    decisions: list[bool] = []
     for start in range(0, len(questions), PERMISSION_QUERIES_MAX):
         replies = api.json(command_calls.authorize(questions[start : start + PERMISSION_QUERIES_MAX]), absent=401)
         if replies is None:  # ACLs are disabled
             return [True] * len(questions)
-        found += (reply["Allow"] for reply in replies)
-    return found
+        decisions += (reply["Allow"] for reply in replies)
+    return decisions
 
 
 class AgentAuthorizer:
@@ -60,8 +60,8 @@ def may_read_prefix(api: API, resource: str, prefix: str) -> bool | None:
 
 def may_read_all(api: API, resource: str, prefix: str = "") -> bool:
     """Return whether the token can definitely read every key, service or intention with a prefix. Raises APIError."""
-    if (known := may_read_prefix(api, resource, prefix)) is not None:
-        return known
+    if (is_allowed := may_read_prefix(api, resource, prefix)) is not None:
+        return is_allowed
     # Consul and pyconsul 0.3.0 can only confirm the stronger permission to write the whole prefix.
     if resource == "key":
         return check_permissions(api, [("key", prefix, "write-prefix")])[0]

@@ -13,17 +13,17 @@ def find_sidecar_id(api: API, service_id: str) -> str:
         services = api.json(call(LocalAgent.services))
     except APIError as error:
         raise ConfigError(f"Failed looking up sidecar proxy info for {service_id}: {error}") from None
-    found = sorted(
+    sidecar_ids = sorted(
         service["ID"]
         for service in services.values()
         if service.get("Kind") == "connect-proxy"
         and service["Proxy"].get("DestinationServiceID", "").lower() == service_id.lower()
     )
-    if not found:
+    if not sidecar_ids:
         raise ConfigError(f"No sidecar proxy registered for {service_id}")
-    if len(found) > 1:
+    if len(sidecar_ids) > 1:
         raise ConfigError(
             f"More than one sidecar proxy registered for {service_id}.\n"
-            f"    Start proxy with -proxy-id and one of the following IDs: {', '.join(found)}"
+            f"    Start proxy with -proxy-id and one of the following IDs: {', '.join(sidecar_ids)}"
         )
-    return str(found[0])
+    return str(sidecar_ids[0])

@@ -117,16 +117,16 @@ def parse_unit(text: str) -> Unit:
         raise Failure(
             f"Error: ExecStart in {UNIT_FILE} does not start an agent: run `pyconsul install` with your flags again"
         )
-    position, pinned = words.index("agent", 1), value(_PINNED_FLAGS_TEXT).split()
+    position, pinned_flags = words.index("agent", 1), value(_PINNED_FLAGS_TEXT).split()
     flags = words[position + 1 :]
-    if flags[len(flags) - len(pinned) :] != pinned:
-        pinned = []
+    if flags[len(flags) - len(pinned_flags) :] != pinned_flags:
+        pinned_flags = []
     return Unit(
         program=tuple(words[:position]),
-        flags=tuple(flags[: len(flags) - len(pinned)]),
+        flags=tuple(flags[: len(flags) - len(pinned_flags)]),
         identity_file=value("AssertPathExists="),
         docker_group=value("SupplementaryGroups="),
-        pinned_flags=tuple(pinned),
+        pinned_flags=tuple(pinned_flags),
     )
 
 
@@ -135,10 +135,10 @@ def installed_text() -> str:
     if not SYSTEMD_RUN_DIR.is_dir():
         return ""
     text = UNIT_FILE.read_text(errors="replace") if UNIT_FILE.exists() else ""
-    found = str(UNIT_FILE) if os.path.lexists(UNIT_FILE) else state().file
-    if found and os.path.lexists(found) and not text.startswith(GENERATED_MARKER):
+    unit_path = str(UNIT_FILE) if os.path.lexists(UNIT_FILE) else state().file
+    if unit_path and os.path.lexists(unit_path) and not text.startswith(GENERATED_MARKER):
         raise Failure(
-            f"Error: {found} was not written by install: stop the service, move that file away, and try again"
+            f"Error: {unit_path} was not written by install: stop the service, move that file away, and try again"
         )
     return text
 
@@ -163,8 +163,10 @@ def _quote_command(command: Sequence[str]) -> str:
 def _quoted(word: str) -> str:
     if re.fullmatch(r"[\w/=:,.@+-]+", word, re.ASCII):
         return word
-    escaped = re.sub(rb'[^ -~]|["\\]', lambda found: b"\\x%02x" % found[0][0], word.encode("utf-8", "surrogateescape"))
-    return '"{}"'.format(escaped.decode().replace("\\x22", '\\"').replace("%", "%%"))
+    escaped_word = re.sub(
+        rb'[^ -~]|["\\]', lambda found: b"\\x%02x" % found[0][0], word.encode("utf-8", "surrogateescape")
+    )
+    return '"{}"'.format(escaped_word.decode().replace("\\x22", '\\"').replace("%", "%%"))
 
 
 def _split_command(line: str) -> list[str]:
@@ -172,8 +174,8 @@ def _split_command(line: str) -> list[str]:
     words = []
     for word in re.findall(r'"(?:[^"\\]|\\.)*"|\S+', line):
         if word.startswith('"'):
-            escaped = word[1:-1].replace("%%", "%").replace('\\"', '"').encode()
-            raw = re.sub(rb"\\x([0-9a-f]{2})", lambda found: bytes([int(found[1], 16)]), escaped)
+            escaped_word = word[1:-1].replace("%%", "%").replace('\\"', '"').encode()
+            raw = re.sub(rb"\\x([0-9a-f]{2})", lambda found: bytes([int(found[1], 16)]), escaped_word)
             words.append(raw.decode("utf-8", "surrogateescape"))
         else:
             words.append(word)
@@ -210,18 +212,18 @@ class State:
 
 def state() -> State:
     """Return the unit's current state. Raises Failure."""
-    shown = run_program(
+    output = run_program(
         "systemctl", "show", "--property=FragmentPath,ActiveState,SubState,Job,MainPID,InvocationID", UNIT
     )
-    told = dict(line.partition("=")[::2] for line in shown.splitlines())
-    is_wanted = told["ActiveState"] not in ("inactive", "failed") or bool(told.get("Job"))
+    properties = dict(line.partition("=")[::2] for line in output.splitlines())
+    is_wanted = properties["ActiveState"] not in ("inactive", "failed") or bool(properties.get("Job"))
     return State(
-        file=told["FragmentPath"],
-        is_running=told["ActiveState"] in ("active", "reloading"),
+        file=properties["FragmentPath"],
+        is_running=properties["ActiveState"] in ("active", "reloading"),
         is_wanted=is_wanted,
-        pid=int(told["MainPID"]),
-        has_ended=not is_wanted or told["SubState"].startswith("auto-restart"),
-        invocation=told["InvocationID"],
+        pid=int(properties["MainPID"]),
+        has_ended=not is_wanted or properties["SubState"].startswith("auto-restart"),
+        invocation=properties["InvocationID"],
     )
 
 
@@ -255,6 +257,6 @@ def last_error_line(invocation: str) -> str:
         "journalctl", "--quiet", "--all", "--output=cat", f"--lines={LOG_LINES_MAX}", match
     ).splitlines()
     for sign in ERROR_LINE_PATTERNS:
-        if found := [line for line in lines if re.search(sign, line)]:
-            return found[-1].removeprefix("==> ")
+        if matching_lines := [line for line in lines if re.search(sign, line)]:
+            return matching_lines[-1].removeprefix("==> ")
     return ""

@@ -13,10 +13,12 @@ def columnize(rows: Sequence[Sequence[str]]) -> str:
 
     As in the Go library, widths count bytes while padding counts characters.
     """
-    cleaned = [[field.strip() for field in row] for row in rows]
-    widths = [max(len(row[i].encode()) for row in cleaned if i < len(row)) for i in range(max(map(len, cleaned)))]
+    stripped_rows = [[field.strip() for field in row] for row in rows]
+    widths = [
+        max(len(row[i].encode()) for row in stripped_rows if i < len(row)) for i in range(max(map(len, stripped_rows)))
+    ]
     return "\n".join(
-        "".join(f"{field:<{widths[i]}}  " for i, field in enumerate(row[:-1])) + row[-1] for row in cleaned
+        "".join(f"{field:<{widths[i]}}  " for i, field in enumerate(row[:-1])) + row[-1] for row in stripped_rows
     )
 
 

@@ -143,16 +143,16 @@ def _show_diff(context: Context, changes: Sequence[Change], plan: Plan) -> None:
 
 
 def _json_summary(changes: Sequence[Change], plan: Plan, applied: int) -> dict[str, object]:
-    listed = [
+    rows = [
         {"Action": change.action, "Kind": change.kind, "Name": change.name, "Applied": position < applied}
         for position, change in enumerate(changes)
     ]
-    return {"Changes": listed, "Unchanged": plan.unchanged}
+    return {"Changes": rows, "Unchanged": plan.unchanged}
 
 
 def _apply_plan(context: Context, plan: Plan, scope: Scope, changes: Sequence[Change]) -> int:
     index_before = history.current_index(context.api()) if changes else None
-    applied, failure = 0, None
+    applied_count, failure = 0, None
     # On a terminal, the list of changes already shows the progress.
     is_listed = context.out.isatty() and not context.wants_json()
     with Progress(context.err, "Applying", len(changes), unit="changes", shown=not is_listed) as progress:
@@ -162,19 +162,21 @@ def _apply_plan(context: Context, plan: Plan, scope: Scope, changes: Sequence[Ch
             except Failure as error:
                 failure = error
                 break
-            applied += len(step.changes)
+            applied_count += len(step.changes)
             progress.add(len(step.changes))
             if not context.wants_json():
                 report(context, (f"{_PAST_TENSE[change.action]} {change}" for change in step.changes))
     if context.wants_json():
-        context.print_json(_json_summary(changes, plan, applied))
+        context.print_json(_json_summary(changes, plan, applied_count))
     elif failure is None:
         counts = Counter(change.action for change in changes)
         totals = f"{counts[CREATE]} created, {counts[UPDATE]} updated, {counts[DELETE]} deleted"
         report(context, [f"Success! {totals}, {plan.unchanged} unchanged."])
     if failure is not None:
         context.print_error(f"Error! {failure}")
-        return context.print_error(f"{applied} of {len(changes)} changes were applied. Run apply again to finish.")
+        return context.print_error(
+            f"{applied_count} of {len(changes)} changes were applied. Run apply again to finish."
+        )
     if index_before is not None:
         _show_undo(context, scope, changes, index_before)
     return 0
@@ -186,35 +188,37 @@ def report(context: Context, lines: Iterable[str]) -> None:
         context.out.writelines(f"{line}\n" for line in lines)
         context.out.flush()
     except BrokenPipeError:
-        with open(os.devnull, "wb") as nowhere:
-            os.dup2(nowhere.fileno(), context.out.fileno())
+        with open(os.devnull, "wb") as devnull:
+            os.dup2(devnull.fileno(), context.out.fileno())
 
 
 def _show_undo(context: Context, scope: Scope, changes: Sequence[Change], index: int) -> None:
-    commands, missed = history.undo_commands(context.api(), scope, changes, index)
+    commands, missed_changes = history.undo_commands(context.api(), scope, changes, index)
     flags = [f"-{name}={context.text(name)}" for name in UNDO_FLAGS if name in context.given]
     lines = ["To undo this run:"] if commands else []
     lines += (f"  {printable(shlex.join(['pyconsul', *words[:2], *flags, *words[2:]]))}" for words in commands)
-    if missed:
-        lines.append(f"To undo these changes, revert the files and apply again: {format_names([*map(str, missed)])}")
+    if missed_changes:
+        lines.append(
+            f"To undo these changes, revert the files and apply again: {format_names([*map(str, missed_changes)])}"
+        )
     context.err.writelines(f"{line}\n" for line in lines)
 
 
 def _run(step: Step) -> None:
     """Perform a step. Raises Failure."""
-    what = str(step.changes[0])
+    description = str(step.changes[0])
     if len(step.changes) > 1:
-        what = f"the {len(step.changes)} changes from {what} to {step.changes[-1]}"
+        description = f"the {len(step.changes)} changes from {description} to {step.changes[-1]}"
     try:
         step.perform()
     except Conflict as conflict:
         advice = "Review the difference with -dry-run."
         raise Failure(f"Conflict: another client changed {conflict} in the meantime. {advice}") from None
     except KeyboardInterrupt:
-        raise Failure(f"Interrupted. It is unknown whether this was applied: {what}") from None
+        raise Failure(f"Interrupted. It is unknown whether this was applied: {description}") from None
     except APIError as error:
-        doubt = "" if 400 <= error.status < 500 else "\nThis write may have been applied anyway."
-        raise Failure(f"Failed to apply {what}: {error}{doubt}") from None
+        caveat = "" if 400 <= error.status < 500 else "\nThis write may have been applied anyway."
+        raise Failure(f"Failed to apply {description}: {error}{caveat}") from None
 
 
 APPLY = Command(

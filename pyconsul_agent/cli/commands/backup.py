@@ -28,21 +28,23 @@ def run_verify(context: Context, arguments: Sequence[str]) -> int:
     ):
         keys = read_backup_keys(context)
     with fail_on_os_error(f"Error reading {path}: "), fail_on_error(f"Error: {path} cannot be restored", DecodeError):
-        saved = SavedCluster(env.files, path, keys)
-    servers = sum(machine.role == SERVER for machine in saved.machines.values())
-    when = (
-        f"{datetime.fromtimestamp(saved.saved_ms // 1000, UTC):%Y-%m-%d %H:%M:%S} UTC" if saved.saved_ms else "unknown"
+        saved_cluster = SavedCluster(env.files, path, keys)
+    servers = sum(machine.role == SERVER for machine in saved_cluster.machines.values())
+    saved_time = (
+        f"{datetime.fromtimestamp(saved_cluster.saved_ms // 1000, UTC):%Y-%m-%d %H:%M:%S} UTC"
+        if saved_cluster.saved_ms
+        else "unknown"
     )
     rows = [
-        ["Saved", when],
-        ["Index", str(saved.meta.index)],
-        ["Datacenter", saved.trust.datacenter],
+        ["Saved", saved_time],
+        ["Index", str(saved_cluster.meta.index)],
+        ["Datacenter", saved_cluster.trust.datacenter],
         ["Servers", str(servers)],
-        ["Other machines", str(len(saved.machines) - servers)],
-        *([name, str(count)] for name, count in saved.counts.items()),
+        ["Other machines", str(len(saved_cluster.machines) - servers)],
+        *([name, str(count)] for name, count in saved_cluster.counts.items()),
     ]
     context.print_line(columnize(rows))
-    if saved.lacks_connect_ca:
+    if saved_cluster.lacks_connect_ca:
         context.print_error("Warning: the Connect CA is encrypted, and consul-ca.key is not next to the file")
     context.print_line(f"\n{path} can be restored.")
     return 0

@@ -92,14 +92,14 @@ def run_services(context: Context, arguments: Sequence[str]) -> int:
 
 
 def _fetch_service_tags(context: Context) -> dict[str, set[str]]:
-    node, failed = context.text("node"), "Error listing services"
-    found: dict[str, set[str]] = {}
+    node, error_prefix = context.text("node"), "Error listing services"
+    tags_by_service: dict[str, set[str]] = {}
     if node:
-        answer = read_listing(context, failed, call(command_calls.node_with_services, node)) or {}
+        answer = read_listing(context, error_prefix, call(command_calls.node_with_services, node)) or {}
         for service in (answer.get("Services") or {}).values():
-            found.setdefault(service["Service"], set()).update(service.get("Tags") or [])
-        return found
-    services = read_listing(context, failed, call(Catalog.services, node_meta=_node_meta(context))) or {}
+            tags_by_service.setdefault(service["Service"], set()).update(service.get("Tags") or [])
+        return tags_by_service
+    services = read_listing(context, error_prefix, call(Catalog.services, node_meta=_node_meta(context))) or {}
     return {name: set(tags or []) for name, tags in services.items()}
 
 

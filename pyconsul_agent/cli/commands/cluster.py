@@ -111,22 +111,23 @@ def run_token(context: Context, arguments: Sequence[str]) -> int:
         elif context.on("list"):
             context.print_line(_table(enrollment_request(context, "GET", "tokens")["Tokens"]))
         elif "revoke" in context.given:
-            revoked = enrollment_request(
+            revoked_token = enrollment_request(
                 context, "DELETE", "tokens", {"Subject": _join_token_id(context.text("revoke"))}
             )
             context.print_line(
-                f"Revoked {revoked['ID']}. Machines that enrolled with it remain in the cluster: {revoked['Uses']}"
+                f"Revoked {revoked_token['ID']}. Machines that enrolled with it remain in the cluster: "
+                f"{revoked_token['Uses']}"
             )
         else:
             role, ttl_s = "server" if context.on("server") else "client", seconds(parse_duration(context.text("ttl")))
-            wanted = {"Subject": role, "TTL": int(ttl_s), "Uses": context.number("uses")}
+            body = {"Subject": role, "TTL": int(ttl_s), "Uses": context.number("uses")}
             if retire_after_s := _retire_after_s(context):
-                wanted["RetireAfter"] = retire_after_s
-            made = _new_token(context, wanted)
-            if retire_after_s and not made.get("RetireAfter"):  # a 0.3.0 agent created a non-ephemeral token
-                enrollment_request(context, "DELETE", "tokens", {"Subject": made["ID"]})
+                body["RetireAfter"] = retire_after_s
+            new_token = _new_token(context, body)
+            if retire_after_s and not new_token.get("RetireAfter"):  # a 0.3.0 agent created a non-ephemeral token
+                enrollment_request(context, "DELETE", "tokens", {"Subject": new_token["ID"]})
                 raise Failure(f"Error: {OLDER_RELEASE_ERROR}")
-            context.print_line(made["Token"])
+            context.print_line(new_token["Token"])
     return 0
 
 
@@ -218,11 +219,11 @@ def describe_credentials(holder: Mapping[str, Any]) -> str:
 def _table(tokens: Sequence[Mapping[str, Any]]) -> str:
     rows = [["ID", "Role", "Expires", "Uses"]]
     for token in tokens:
-        most = f" of {token['UsesMax']}" if token["UsesMax"] else ""
+        limit_suffix = f" of {token['UsesMax']}" if token["UsesMax"] else ""
         role = token["Role"]
         if token.get("RetireAfter"):
             role += f" (ephemeral, {format_short_duration(token['RetireAfter'])})"
-        rows.append([token["ID"], role, format_utc(token["Ends"]), f"{token['Uses']}{most}"])
+        rows.append([token["ID"], role, format_utc(token["Ends"]), f"{token['Uses']}{limit_suffix}"])
     return columnize(rows)
 
 
@@ -237,36 +238,38 @@ def run_remove(context: Context, arguments: Sequence[str]) -> int:
             return 0
         if context.stdin.isatty() and not context.on("yes") and not _is_confirmed(context, arguments[0]):
             return context.print_error("Nothing was removed.")
-        begun = _begin_removal(context, arguments[0])
-    if exposed := begun["ExposedTokens"]:
+        removal = _begin_removal(context, arguments[0])
+    if exposed_tokens := removal["ExposedTokens"]:
         context.print_line(
             "A server has access to every token. Replace these tokens, then run `cluster rotate` for ca and gossip:"
         )
-        context.print_line("\n".join(f"  {accessor}  {description}" for accessor, description in exposed.items()))
-    if peerings := ", ".join(begun.get("ExposedPeerings") or ()):
+        context.print_line(
+            "\n".join(f"  {accessor}  {description}" for accessor, description in exposed_tokens.items())
+        )
+    if peerings := ", ".join(removal.get("ExposedPeerings") or ()):
         context.print_line(
             "The removed server had the secrets for these peerings. Generate and establish a new token for each: "
             f"{peerings}"
         )
-    if revoked := ", ".join(begun.get("RevokedTokens") or ()):
+    if revoked_ids := ", ".join(removal.get("RevokedTokens") or ()):
         context.print_line(
-            f"Join tokens known to the removed machine were revoked: {revoked}. New machines need a new token from "
+            f"Join tokens known to the removed machine were revoked: {revoked_ids}. New machines need a new token from "
             "`cluster token`."
         )
     try:
-        _follow_rotation(context, begun)
+        _follow_rotation(context, removal)
     except TokenReplaced:
         context.print_line(
             f"The removal replaced the token that this command used: copy the new {ADMIN_FILE} from a server."
         )
         context.print_line("The servers will finish the rotation within a minute.")
     context.print_line(f"Removed {arguments[0]}")
-    if begun.get("ReplacesBackupKey"):
+    if removal.get("ReplacesBackupKey"):
         context.print_line(
             "The removed server had the backup key, so the key was replaced: copy backup.key again, because new "
             "backups need it"
         )
-    elif begun.get("KnewBackupKey"):
+    elif removal.get("KnewBackupKey"):
         context.print_line(
             "Your copy of backup.key is still valid. If the server was stolen, run `cluster rotate backup`"
         )
@@ -285,10 +288,10 @@ def _removal_plan(context: Context, name: str) -> str:
         effects.append(f"replace the CA, the gossip key, {ADMIN_FILE} and the agents' tokens")
     elif plan["Role"] != "https":
         effects.append("replace the gossip key")
-    if revoked := plan["RevokedTokens"]:
-        effects.append(f"revoke these join tokens: {', '.join(revoked)}")
-    if ended := plan["EndedCredentials"]:
-        effects.append(f"invalidate the credentials issued by `cluster credentials` for: {', '.join(ended)}")
+    if revoked_ids := plan["RevokedTokens"]:
+        effects.append(f"revoke these join tokens: {', '.join(revoked_ids)}")
+    if credential_names := plan["EndedCredentials"]:
+        effects.append(f"invalidate the credentials issued by `cluster credentials` for: {', '.join(credential_names)}")
     lines = [f"Removing {plan['Name']} ({plan['Role']}) will:", *(f"  - {effect}" for effect in effects)]
     lines.append(
         f"If the machine is gone and was not stolen, `cluster retire {plan['Name']}` frees its name without these "
@@ -327,8 +330,8 @@ def run_rotate(subject: str, context: Context, arguments: Sequence[str]) -> int:
     """Start a rotation unless it is already in progress, and show its progress."""
     check_max_arguments(arguments, 0)
     with fail_on_error("Error", APIError):
-        begun = enrollment_request(context, "POST", "rotation", {"Subject": subject})
-    _follow_rotation(context, begun)
+        progress = enrollment_request(context, "POST", "rotation", {"Subject": subject})
+    _follow_rotation(context, progress)
     context.print_line(f"Rotated {'the CA' if subject == 'ca' else 'the gossip key'}")
     return 0
 
@@ -360,10 +363,12 @@ def run_rotate_admin(context: Context, arguments: Sequence[str]) -> int:
 
 def _follow_rotation(context: Context, progress: Any) -> None:
     """Print each rotation stage and the machines that reach it, until the rotation is complete. Raises Failure."""
-    if ended := [machine["Name"] for machine in progress["Machines"] if machine.get("Ends") and not machine["Current"]]:
+    if holder_names := [
+        machine["Name"] for machine in progress["Machines"] if machine.get("Ends") and not machine["Current"]
+    ]:
         context.print_line(
             "Rotation does not update these credential holders, so they need new files from `cluster credentials`: "
-            f"{', '.join(ended)}"
+            f"{', '.join(holder_names)}"
         )
     try:
         while progress["Stage"]:
@@ -379,16 +384,16 @@ def _follow_rotation(context: Context, progress: Any) -> None:
 def _follow_stage(context: Context, progress: Any) -> Any:
     """Report progress until the current stage ends, and return the first progress report after it."""
     context.print_line(f"==> {STAGE_LABELS.get(progress['Stage'], progress['Stage'])}")
-    generation, shown, polls = progress["Generation"], set[str](), 0
+    generation, printed_names, polls = progress["Generation"], set[str](), 0
     while progress["Stage"] and progress["Generation"] == generation:
         agents = [machine for machine in progress["Machines"] if not machine.get("Ends")]
-        for name in (agent["Name"] for agent in agents if agent["Current"] and agent["Name"] not in shown):
-            shown.add(name)
+        for name in (agent["Name"] for agent in agents if agent["Current"] and agent["Name"] not in printed_names):
+            printed_names.add(name)
             context.print_line(f"    {name}")
         polls += 1
-        late = [agent["Name"] for agent in agents if agent["Alive"] and not agent["Current"]]
-        if late and polls == QUIET_POLLS:
-            context.print_line(f"    (waiting for {', '.join(late)})")
+        pending_names = [agent["Name"] for agent in agents if agent["Alive"] and not agent["Current"]]
+        if pending_names and polls == QUIET_POLLS:
+            context.print_line(f"    (waiting for {', '.join(pending_names)})")
         progress = _next_progress(context, generation)
     return progress
 

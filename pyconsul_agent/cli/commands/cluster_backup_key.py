@@ -28,11 +28,11 @@ def run_rotate_backup(context: Context, arguments: Sequence[str]) -> int:
         fail_on_os_error("Error reading -backup-key-file: "),
         fail_on_error("Error reading -backup-key-file", DecodeError),
     ):
-        given = read_backup_keys(context)
+        local_keys = read_backup_keys(context)
     with fail_on_error("Error", APIError):
         current = enrollment_request(context, "GET", "backup-key")
     new_key = secrets.token_bytes(backup.KEY_BYTES)
-    keys = backup.merged_keys([new_key], map(bytes.fromhex, current["PrivateKeys"] or ()), given)
+    keys = backup.merged_keys([new_key], map(bytes.fromhex, current["PrivateKeys"] or ()), local_keys)
     with fail_on_os_error("Error writing the new key, so nothing was changed: "):
         create_private_file(path, backup.encode_keys(keys))
     try:

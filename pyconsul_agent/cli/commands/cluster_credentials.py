@@ -41,22 +41,22 @@ def run_credentials(context: Context, arguments: Sequence[str]) -> int:
         return context.usage_error("Specify exactly one name and -out")
     name, role, folder = arguments[0], HTTPS if context.on("https") else CONSUL, Path(context.text("out")).absolute()
     ttl_s = int(seconds(parse_duration(context.text("ttl"))))
-    wanted = {"Subject": name, "Role": role, "TTL": ttl_s, "CSR": _certificate_request(context, folder)}
+    body = {"Subject": name, "Role": role, "TTL": ttl_s, "CSR": _certificate_request(context, folder)}
     with fail_on_error("Error", APIError):
-        issued = enrollment_request(context, "POST", "credentials", wanted)
-    place = Path(context.text("installed") or folder).absolute()
-    files = {AUTHORITY: issued["Authority"], CERTIFICATE: issued["Certificate"]}
+        credentials = enrollment_request(context, "POST", "credentials", body)
+    install_dir = Path(context.text("installed") or folder).absolute()
+    files = {AUTHORITY: credentials["Authority"], CERTIFICATE: credentials["Certificate"]}
     if role == CONSUL:
-        files[CONFIGURATION] = _client_agent_config(name, issued, place)
-        use = f"Start the agent with -config-dir {shlex.quote(str(place))} and a data directory."
+        files[CONFIGURATION] = _client_agent_config(name, credentials, install_dir)
+        use = f"Start the agent with -config-dir {shlex.quote(str(install_dir))} and a data directory."
         cut = "`cluster rotate` or the removal of any agent"
     else:
-        files[VARIABLES] = _shell_exports(issued, place)
+        files[VARIABLES] = _shell_exports(credentials, install_dir)
         use = f"Load {VARIABLES}, and set CONSUL_HTTP_ADDR to a server's HTTPS port and CONSUL_HTTP_TOKEN to a token."
         cut = "`cluster rotate ca` or the removal of a server"
     for file, text in files.items():
         save_new(context, str(folder / file), text.encode(), 0o600)
-    context.print_line(f"{use}\nThe credentials expire at {format_utc(issued['Ends'])}, or earlier after {cut}.")
+    context.print_line(f"{use}\nThe credentials expire at {format_utc(credentials['Ends'])}, or earlier after {cut}.")
     context.print_line(
         f"They are not renewed automatically: run this command again with -renew. `cluster remove {name}` revokes them."
     )
@@ -67,7 +67,7 @@ def _list_holders(context: Context, *, as_json: bool) -> None:
     with fail_on_error("Error", APIError):
         holders = [row for row in enrollment_request(context, "GET", "machines")["Machines"] if row.get("Ends")]
     if as_json:
-        described = [
+        documents = [
             {
                 "Name": holder["Name"],
                 "Role": holder["Role"],
@@ -76,7 +76,7 @@ def _list_holders(context: Context, *, as_json: bool) -> None:
             }
             for holder in holders
         ]
-        context.print_json(described)
+        context.print_json(documents)
     else:
         rows = [[holder["Name"], holder["Role"], describe_credentials(holder)] for holder in holders]
         context.print_line(columnize([["Name", "Role", "State"], *rows]))
@@ -86,18 +86,22 @@ def _certificate_request(context: Context, folder: Path) -> str:
     """Return the certificate request. The key is saved first, so that an interrupted attempt can be repeated."""
     from pyconsul_agent.env import issuing
 
-    own, earlier = folder / KEY, context.text("renew")
-    source = Path(earlier, KEY) if earlier else own
+    key_path, renew_dir = folder / KEY, context.text("renew")
+    source = Path(renew_dir, KEY) if renew_dir else key_path
     with fail_on_os_error(), fail_on_error(f"Error in {source}", ValueError):
-        key = issuing.load_key(normalize_text(source.read_bytes())) if earlier or own.exists() else issuing.make_key()
+        key = (
+            issuing.load_key(normalize_text(source.read_bytes()))
+            if renew_dir or key_path.exists()
+            else issuing.make_key()
+        )
         pem = issuing.key_pem(key).encode()
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        if any(path != own or path.read_bytes() != pem for path in folder.iterdir()):
+        if any(path != key_path or path.read_bytes() != pem for path in folder.iterdir()):
             raise Failure(
                 f"{folder} is not empty, and this command never overwrites files: pass a new directory to -out"
             )
-    if not own.exists():
-        save_new(context, str(own), pem, 0o600)
+    if not key_path.exists():
+        save_new(context, str(key_path), pem, 0o600)
     return issuing.signing_request(key, AUDIENCE_URI_PREFIX + CREDENTIALS_AUDIENCE)
 
 

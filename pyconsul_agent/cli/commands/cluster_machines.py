@@ -68,11 +68,11 @@ def run_retire(context: Context, arguments: Sequence[str]) -> int:
     code = 0
     for name in dict.fromkeys(arguments):
         try:
-            retired = _retire(context, name)
+            machine = _retire(context, name)
         except APIError as error:
             code = context.print_error(f"Error: cannot retire {name}: {error}")
         else:
-            context.print_line(f"Retired {retired['Name']}" if retired["Role"] else f"{name} is already retired")
+            context.print_line(f"Retired {machine['Name']}" if machine["Role"] else f"{name} is already retired")
     return code
 
 

@@ -42,22 +42,22 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     with fail_on_os_error("Error preparing the cluster: "):
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         if is_new := not any(os.path.lexists(folder / name) for name in (SECRET_FILE, *TOKEN_FILES)):
-            made = generate_init_secret(datacenter, domain, now, ttl_s, secrets.token_bytes)
-            _create_private_file(folder / SECRET_FILE, gojson.encode(made, pretty=True))
-        prepared = _complete_directory(folder, datacenter, domain)
-    ends = format_utc(prepared.ends)
+            new_secret = generate_init_secret(datacenter, domain, now, ttl_s, secrets.token_bytes)
+            _create_private_file(folder / SECRET_FILE, gojson.encode(new_secret, pretty=True))
+        init_secret = _complete_directory(folder, datacenter, domain)
+    expiry_text = format_utc(init_secret.ends)
     if not is_new:
         context.print_line(
-            f"{folder} is already prepared. Its files {'expire' if now < prepared.ends else 'expired'} {ends}"
+            f"{folder} is already prepared. Its files {'expire' if now < init_secret.ends else 'expired'} {expiry_text}"
         )
         return 0
     names = [f" -{flag} {value}" for flag, value in (("datacenter", datacenter), ("domain", domain))]
-    more = "".join(name for name in names if name not in (" -datacenter dc1", " -domain consul"))
+    extra_flags = "".join(name for name in names if name not in (" -datacenter dc1", " -domain consul"))
     context.print_line(f"""\
-Prepared a cluster. Until {ends}, start each agent with -retry-join for every server, and:
-  the first server:  -init -init-file {folder / SECRET_FILE}{more}
-  other servers:     -join-token-file {folder / TOKEN_FILES[0]}{more}
-  clients:           -join-token-file {folder / TOKEN_FILES[1]}{more}""")
+Prepared a cluster. Until {expiry_text}, start each agent with -retry-join for every server, and:
+  the first server:  -init -init-file {folder / SECRET_FILE}{extra_flags}
+  other servers:     -join-token-file {folder / TOKEN_FILES[0]}{extra_flags}
+  clients:           -join-token-file {folder / TOKEN_FILES[1]}{extra_flags}""")
     return 0
 
 
@@ -67,17 +67,19 @@ def _complete_directory(folder: Path, datacenter: str, domain: str) -> InitSecre
     if not (folder / SECRET_FILE).exists():
         raise Failure(f"{folder} contains a join token but no {SECRET_FILE}: {cure}")
     try:
-        prepared = parse_init_secret((folder / SECRET_FILE).read_bytes())
+        init_secret = parse_init_secret((folder / SECRET_FILE).read_bytes())
     except DecodeError as error:
         raise Failure(f"{folder / SECRET_FILE} {error.reason}: {cure}") from None
-    if (prepared.datacenter, prepared.domain) != (datacenter, domain):
-        raise Failure(f"{folder} was prepared for -datacenter {prepared.datacenter} -domain {prepared.domain}: {cure}")
-    for name, token in zip(TOKEN_FILES, prepared.tokens, strict=True):
+    if (init_secret.datacenter, init_secret.domain) != (datacenter, domain):
+        raise Failure(
+            f"{folder} was prepared for -datacenter {init_secret.datacenter} -domain {init_secret.domain}: {cure}"
+        )
+    for name, token in zip(TOKEN_FILES, init_secret.tokens, strict=True):
         if not os.path.lexists(folder / name):
             _create_private_file(folder / name, f"{token}\n".encode())
         elif normalize_text((folder / name).read_bytes()).strip() != token:
             raise Failure(f"{folder / name} does not belong to {SECRET_FILE}: {cure}")
-    return prepared
+    return init_secret
 
 
 def _create_private_file(path: Path, data: bytes) -> None:

@@ -52,8 +52,8 @@ def run(context: Context, arguments: Sequence[str]) -> int:
 
 def _data_dir(context: Context) -> str:
     """Return the data directory of this machine's server. Raises Failure."""
-    named = context.text("data-dir")
-    candidates = (named,) if named else DEFAULT_DATA_DIRS
+    flag_dir = context.text("data-dir")
+    candidates = (flag_dir,) if flag_dir else DEFAULT_DATA_DIRS
     for directory in candidates:
         if os.path.exists(os.path.join(directory, IDENTITY_FILE)):
             return directory.rstrip("/") or "/"
@@ -64,14 +64,14 @@ def _data_dir(context: Context) -> str:
 
 
 def _own_address(env: Env, data_dir: str) -> str:
-    known = stored_address(env.files, data_dir)
-    return endpoint(known.ip if known else "127.0.0.1", Ports().server)
+    address = stored_address(env.files, data_dir)
+    return endpoint(address.ip if address else "127.0.0.1", Ports().server)
 
 
 async def _recover(context: Context, env: Env, data_dir: str) -> None:
     operation = RecoveryOperation(env, data_dir, context.text("server-addr") or _own_address(env, data_dir))
-    stopped = await stopped_server.report(env, data_dir, operation.identity, warnings_log(context, env))
-    plan = await operation.survey(stopped)
+    server_report = await stopped_server.report(env, data_dir, operation.identity, warnings_log(context, env))
+    plan = await operation.survey(server_report)
     if plan.state is ClusterState.HAS_LEADER:
         raise Failure(
             f"The cluster has a leader according to {plan.server.name}, so nothing was changed. "
@@ -86,8 +86,8 @@ async def _recover(context: Context, env: Env, data_dir: str) -> None:
         raise Failure("Nothing was changed")
     if plan.state is ClusterState.RECOVERABLE:
         # The operator may have taken minutes to answer, and a server with more data may have returned since.
-        again = await operation.survey(stopped)
-        if (again.state, again.server.id, again.source) != (plan.state, plan.server.id, plan.source):
+        new_plan = await operation.survey(server_report)
+        if (new_plan.state, new_plan.server.id, new_plan.source) != (plan.state, plan.server.id, plan.source):
             raise Failure("The servers have changed since the plan was made, so nothing was changed. Run this again")
         if plan.server.is_stopped:
             stopped_server.request_recovery(env, data_dir, {plan.server.id: plan.server.address})

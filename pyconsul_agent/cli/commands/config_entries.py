@@ -62,16 +62,16 @@ def run_write(context: Context, arguments: Sequence[str]) -> int:
         fail_on_error("Failed to load data", DecodeError),
     ):
         text = _read_input(context, arguments[0])
-    doubts: list[str] = []
+    warnings: list[str] = []
     with fail_on_error("Failed to decode config entry input", BadEntry):
-        entry = parse_entry(text, doubts)
-    for doubt in doubts:
-        context.print_error(doubt)
-    named = f"{entry['Kind']}/{entry.get('Name', '')}"
+        entry = parse_entry(text, warnings)
+    for warning in warnings:
+        context.print_error(warning)
+    label = f"{entry['Kind']}/{entry.get('Name', '')}"
     write = call(ConfigEntries.put, {}, cas=context.number("modify-index") if context.on("cas") else None)
-    if not admin_client(context).perform(f"Error writing config entry {named}", write.with_body(entry)):
-        return context.print_error(f"Config entry not updated: {named}")
-    context.print_line(f"Config entry written: {named}")
+    if not admin_client(context).perform(f"Error writing config entry {label}", write.with_body(entry)):
+        return context.print_error(f"Config entry not updated: {label}")
+    context.print_line(f"Config entry written: {label}")
     return 0
 
 
@@ -98,8 +98,8 @@ def parse_entry(text: str, doubts: list[str]) -> dict[str, Any]:
         raise BadEntry("Kind value in payload is not a string")
     if kind not in KINDS:
         raise BadEntry(f"invalid config entry kind: {kind}")
-    named = [value for key, value in raw.items() if key.lower() == "name" and value is not None]
-    name = named[0] if named else "mesh" if kind == "mesh" else ""
+    names = [value for key, value in raw.items() if key.lower() == "name" and value is not None]
+    name = names[0] if names else "mesh" if kind == "mesh" else ""
     rest = {key: value for key, value in raw.items() if key.lower() not in ("kind", "name")}
     return {"Kind": kind, "Name": name, **rest}
 
@@ -112,8 +112,8 @@ def _unwrap_block(value: Any) -> Any:
 
 
 def _unwrap_value(key: str, value: Any) -> Any:
-    alone = isinstance(value, list) and len(value) == 1 and isinstance(value[0], Mapping)
-    return value[0] if alone and key.lower().replace("_", "") not in LIST_KEYS else value
+    is_single_block = isinstance(value, list) and len(value) == 1 and isinstance(value[0], Mapping)
+    return value[0] if is_single_block and key.lower().replace("_", "") not in LIST_KEYS else value
 
 
 # --- read, list, delete --------------------------------------------------------------------------------------------
@@ -131,8 +131,8 @@ def run_read(context: Context, arguments: Sequence[str]) -> int:
 def run_list(context: Context, arguments: Sequence[str]) -> int:
     """Print the names of the entries of one kind."""
     kind = _required_flag(context, "kind")
-    failed = f'Error listing config entries for kind "{kind}"'
-    entries = read_listing(context, failed, call(ConfigEntries.all, kind), admin_client(context)) or []
+    error_prefix = f'Error listing config entries for kind "{kind}"'
+    entries = read_listing(context, error_prefix, call(ConfigEntries.all, kind), admin_client(context)) or []
     if context.wants_json():
         context.print_json(entries)
         return 0

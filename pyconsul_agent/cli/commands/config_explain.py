@@ -67,8 +67,8 @@ def _explain_unused_key(name: str) -> str:
     """Explain how this agent treats a Consul key that it does not use. Return "" for any other name."""
     if name in build.REJECTED_KEYS:
         return f"{name} prevents the agent from starting if it is set: {build.REJECTED_KEYS[name]}."
-    unused = build.ENTERPRISE_KEYS | build.REMOVED_KEYS | build.NO_EFFECT_KEYS | build.SILENTLY_IGNORED_KEYS
-    if name.startswith(build.CIRCONUS_PREFIX) or any(f"{name}.".startswith(f"{key}.") for key in unused):
+    unused_keys = build.ENTERPRISE_KEYS | build.REMOVED_KEYS | build.NO_EFFECT_KEYS | build.SILENTLY_IGNORED_KEYS
+    if name.startswith(build.CIRCONUS_PREFIX) or any(f"{name}.".startswith(f"{key}.") for key in unused_keys):
         return f"{name} is accepted but has no effect in this agent."
     return ""
 
@@ -77,20 +77,20 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     """Describe one key, or all keys of a block."""
     if len(arguments) != 1:
         return context.print_error("Must specify one key, such as retry_join, or one block, such as dns_config")
-    asked = arguments[0].lower()
-    name, as_json = KEY_ALIASES.get(asked, asked), context.wants_json()
-    if found := [key for key in all_keys() if f"{key.name}.".startswith(f"{name}.")]:
+    requested_name = arguments[0].lower()
+    name, as_json = KEY_ALIASES.get(requested_name, requested_name), context.wants_json()
+    if matching_keys := [key for key in all_keys() if f"{key.name}.".startswith(f"{name}.")]:
         if as_json:
-            context.print_json([_as_document(key) for key in found])
+            context.print_json([_as_document(key) for key in matching_keys])
             return 0
-        note = [f"{asked} is an alias for {name}."] if name != asked else []
-        context.print_line("\n\n".join([*note, *map(_explain_key, found)]))
+        note = [f"{requested_name} is an alias for {name}."] if name != requested_name else []
+        context.print_line("\n\n".join([*note, *map(_explain_key, matching_keys)]))
         return 0
-    if fate := _explain_unused_key(name):
+    if explanation := _explain_unused_key(name):
         if as_json:
-            context.print_json([{"Key": name, "Description": fate}])
+            context.print_json([{"Key": name, "Description": explanation}])
         else:
-            context.print_line(fate)
+            context.print_line(explanation)
         return 0
     similar = similar_keys(name)
     hint = f" Did you mean {' or '.join(similar)}?" if similar else ""

@@ -43,10 +43,10 @@ def run_set(context: Context, arguments: Sequence[str]) -> int:
             text = read_pem(path, read_file)
         if not text.strip():
             return context.print_error(f"Error reading -{flag}: {path} is empty")
-        spelled = _key_as_spelled("Config", config)
-        if not isinstance(block := config.get(spelled) or {}, dict):
+        config_key = _key_as_spelled("Config", config)
+        if not isinstance(block := config.get(config_key) or {}, dict):
             return context.print_error("Error parsing config file: Config must be a JSON object")
-        config[spelled] = {**block, _key_as_spelled(key, block): text}
+        config[config_key] = {**block, _key_as_spelled(key, block): text}
     if context.on("force-without-cross-signing"):
         config["ForceWithoutCrossSigning"] = True
     context.api().perform("Error setting CA configuration", call(CA.configure, {}).with_body(config))

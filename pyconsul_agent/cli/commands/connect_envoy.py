@@ -81,7 +81,7 @@ def _bootstrap_config(context: Context, api: API, service: dict[str, Any]) -> di
     admin = resolve_address("admin-bind", context.text("admin-bind"))
     proxy = service.get("Proxy") or {}
     agent, tls = agent_grpc_target(context, api)
-    given = BootstrapInputs(
+    inputs = BootstrapInputs(
         proxy_id=service["ID"],
         service=proxy.get("DestinationServiceName") or service["Service"],
         datacenter=service.get("Datacenter", ""),
@@ -100,7 +100,7 @@ def _bootstrap_config(context: Context, api: API, service: dict[str, Any]) -> di
         metrics_of_1_16=_has_metrics_of_1_16(api),
     )
     return build_bootstrap(
-        given, Settings(None if context.on("no-central-config") else proxy.get("Config")), context.environ
+        inputs, Settings(None if context.on("no-central-config") else proxy.get("Config")), context.environ
     )
 
 

@@ -68,8 +68,8 @@ def _find_or_add(parent: dict[str, Any], field: str, key: str, value: object) ->
 def _create_intention(context: Context, api: API, gateway: str, service: str) -> int:
     pair = f'"{gateway}" -> "{service}"'
     with fail_on_error("Error setting up the intention", APIError):
-        if (known := api.json(call(Intentions.get, gateway, service), absent=404)) is not None:
-            denies = known.get("Action") == "deny"
+        if (existing_intention := api.json(call(Intentions.get, gateway, service), absent=404)) is not None:
+            denies = existing_intention.get("Action") == "deny"
             context.print_line(
                 f"Intention already exists for {pair}" + (", and denies the connection" if denies else "")
             )

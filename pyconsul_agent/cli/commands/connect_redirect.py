@@ -23,8 +23,8 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     """Validate the flags, read the proxy's ports, and replace the rules."""
     if arguments:
         raise Failure("Should have no non-flag arguments.")
-    wanted = _build_redirection(context)
-    has_replaced = Firewall(context.text("netns"), context.environ.get("PATH", "")).apply(wanted)
+    redirection = _build_redirection(context)
+    has_replaced = Firewall(context.text("netns"), context.environ.get("PATH", "")).apply(redirection)
     note = ", replacing the previous rules" if has_replaced else ""
     context.print_line(f"    Successfully applied traffic redirection rules{note}")
     return 0
@@ -55,8 +55,8 @@ def _build_redirection(context: Context) -> Redirection:
     networks = [_parse_cidr(cidr) for cidr in context.flag_values("exclude-outbound-cidr")]
     dns_ip, dns_port = _dns_server(context)
     if proxy_id:
-        inbound, outbound, exposed = _ports_of_proxy(context, proxy_id)
-        open_ports += exposed
+        inbound, outbound, exposed_ports = _ports_of_proxy(context, proxy_id)
+        open_ports += exposed_ports
     return Redirection(
         inbound_port=_port("the proxy's inbound port", inbound),
         outbound_port=_port("the proxy's outbound port", outbound),
@@ -78,10 +78,10 @@ def _port(what: str, given: object) -> int:
 
 def _parse_port_range(flag: str, text: str) -> str:
     """Return a port, or a range in the form FIRST:LAST."""
-    ends = [_port(flag, port) for port in text.split(":", 1)]
-    if ends != sorted(ends):
+    bounds = [_port(flag, port) for port in text.split(":", 1)]
+    if bounds != sorted(bounds):
         raise Failure(f"{flag}: the range {text} ends before it starts")
-    return ":".join(map(str, ends))
+    return ":".join(map(str, bounds))
 
 
 def _resolve_uid(flag: str, text: str) -> int:
@@ -117,12 +117,12 @@ def _ports_of_proxy(context: Context, proxy_id: str) -> tuple[Any, Any, list[str
     with fail_on_error(f"Error reading the proxy {proxy_id}", APIError):
         service = _proxy_registration(api, proxy_id, node)
         proxy = service.get("Proxy") or {}
-        exposed = list(_exposed_ports(api, proxy, with_checks=not node))
+        exposed_ports = list(_exposed_ports(api, proxy, with_checks=not node))
     if proxy.get("Mode") != TRANSPARENT:
         context.print_error(f'Warning: the mode of {proxy_id} is not "transparent", so outbound connections will fail')
     bind_port = folded_keys(proxy.get("Config")).get("bindport")
     outbound = (proxy.get("TransparentProxy") or {}).get("OutboundListenerPort") or OUTBOUND_PORT
-    return bind_port or service.get("Port", 0), outbound, exposed
+    return bind_port or service.get("Port", 0), outbound, exposed_ports
 
 
 def _proxy_registration(api: API, proxy_id: str, node: str) -> Any:
@@ -133,8 +133,8 @@ def _proxy_registration(api: API, proxy_id: str, node: str) -> Any:
     else:
         service = api.json(call(LocalAgent.service, proxy_id), absent=404)
     if service is None:
-        where = f"on node {node}" if node else "with this agent"
-        raise Failure(f"No service with the ID {proxy_id} is registered {where}, or the token may not read it")
+        location = f"on node {node}" if node else "with this agent"
+        raise Failure(f"No service with the ID {proxy_id} is registered {location}, or the token may not read it")
     if service.get("Kind") != "connect-proxy":
         raise Failure(f"{proxy_id} is not a sidecar proxy. The ID of a service's sidecar is {proxy_id}-sidecar-proxy")
     return service

@@ -178,20 +178,22 @@ class _Capture:
         children.on_signals(stop, signal.SIGINT, signal.SIGTERM)
         end = time.monotonic() + (self._duration + GRACE_NS) / 1e9
         count = 0
-        while (left := end - time.monotonic()) > 0:
+        while (remaining_s := end - time.monotonic()) > 0:
             self._context.print_line(f"==> Beginning capture interval {_now()} ({count})")
             self._context.out.flush()
-            self._capture_interval(min(left, self._interval / 1e9), moving)
+            self._capture_interval(min(remaining_s, self._interval / 1e9), moving)
             count += 1
 
     def _capture_interval(self, length_s: float, moving: Sequence[str]) -> None:
         folder = str(int(time.time()))
-        takes: dict[str, Callable[[str, float], None]] = {
+        capture_by_name: dict[str, Callable[[str, float], None]] = {
             "metrics": self._capture_metrics,
             "logs": self._capture_logs,
             "pprof": self._capture_profiles,
         }
-        threads = [threading.Thread(target=takes[name], args=(folder, length_s), daemon=True) for name in moving]
+        threads = [
+            threading.Thread(target=capture_by_name[name], args=(folder, length_s), daemon=True) for name in moving
+        ]
         for thread in threads:
             thread.start()
         time.sleep(length_s)
@@ -203,13 +205,13 @@ class _Capture:
             self._warn(f"failed to collect metrics: {error}")
 
     def _capture_logs(self, folder: str, length_s: float) -> None:
-        path, end, written = self._directory / folder / "consul.log", time.monotonic() + length_s, 0
+        path, end, written_bytes = self._directory / folder / "consul.log", time.monotonic() + length_s, 0
         try:
             with _create_private_file(path) as file:
                 for line in self._api.lines(command_calls.monitor("DEBUG")):
-                    written += file.write(redacted(line.decode("utf-8", "replace")).encode())
+                    written_bytes += file.write(redacted(line.decode("utf-8", "replace")).encode())
                     file.flush()
-                    if time.monotonic() >= end or self._finished.is_set() or written > LOG_BYTES_MAX:
+                    if time.monotonic() >= end or self._finished.is_set() or written_bytes > LOG_BYTES_MAX:
                         return
         except APIError as error:
             self._warn(f"failed to collect logs: {error}")
@@ -228,11 +230,11 @@ class _Capture:
         """Replace the directory with an archive, which is created atomically."""
         import tarfile
 
-        unfinished = output.with_name(output.name + ".tmp")
-        unfinished.unlink(missing_ok=True)
-        with _create_private_file(unfinished) as file, tarfile.open(fileobj=file, mode="w:gz") as archive:
+        temp_path = output.with_name(output.name + ".tmp")
+        temp_path.unlink(missing_ok=True)
+        with _create_private_file(temp_path) as file, tarfile.open(fileobj=file, mode="w:gz") as archive:
             archive.add(self._directory, arcname=self._directory.name)
-        os.replace(unfinished, output)
+        os.replace(temp_path, output)
         shutil.rmtree(self._directory)
 
 

@@ -35,8 +35,8 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     api = context.api()
     api.perform("Error querying Consul agent", call(LocalAgent.info))
     payload = arguments[0].encode("utf-8", "surrogateescape") if arguments else b""
-    fired = api.read("Error firing event", call(Events.fire, name, payload).with_query(query))
-    context.print_line(f"Event ID: {fired.get('ID', '')}")
+    event = api.read("Error firing event", call(Events.fire, name, payload).with_query(query))
+    context.print_line(f"Event ID: {event.get('ID', '')}")
     return 0
 
 

@@ -141,10 +141,10 @@ class _Job:
         # Nodes read the job from any server, so let it replicate before they receive the event.
         time.sleep(parse_duration(context.text("wait-repl")) / 1e9)
         try:
-            fired = self._fire_event()
+            event_id = self._fire_event()
         except APIError as error:
             return context.print_error(f"Failed to fire event: {error}")
-        self._print_verbose(f"Fired remote execution event: {fired}")
+        self._print_verbose(f"Fired remote execution event: {event_id}")
         threading.Thread(target=self._watch_results, daemon=True).start()
         return self._print_results()
 
@@ -180,16 +180,16 @@ class _Job:
 
     def _watch_results(self) -> None:
         """Read new keys under the job's prefix as they appear, in key order."""
-        seen, index = {f"{self._job_prefix}job"}, 0
+        seen_keys, index = {f"{self._job_prefix}job"}, 0
         try:
             while not self._finished.is_set():
-                waiting = {"wait": self._context.text("wait"), "index": str(index or "")}
-                answer = self._api.reply(call(read_names, self._job_prefix, "", {}).with_query(waiting))
+                wait_query = {"wait": self._context.text("wait"), "index": str(index or "")}
+                answer = self._api.reply(call(read_names, self._job_prefix, "", {}).with_query(wait_query))
                 keys = [] if answer.status == 404 else decode_body(expect_ok(answer).body)
                 index = answer.index
                 for key in keys:
-                    if key not in seen:
-                        seen.add(key)
+                    if key not in seen_keys:
+                        seen_keys.add(key)
                         self._read(key)
         except APIError as error:
             if not self._finished.is_set():
@@ -201,8 +201,8 @@ class _Job:
         if name.endswith("/ack"):
             self._messages.put(_Message("ack", name.removesuffix("/ack")))
             return
-        node, out, _ = name.rpartition("/out/")
-        if not out and not name.endswith("/exit"):
+        node, out_separator, _ = name.rpartition("/out/")
+        if not out_separator and not name.endswith("/exit"):
             self._context.print_error(f"Unknown key '{name}', ignoring.")
             return
         answer = self._api.reply(call(read_key, key, {}))
@@ -212,7 +212,7 @@ class _Job:
             self._context.print_error(f"Failed to read key '{key}': {error}")
             return
         value = base64.b64decode(decode_body(answer.body)[0].get("Value") or "")
-        if out:
+        if out_separator:
             text = value.decode("utf-8", "surrogateescape")
             self._messages.put(_Message("out" if value else "heart", node, text))
         else:
@@ -224,31 +224,31 @@ class _Job:
 
     def _print_results(self) -> int:
         """Print the nodes' output until they are silent for the -wait time (doubled while some are still working)."""
-        say, started_at = self._context.print_line, time.monotonic()
-        acknowledged = finished = bad = 0
+        print_line, started_at = self._context.print_line, time.monotonic()
+        ack_count = exit_count = bad = 0
         while True:
             try:
-                message = self._messages.get(timeout=self._wait_s * (2 if acknowledged > finished else 1))
+                message = self._messages.get(timeout=self._wait_s * (2 if ack_count > exit_count else 1))
             except queue.Empty:
                 break
             if message.kind in ("stop", "failed"):
                 return 1
             if message.kind == "ack":
-                acknowledged += 1
+                ack_count += 1
                 self._print_verbose(f"==> {message.node}: acknowledged")
             elif message.kind == "heart":
                 self._print_verbose(f"==> {message.node}: heartbeat received")
             elif message.kind == "out":
                 for line in message.output.split("\n"):
-                    say(f"    {message.node}: {line}" if line else f"    {message.node}:")
+                    print_line(f"    {message.node}: {line}" if line else f"    {message.node}:")
             else:
-                finished += 1
+                exit_count += 1
                 bad += message.code != 0
-                say(f"==> {message.node}: finished with exit code {message.code}")
+                print_line(f"==> {message.node}: finished with exit code {message.code}")
             self._context.out.flush()
-        say(f"{finished} / {acknowledged} node(s) completed / acknowledged")
+        print_line(f"{exit_count} / {ack_count} node(s) completed / acknowledged")
         self._print_verbose(f"Completed in {time.monotonic() - started_at:.2f} seconds")
-        return EXIT_JOB_FAILED if bad or finished < acknowledged else 0
+        return EXIT_JOB_FAILED if bad or exit_count < ack_count else 0
 
 
 EXEC = Command(

@@ -94,62 +94,62 @@ def _export(context: Context, root: Path) -> int:
     export.notes += contents.exclusion_notes(scope)
     export.skipped_paths |= contents.paths_outside(scope)
     with reading_cluster(api):
-        hidden = _unreadable_parts(api, scope)
-        gaps = [f"The token may not read all {what}" for what in hidden]
-        if hidden and not context.on("partial"):
+        hidden_parts = _unreadable_parts(api, scope)
+        gaps = [f"The token may not read all {part}" for part in hidden_parts]
+        if hidden_parts and not context.on("partial"):
             narrow = f"narrow the scope in the flags or in {MANIFEST}" if manifest else "state a scope with -prefix"
             advice = f"Use another token, {narrow}, or pass -partial to export what this token can read"
             return report_errors(context, [*gaps, advice if api.connection.token else NO_TOKEN_ADVICE])
         _add_keys(api, directory, manifest, export)
         if scope.kinds:
             _add_entries(api, contents.entries, scope, export)
-        if (scope.policies or scope.roles) and "policies and roles" not in hidden:
+        if (scope.policies or scope.roles) and "policies and roles" not in hidden_parts:
             _add_policies_and_roles(api, contents.access, scope, export)
     context.err.writelines(f"{printable(note)}\n" for note in export.notes + gaps)
-    outdated = _outdated_files(context, contents, export, is_partial=bool(hidden))
+    outdated_files = _outdated_files(context, contents, export, is_partial=bool(hidden_parts))
     try:
-        _write(context, directory, export, manifest, outdated, is_partial=bool(hidden))
+        _write(context, directory, export, manifest, outdated_files, is_partial=bool(hidden_parts))
     except OSError as error:
         raise Failure(f"Error! The export is incomplete: {printable(format_os_error(error))}") from None
     counts = ", ".join(
         f"{sum(name.startswith(f'{section}/') for name in export.files)} in {section}/" for section in SECTIONS
     )
-    skipped = f"; {export.skipped} skipped" if export.skipped else ""
-    report(context, [f"{'Partial export' if hidden else 'Exported'} to {root}: {counts}{skipped}."])
+    skipped_note = f"; {export.skipped} skipped" if export.skipped else ""
+    report(context, [f"{'Partial export' if hidden_parts else 'Exported'} to {root}: {counts}{skipped_note}."])
     return 0
 
 
 def _scope_with_flags(context: Context, existing: Scope | None) -> Scope | None:
     """Return the directory's scope with the additions from the flags, or None if neither states one. Raises Failure."""
-    given = Scope(*(tuple(context.flag_values(flag)) for flag in ("prefix", "exclude", "kind", "policy", "role")))
-    if given == Scope():
+    flag_scope = Scope(*(tuple(context.flag_values(flag)) for flag in ("prefix", "exclude", "kind", "policy", "role")))
+    if flag_scope == Scope():
         return existing
-    if "" in given.prefixes:  # most likely an unset shell variable
+    if "" in flag_scope.prefixes:  # most likely an unset shell variable
         raise Failure("Error! -prefix must not be empty. To own all keys, pass -prefix=/")
     with fail_on_error("Error! Invalid scope", ValueError):
-        given = normalize_scope(given)
-    if existing is None and given == Scope(exclusions=given.exclusions):
+        flag_scope = normalize_scope(flag_scope)
+    if existing is None and flag_scope == Scope(exclusions=flag_scope.exclusions):
         existing = FULL_SCOPE
-    return given.union(existing or Scope())
+    return flag_scope.union(existing or Scope())
 
 
 def _unreadable_parts(api: API, scope: Scope) -> list[str]:
     """Return the parts of the scope that the token cannot read in full."""
-    sees = {f"keys under {root}" if root else "keys": may_read_all(api, "key", root) for root in scope.roots}
-    sees |= {
+    access_by_part = {f"keys under {root}" if root else "keys": may_read_all(api, "key", root) for root in scope.roots}
+    access_by_part |= {
         "config entries": all(cluster.may_read_all_entries(api, kind) for kind in KINDS if scope.owns_kind(kind)),
         "policies and roles": not (scope.policies or scope.roles) or check_permissions(api, [("acl", "", "read")])[0],
     }
-    return [what for what, sees_all in sees.items() if not sees_all]
+    return [part for part, sees_all in access_by_part.items() if not sees_all]
 
 
 def _add_keys(api: API, directory: Directory, manifest: Scope | None, export: Export) -> None:
     scope, values = manifest or FULL_SCOPE, {}
-    stored, expiring = read_with_expiries(api, scope.roots, scope)
-    programs = ProgramStateFilter(api, stored, directory, manifest)
+    stored_keys, expiring = read_with_expiries(api, scope.roots, scope)
+    programs = ProgramStateFilter(api, stored_keys, directory, manifest)
     owned_files = (file.name for file in directory.files[KV] if scope.owns_key(file.name))
     export.skipped_paths.update(f"{KV}/{key}" for key in owned_files if programs.is_excluded(key))
-    for key, pair in stored.items():
+    for key, pair in stored_keys.items():
         if programs.is_excluded(key):
             export.skipped += 1
         elif reason := cluster.runtime_state_reason(pair, expiring):
@@ -166,21 +166,23 @@ def _add_keys(api: API, directory: Directory, manifest: Scope | None, export: Ex
 def _add_entries(api: API, existing: entries.ParsedEntries, scope: Scope, export: Export) -> None:
     """Add the config entries. A file that already describes its entry is kept, with its name and its comments."""
     files = {}
-    for stored in cluster.read_entries(api):
-        if not scope.owns_kind(stored["Kind"]):
+    for stored_entry in cluster.read_entries(api):
+        if not scope.owns_kind(stored_entry["Kind"]):
             continue
-        file, document = existing.get(entries.identity(stored), (None, {}))
+        file, document = existing.get(entries.identity(stored_entry), (None, {}))
         if file is not None:
             export.superseded.add(f"{CONFIG}/{file.name}")
-        if file is not None and entries.is_same(document, stored):
+        if file is not None and entries.is_same(document, stored_entry):
             files[file.name] = file.data
-        elif entries.has_hidden_key(stored):
-            export.skip(f"config entry {stored['Kind']}/{stored['Name']}", "the token may not read its private key")
+        elif entries.has_hidden_key(stored_entry):
+            export.skip(
+                f"config entry {stored_entry['Kind']}/{stored_entry['Name']}", "the token may not read its private key"
+            )
             if file is not None:
                 export.skipped_paths.add(f"{CONFIG}/{file.name}")
         else:
-            name = f"{stored['Kind']}/{quote(stored['Name'], safe='', errors='replace')}.json"
-            files[name] = encode_json_file(entries.to_exported_form(stored))
+            name = f"{stored_entry['Kind']}/{quote(stored_entry['Name'], safe='', errors='replace')}.json"
+            files[name] = encode_json_file(entries.to_exported_form(stored_entry))
     export.add(CONFIG, "config entry", files)
 
 
@@ -191,10 +193,13 @@ def _add_policies_and_roles(api: API, existing: access.AccessFiles, scope: Scope
     for policy in policies:
         if cluster.is_builtin(policy) or not scope.owns_policy(policy["Name"]):
             continue
-        file, written = existing.policies.get(policy["Name"].lower(), (None, {}))
+        file, file_document = existing.policies.get(policy["Name"].lower(), (None, {}))
         if file is not None:
-            export.superseded |= {f"{POLICIES}/{file.name}", f"{POLICIES}/{written['Name']}{access.META_SUFFIX}"}
-        if file is not None and (written["Name"], written["Rules"]) == (policy["Name"], access.plain_rules(policy)):
+            export.superseded |= {f"{POLICIES}/{file.name}", f"{POLICIES}/{file_document['Name']}{access.META_SUFFIX}"}
+        if file is not None and (file_document["Name"], file_document["Rules"]) == (
+            policy["Name"],
+            access.plain_rules(policy),
+        ):
             files[file.name] = file.data
         else:
             files[f"{policy['Name']}.hcl"] = policy["Rules"].encode(errors="replace")
@@ -202,11 +207,11 @@ def _add_policies_and_roles(api: API, existing: access.AccessFiles, scope: Scope
             files[policy["Name"] + access.META_SUFFIX] = encode_json_file(meta)
     export.add(POLICIES, "policy", files)
     files = {}
-    for role in (access.stored_role(stored) for stored in cluster.read_roles(api) if scope.owns_role(stored["Name"])):
-        file, written = existing.roles.get(role["Name"].lower(), (None, {}))
+    for role in (access.stored_role(row) for row in cluster.read_roles(api) if scope.owns_role(row["Name"])):
+        file, file_document = existing.roles.get(role["Name"].lower(), (None, {}))
         if file is not None:
             export.superseded.add(f"{ROLES}/{file.name}")
-        if file is not None and written == role:
+        if file is not None and file_document == role:
             files[file.name] = file.data
         else:
             files[f"{role['Name']}.json"] = encode_json_file(role)
@@ -216,29 +221,31 @@ def _add_policies_and_roles(api: API, existing: access.AccessFiles, scope: Scope
 def _outdated_files(context: Context, contents: Contents, export: Export, *, is_partial: bool) -> list[str]:
     """Return the files of settings that the cluster does not have. Raises Failure if it is unsafe to remove them."""
     root = contents.directory.root
-    present = contents.directory.paths().keys() - export.skipped_paths
-    outdated = sorted(present - export.files.keys())
-    if is_partial and outdated:
+    existing_paths = contents.directory.paths().keys() - export.skipped_paths
+    outdated_paths = sorted(existing_paths - export.files.keys())
+    if is_partial and outdated_paths:
         raise Failure(
-            f"Error! Nothing was written: {printable(str(root / outdated[0]))} may belong to a setting that the token "
+            f"Error! Nothing was written: {printable(str(root / outdated_paths[0]))} may belong to a "
+            "setting that the token "
             "cannot read. Export to an empty directory."
         )
     if context.on("force"):
-        return outdated
+        return outdated_paths
     # Files that match settings of this cluster are evidence that their neighbors belong to it too. That does not hold
     # for policies and roles without a manifest, because names such as "admin" are used everywhere.
-    matching = {name.partition("/")[0] for name in present if name in export.files or name in export.superseded}
-    trusted = set(SECTIONS) if contents.directory.manifest and matching else matching & {KV, CONFIG}
-    for name in outdated:
-        if name.partition("/")[0] in trusted or name in export.superseded:
+    matching = {name.partition("/")[0] for name in existing_paths if name in export.files or name in export.superseded}
+    trusted_sections = set(SECTIONS) if contents.directory.manifest and matching else matching & {KV, CONFIG}
+    for name in outdated_paths:
+        if name.partition("/")[0] in trusted_sections or name in export.superseded:
             continue
         if not history.was_deleted(context.api(), contents.setting_of(name)):
             raise Failure(
-                f"Error! Nothing was written: the export would remove {len(outdated)} file(s), but nothing shows that "
+                f"Error! Nothing was written: the export would remove {len(outdated_paths)} file(s), "
+                "but nothing shows that "
                 f"{printable(str(root / name))} ever belonged to this cluster. Check the directory and the agent's "
                 "address. To remove the files, pass -force."
             )
-    return outdated
+    return outdated_paths
 
 
 def _write(
@@ -251,7 +258,7 @@ def _write(
     is_partial: bool,
 ) -> None:
     """Write the manifest and the files that differ, and remove the outdated files. Raises OSError."""
-    root, present = directory.root, directory.paths()
+    root, existing_files = directory.root, directory.paths()
     root.mkdir(mode=0o700, parents=True, exist_ok=True)
     write_file(root, INCOMPLETE_MARKER_FILE, INCOMPLETE_TEXT)
     if manifest is not None and manifest != directory.manifest:
@@ -261,9 +268,9 @@ def _write(
         report(context, [f"Removed {printable(str(root / name))}"])
     with Progress(context.err, "Exporting", len(export.files), unit="files") as progress:
         for name, data in export.files.items():
-            if name not in present or present[name].data != data:
+            if name not in existing_files or existing_files[name].data != data:
                 write_file(root, name, data)
-                if name in present:
+                if name in existing_files:
                     report(context, [f"Replaced {printable(str(root / name))}"])
             progress.add(1)
     (root / KV).mkdir(exist_ok=True)  # so that `apply` accepts the export of an empty cluster

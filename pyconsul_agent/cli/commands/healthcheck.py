@@ -26,17 +26,17 @@ def fetch_status_line(address: str, timeout_s: float) -> str:
 
     Raises OSError, ValueError.
     """
-    where: Any
+    socket_address: Any
     is_secure = address.startswith("https://")
     if address.startswith("unix://"):
-        family, where = socket.AF_UNIX, address.removeprefix("unix://")
+        family, socket_address = socket.AF_UNIX, address.removeprefix("unix://")
     else:
         host, _, port = address.removeprefix("http://").removeprefix("https://").rstrip("/").rpartition(":")
         name = host.strip("[]") or "127.0.0.1"
-        family, *_, where = socket.getaddrinfo(name, int(port), type=socket.SOCK_STREAM)[0]
+        family, *_, socket_address = socket.getaddrinfo(name, int(port), type=socket.SOCK_STREAM)[0]
     with socket.socket(family, socket.SOCK_STREAM) as stream:
         stream.settimeout(timeout_s)
-        stream.connect(where)
+        stream.connect(socket_address)
         if is_secure:
             return _tls_version(stream)
         stream.sendall(REQUEST)
@@ -65,8 +65,10 @@ def _tls_version(stream: socket.socket) -> str:
 
 def run(context: Context, arguments: Sequence[str]) -> int:
     """Return exit code 0 if the agent responds, and 1 otherwise."""
-    told = address_file.read(context.environ)
-    address = context.text("http-addr") or context.environ.get("CONSUL_HTTP_ADDR", "") or told or DEFAULT_ADDRESS
+    file_address = address_file.read(context.environ)
+    address = (
+        context.text("http-addr") or context.environ.get("CONSUL_HTTP_ADDR", "") or file_address or DEFAULT_ADDRESS
+    )
     if address == address_file.NO_HTTP:
         context.print_line("this agent has no HTTP API")
         return 0

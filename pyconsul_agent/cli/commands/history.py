@@ -93,26 +93,26 @@ def show_changes(context: Context, arguments: Sequence[str], consul: BlockingCli
     """Print the newest changes and, with -follow, new ones as they happen."""
     options, names = _selectors(context), ActorNames(consul)
     options["actor"] = names.find(options["actor"])
-    found, as_json = _newest_changes(context, consul, options), _is_json(context)
-    with_actors = any(change.actor not in (UNKNOWN, "hidden") and ":" not in change.actor for change in found)
+    changes, as_json = _newest_changes(context, consul, options), _is_json(context)
+    with_actors = any(change.actor not in (UNKNOWN, "hidden") and ":" not in change.actor for change in changes)
     with_actors |= context.on("actors")
     actors = names if with_actors and not as_json else None
     rows = [
         (*TABLE_HEADER[:5], *("Actor",) * with_actors, TABLE_HEADER[5]),
-        *(_fields(change, actors) for change in found),
+        *(_fields(change, actors) for change in changes),
     ]
     if as_json:
-        context.out.writelines(f"{_to_json(change)}\n" for change in found)
-    elif found:
+        context.out.writelines(f"{_to_json(change)}\n" for change in changes)
+    elif changes:
         context.print_line(columnize(rows))
     elif not context.on("follow"):
-        context.err.write(f"No changes since {_time_text(found.since_time)}, or none that the token can read\n")
-    context.err.writelines(_omission_notes(found, options))
+        context.err.write(f"No changes since {_time_text(changes.since_time)}, or none that the token can read\n")
+    context.err.writelines(_omission_notes(changes, options))
     if context.on("follow"):
         widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
         context.out.flush()
         try:
-            for change in consul.watch_changes(found.index, **(options | {"history": found.history})):
+            for change in consul.watch_changes(changes.index, **(options | {"history": changes.history})):
                 line = "  ".join(map(str.ljust, _fields(change, actors), widths)).rstrip()
                 context.print_line(_to_json(change) if as_json else line)
                 context.out.flush()
@@ -140,8 +140,10 @@ def _selectors(context: Context) -> ChangeOptions:
     times = {name: _parse_time(name, context.text(name)) for name in ("since", "until") if context.text(name)}
     if context.on("follow") and "until" in times:
         raise ValueError("-follow and -until are mutually exclusive")
-    usual: Sequence[str] = ALL_KINDS if times or texts["actor"] or texts["type"] or texts["name"] else CATALOG_KINDS
-    kinds = context.flag_values("kind") or (() if texts["prefix"] else usual)
+    default_kinds: Sequence[str] = (
+        ALL_KINDS if times or texts["actor"] or texts["type"] or texts["name"] else CATALOG_KINDS
+    )
+    kinds = context.flag_values("kind") or (() if texts["prefix"] else default_kinds)
     options = {**texts, **times, "kind": kinds, "node_checks": bool(texts["service"]), "stale": context.on("stale")}
     return cast("ChangeOptions", options)
 
@@ -156,8 +158,8 @@ def _parse_time(flag: str, text: str) -> datetime:
             return datetime.fromisoformat(text).astimezone()
         today = datetime.combine(now, time.fromisoformat(text))
         # `-since 03:05 -until 03:15` at 03:10 means today for both.
-        ahead = timedelta(hours=1 if flag == "until" else 0)
-        return (today - timedelta(days=today.astimezone() > now.astimezone() + ahead)).astimezone()
+        tolerance = timedelta(hours=1 if flag == "until" else 0)
+        return (today - timedelta(days=today.astimezone() > now.astimezone() + tolerance)).astimezone()
     except (ValueError, OverflowError):
         raise ValueError(
             f"-{flag} must be a time such as 03:10 or 2026-01-31T03:10, or a duration such as 2h, not: {text}"
@@ -192,9 +194,9 @@ def _fields(change: Change, actors: ActorNames | None) -> tuple[str, ...]:
         *map(_format_changed_field, change.fields),
         *([_truncate(change.output)] if change.output.strip() else []),
     ]
-    what = _describe_change(change) + (f": {'; '.join(details)}" if details else "")
+    description = _describe_change(change) + (f": {'; '.join(details)}" if details else "")
     actor = () if actors is None else (actors.name_for_change(change),)
-    return tuple(map(printable, (*head, *actor, what)))
+    return tuple(map(printable, (*head, *actor, description)))
 
 
 def _truncate(text: str) -> str:
@@ -251,8 +253,10 @@ def show_versions(context: Context, arguments: Sequence[str], consul: BlockingCl
                 f"A snapshot was restored at {_time_text(change.time)}, so the last version may not be the current one"
             )
     for change in _newest_restore_or_forget(context, consul, {"kind": "forget", "key": key}):
-        by = f" by {printable(names.name_for(change.actor))}" if _is_known_actor(change.actor) else ""
-        context.print_line(f"Values before index {change.index} were forgotten at {_time_text(change.time)}{by}")
+        actor_suffix = f" by {printable(names.name_for(change.actor))}" if _is_known_actor(change.actor) else ""
+        context.print_line(
+            f"Values before index {change.index} were forgotten at {_time_text(change.time)}{actor_suffix}"
+        )
     return 0
 
 
@@ -339,8 +343,8 @@ def _show_plan(context: Context, prefix: str, plan: Rollback) -> int:
         context.err.write(f"Warning: this rollback changes {printable(key)}, and {reason}\n")
     if rows:
         context.print_line(columnize(rows))
-    spared = len(plan.locked) + len(plan.skipped)
-    counts = f"{len(plan.steps)} keys under {prefix or '/'}" + (f", {spared} spared" if spared else "")
+    spared_count = len(plan.locked) + len(plan.skipped)
+    counts = f"{len(plan.steps)} keys under {prefix or '/'}" + (f", {spared_count} spared" if spared_count else "")
     if plan.done:
         context.print_line(f"Success! Rolled back {counts}")
     else:
@@ -359,9 +363,9 @@ def forget(context: Context, arguments: Sequence[str], consul: BlockingClient) -
             "values when it recovers. If a server runs an older release, run this again after you upgrade it\n"
         )
         return 2
-    what = f"keys under {key or '/'}" if context.on("recurse") else key
+    subject = f"keys under {key or '/'}" if context.on("recurse") else key
     context.print_line(
-        f"Success! Erased the earlier values of {what} from all journals. The Raft log and snapshots may still "
+        f"Success! Erased the earlier values of {subject} from all journals. The Raft log and snapshots may still "
         "contain them: see the manual"
     )
     return 0
@@ -392,8 +396,8 @@ def show_entry_versions(context: Context, arguments: Sequence[str], consul: Bloc
         context.print_line(
             f"=== {version.index}  {_time_text(version.time)}  {printable(names.name_for(version.actor))}{note}"
         )
-        shown = {key: value for key, value in (version.entry or {}).items() if not key.endswith("Index")}
-        text = f"{json.dumps(shown, indent=2)}\n".encode() if shown else b""
+        entry_fields = {key: value for key, value in (version.entry or {}).items() if not key.endswith("Index")}
+        text = f"{json.dumps(entry_fields, indent=2)}\n".encode() if entry_fields else b""
         context.out.writelines(f"{line}\n" for line in (() if note else diff_lines(before, text)))
         before = text
     return 0

@@ -59,8 +59,10 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     """Install the service, or remove it."""
     if arguments:  # do not echo the arguments, because they may include a join token
         raise Failure("Error: install takes only flags; pass a join token with -join-token")
-    given = {name: value for name, value in context.given.items() if name not in (flag.name for flag in OWN_FLAGS)}
-    if context.on("remove") and given:
+    agent_flags = {
+        name: value for name, value in context.given.items() if name not in (flag.name for flag in OWN_FLAGS)
+    }
+    if context.on("remove") and agent_flags:
         raise Failure("Error: -remove cannot be combined with agent flags")
     if not context.on("dry-run") and os.geteuid() != 0:
         raise Failure("Error: install needs root: run it again with sudo, or preview the changes with -dry-run")
@@ -68,17 +70,17 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         raise Failure(
             "Error: this machine does not use systemd: configure its init system to start `pyconsul agent` instead"
         )
-    earlier = systemd.installed_text()
+    unit_text = systemd.installed_text()
     if context.on("remove"):
-        return _uninstall(context, is_installed=bool(earlier))
-    options = _options(context, given)
-    if "AssertPathExists=" in earlier and not options.enrolled:
+        return _uninstall(context, is_installed=bool(unit_text))
+    options = _options(context, agent_flags)
+    if "AssertPathExists=" in unit_text and not options.enrolled:
         raise Failure(
             f"Error: {DATA_DIR} has lost its enrollment: provide a new join token, or run `install -remove` first"
         )
     unit = systemd.Unit(
         program=tuple(_program()),
-        flags=(f"-config-dir={CONFIG_DIR}", f"-data-dir={DATA_DIR}", *_permanent_flags(given)),
+        flags=(f"-config-dir={CONFIG_DIR}", f"-data-dir={DATA_DIR}", *_permanent_flags(agent_flags)),
         identity_file=str(DATA_DIR / IDENTITY_FILE) if options.enrolled else "",
         docker_group=docker_group(options, context.make_env().files),
     )
@@ -101,10 +103,10 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         return 0
     _make_account()
     require_runnable(unit.program)
-    founds = context.on("init") and not (DATA_DIR / IDENTITY_FILE).exists()
-    with interruptible(), _first_start_drop_in(unit.command, given, options):
-        outcome = _activate_unit(context, options, unit, earlier)
-    return report(context, options, outcome, has_founded=founds)
+    is_founding = context.on("init") and not (DATA_DIR / IDENTITY_FILE).exists()
+    with interruptible(), _first_start_drop_in(unit.command, agent_flags, options):
+        outcome = _activate_unit(context, options, unit, unit_text)
+    return report(context, options, outcome, has_founded=is_founding)
 
 
 def _options(context: Context, given: Mapping[str, Value]) -> Options:
@@ -312,7 +314,7 @@ def replace_unit(context: Context, options: Options, unit: systemd.Unit) -> Outc
 
     Returns None without starting the agent if the service is stopped. Raises Failure.
     """
-    earlier, before = systemd.installed_text(), systemd.state()
+    old_unit_text, before = systemd.installed_text(), systemd.state()
     has_restarted = False
     try:
         _write_unit(context, unit.text())
@@ -326,7 +328,7 @@ def replace_unit(context: Context, options: Options, unit: systemd.Unit) -> Outc
         return _wait_until_healthy(context, options, before.invocation)
     except (Failure, KeyboardInterrupt) as error:
         if isinstance(error, Failure) or not _has_started_since(before):
-            _restore_unit(context, earlier, restart=has_restarted)
+            _restore_unit(context, old_unit_text, restart=has_restarted)
         raise
 
 
@@ -418,8 +420,8 @@ def _uninstall(context: Context, *, is_installed: bool) -> int:
     if not is_installed:
         context.print_line(f"Nothing to remove: there is no {systemd.UNIT_FILE}")
     elif context.on("dry-run"):
-        kept = f"{DATA_DIR}, {CONFIG_DIR} and the user {NAME}"
-        context.print_line(f"Would stop the agent and delete {systemd.UNIT_FILE}. {kept} would be kept.")
+        kept_items = f"{DATA_DIR}, {CONFIG_DIR} and the user {NAME}"
+        context.print_line(f"Would stop the agent and delete {systemd.UNIT_FILE}. {kept_items} would be kept.")
     else:
         _delete_unit()
         context.print_line(f"Removed the service. {DATA_DIR}, {CONFIG_DIR} and the user {NAME} were kept.")

@@ -49,8 +49,8 @@ def _require_token(options: Options, files: Files) -> None:
     if tokens.config_file_service_registration or tokens.default:
         return
     with fail_on_error("Error", ConfigError):
-        persisted = load_tokens(files, options.data_dir) if options.acl.enable_token_persistence else {}
-    if "registration" in persisted or "default" in persisted:
+        saved_tokens = load_tokens(files, options.data_dir) if options.acl.enable_token_persistence else {}
+    if "registration" in saved_tokens or "default" in saved_tokens:
         return
     raise Failure(
         f"{ERROR_PREFIX}: ACLs deny the registrations. In /etc/pyconsul.d, set "

@@ -43,8 +43,11 @@ def _clients(context: Context, options: Options, token_file: str, *, keeps_token
         environ = {name: value for name, value in environ.items() if keeps_token and name in TOKEN_VARIABLES}
         environ["CONSUL_HTTP_ADDR"] = address
     values: dict[str, Value] = {"data-dir": options.data_dir, "token": "", "token-file": ""}
-    own = dataclasses.replace(context, environ=environ, values=values)
-    return (dataclasses.replace(api, timeout_s=RESPONSE_TIMEOUT_S) for api in candidate_clients(own, [], token_file))
+    local_context = dataclasses.replace(context, environ=environ, values=values)
+    return (
+        dataclasses.replace(api, timeout_s=RESPONSE_TIMEOUT_S)
+        for api in candidate_clients(local_context, [], token_file)
+    )
 
 
 def operator_client(context: Context, options: Options) -> API:
@@ -99,9 +102,11 @@ def _join_token(context: Context, options: Options, role: str) -> str:
 
 def _join_flags(options: Options) -> Iterator[str]:
     """Yield the flags that another machine needs to find this cluster."""
-    host, usual = options.resolved.advertise, Ports()
-    yield f"-retry-join {host if options.ports.serf_lan == usual.serf_lan else endpoint(host, options.ports.serf_lan)}"
-    if options.ports.server != usual.server:
+    host, defaults = options.resolved.advertise, Ports()
+    yield (
+        f"-retry-join {host if options.ports.serf_lan == defaults.serf_lan else endpoint(host, options.ports.serf_lan)}"
+    )
+    if options.ports.server != defaults.server:
         yield f"-server-port {options.ports.server}"
     if options.datacenter != "dc1":
         yield f"-datacenter {options.datacenter}"

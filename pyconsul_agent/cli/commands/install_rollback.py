@@ -36,13 +36,13 @@ def refuse_losing_features(context: Context, options: Options, release: Release)
         raise Failure(_refusal_message(f"release {version} cannot share a cluster with this one"))
     if options.server and not release_supports(release, Capability.PROBLEMS):
         context.err.write(f"While a {version} server leads, missing services and machines are not reported.\n")
-    lacking = {capability for capability in RISK_BY_CAPABILITY if not release_supports(release, capability)}
-    if not (options.server and lacking):
+    missing_features = {capability for capability in RISK_BY_CAPABILITY if not release_supports(release, capability)}
+    if not (options.server and missing_features):
         return
     with fail_on_error("Error: nothing was changed", ConfigError):
         in_use = enrollment_features_in_use(context.make_env().files, options.data_dir)
-    in_use |= _state_features_in_use(context, options, lacking)
-    if harms := [harm for capability, harm in RISK_BY_CAPABILITY.items() if capability in lacking & in_use]:
+    in_use |= _state_features_in_use(context, options, missing_features)
+    if harms := [harm for capability, harm in RISK_BY_CAPABILITY.items() if capability in missing_features & in_use]:
         raise Failure(_refusal_message(f"a {version} server would {', and '.join(harms)}"))
 
 
@@ -78,8 +78,8 @@ def _has_expiring_keys(api: API) -> bool:
 
 
 def _has_kv_keep_prefixes(api: API) -> bool:
-    kept = api.json(command_calls.kept_values(None), absent=NOT_FOUND)
-    return bool(kept and kept["Prefixes"] and kept["Source"] != FROM_CONFIGURATION)
+    setting = api.json(command_calls.kept_values(None), absent=NOT_FOUND)
+    return bool(setting and setting["Prefixes"] and setting["Source"] != FROM_CONFIGURATION)
 
 
 def _has_peerings(api: API) -> bool:

@@ -36,12 +36,12 @@ Smaller clusters always lose quorum, so waiting would not help.
 
 def switch_release(context: Context, program: Sequence[str], environ: Mapping[str, str]) -> int:
     """Make `program` the service's release, and return the exit code. Raises Failure and OSError."""
-    earlier = systemd.installed_unit()
-    if earlier is None:
+    old_unit = systemd.installed_unit()
+    if old_unit is None:
         raise Failure("Error: this machine has no pyconsul service: run `pyconsul install` to create one")
-    options = _load_options(context, earlier.flags)
+    options = _load_options(context, old_unit.flags)
     install.require_runnable(program)
-    unit = dataclasses.replace(earlier, program=tuple(program), pinned_flags=())
+    unit = dataclasses.replace(old_unit, program=tuple(program), pinned_flags=())
     release = releases.release_of(program, environ)
     if not context.on("force"):
         refuse_losing_features(context, options, release)
@@ -53,21 +53,21 @@ def switch_release(context: Context, program: Sequence[str], environ: Mapping[st
     # Save the rollback target first, because once the unit is written, a reboot would complete the switch.
     previous_before = releases.previous_program()
     if not context.on("rollback"):
-        _save_previous_program(context, earlier.program)
+        _save_previous_program(context, old_unit.program)
     try:
         with install.interruptible():
             outcome = install.replace_unit(context, options, unit)
     except Failure as failure:
-        raise Failure(f"{failure}\nThe service stays on {releases.version_of(earlier.program)}.") from None
+        raise Failure(f"{failure}\nThe service stays on {releases.version_of(old_unit.program)}.") from None
     finally:
         if systemd.installed_unit() == unit:
             releases.link_commands(
-                releases.environment_directory(program), releases.environment_directory(earlier.program)
+                releases.environment_directory(program), releases.environment_directory(old_unit.program)
             )
         else:
             _save_previous_program(context, previous_before)
 
-    context.print_line(f"Switched from {releases.version_of(earlier.program)} to {releases.version_of(program)}.")
+    context.print_line(f"Switched from {releases.version_of(old_unit.program)} to {releases.version_of(program)}.")
     if outcome is None:
         context.print_line(f"The service was not running. Start it with `systemctl start {systemd.NAME}`.")
         return 0
@@ -80,8 +80,8 @@ def switch_release(context: Context, program: Sequence[str], environ: Mapping[st
 def _load_options(context: Context, flags: Sequence[str]) -> Options:
     """Return the service's options as this release reads them. Raises Failure."""
     with fail_on_error("Error: nothing was changed, because the configuration is not valid", ConfigError, UsageError):
-        given, _ = parse(agent.FLAGS, flags)
-        options = agent.build_options(agent.sources_from_flags(given, {}), context.make_env())
+        flag_values, _ = parse(agent.FLAGS, flags)
+        options = agent.build_options(agent.sources_from_flags(flag_values, {}), context.make_env())
         check_options(options, {})
     return options
 
@@ -146,11 +146,11 @@ def quorum_obstacle(servers: Sequence[Mapping[str, Any]] | None, name: str) -> s
     if not servers:
         return "the leader has not checked the servers' health yet"
     voters = [server for server in servers if server["Voter"]]
-    others = [server for server in voters if server["Name"] != name]
-    if len(voters) < REDUNDANT_VOTERS_MIN or len(others) == len(voters):
+    other_voters = [server for server in voters if server["Name"] != name]
+    if len(voters) < REDUNDANT_VOTERS_MIN or len(other_voters) == len(voters):
         return None
-    unhealthy = sorted(server["Name"] for server in others if not server["Healthy"])
-    if len(others) - len(unhealthy) > len(voters) // 2:
+    unhealthy = sorted(server["Name"] for server in other_voters if not server["Healthy"])
+    if len(other_voters) - len(unhealthy) > len(voters) // 2:
         return None
     return (
         f"the cluster would lose quorum without this server while these servers are unhealthy: {', '.join(unhealthy)}"

@@ -101,12 +101,15 @@ def _replace_existing(api: API, row: Row) -> bool:
     source, destination = _qualified_name(row, "Source"), _qualified_name(row, "Destination")
     names = f"source {quote(source)} and destination {quote(destination)}"
     with fail_on_error(f"Error looking up intention for replacement with {names}", APIError):
-        known = _find_intention(api, source, destination)
-    if known is None:
+        existing_intention = _find_intention(api, source, destination)
+    if existing_intention is None:
         return False
     write = call(Intentions.put, source, destination)
-    if known.get("ID"):  # an intention that was created by source and destination has no ID
-        row["ID"], write = known["ID"], call(command_calls.intention_by_id, "PUT", known["ID"])
+    if existing_intention.get("ID"):  # an intention that was created by source and destination has no ID
+        row["ID"], write = (
+            existing_intention["ID"],
+            call(command_calls.intention_by_id, "PUT", existing_intention["ID"]),
+        )
     api.perform(f"Error replacing intention with {names}", write.with_body(row))
     return True
 
@@ -174,9 +177,9 @@ def _require_object(value: Any) -> Row:
 
 def run_list(context: Context, arguments: Sequence[str]) -> int:
     """List all intentions, highest precedence first."""
-    failed = "Failed to retrieve the intentions list"
-    with fail_on_error(failed, APIError):
-        rows = [_require_object(row) for row in read_listing(context, failed, call(Intentions.all)) or ()]
+    error_prefix = "Failed to retrieve the intentions list"
+    with fail_on_error(error_prefix, APIError):
+        rows = [_require_object(row) for row in read_listing(context, error_prefix, call(Intentions.all)) or ()]
     if context.wants_json():
         context.print_json(rows)
         return 0 if rows else 2
@@ -214,15 +217,15 @@ def run_check(context: Context, arguments: Sequence[str]) -> int:
         return EXIT_CHECK_FAILED
     check = call(Intentions.allows, *arguments).with_query({"source-type": "consul"})
     try:
-        allowed = _require_object(context.api().json(check)).get("Allowed") is True
+        is_allowed = _require_object(context.api().json(check)).get("Allowed") is True
     except APIError as error:
         context.print_error(f"Error checking the connection: {error}")
         return EXIT_CHECK_FAILED
     if context.wants_json():
-        context.print_json({"Allowed": allowed})
+        context.print_json({"Allowed": is_allowed})
     else:
-        context.print_line("Allowed" if allowed else "Denied")
-    return 0 if allowed else 1
+        context.print_line("Allowed" if is_allowed else "Denied")
+    return 0 if is_allowed else 1
 
 
 # --- delete --------------------------------------------------------------------------------------------------------

@@ -27,14 +27,14 @@ LIST_ACTIONS = {
 
 def run(context: Context, arguments: Sequence[str]) -> int:
     """Perform the single operation that the flags select."""
-    wanted = [name for name in LIST_ACTIONS if context.on(name)] + [
+    actions = [name for name in LIST_ACTIONS if context.on(name)] + [
         name for name in CHANGE_ACTIONS if context.text(name)
     ]
-    if not wanted:
+    if not actions:
         return context.print_error(context.usage.removesuffix("\n"))
-    if len(wanted) > 1:
+    if len(actions) > 1:
         return context.print_error("Only a single action is allowed")
-    action = wanted[0]
+    action = actions[0]
     if not 0 <= context.number("relay-factor") <= RELAY_FACTOR_MAX:
         return context.print_error(
             f"Error parsing relay factor: Relay factor must be in range: [0, {RELAY_FACTOR_MAX}]"

@@ -43,15 +43,15 @@ def run_get(context: Context, arguments: Sequence[str]) -> int:
     """Print a key's value, all pairs under a prefix, or the key names under a prefix."""
     check_max_arguments(arguments, 1)
     key = arguments[0].removeprefix("/") if arguments else ""
-    many = context.on("recurse") or context.on("keys")
-    if not key and not many:
+    is_listing = context.on("recurse") or context.on("keys")
+    if not key and not is_listing:
         return context.print_error("Error! Missing KEY argument")
     if context.on("expiry"):
         return _show_expiries(context, key)
     if context.on("keys"):
         read: Call[Any] = call(read_names, key, context.text("separator"), {})
     else:
-        read = call(read_tree, key, {}) if many else call(read_key, key, {})
+        read = call(read_tree, key, {}) if is_listing else call(read_key, key, {})
     api, as_json = context.api(), context.wants_json()
     try:
         reply = api.reply(read)
@@ -60,8 +60,8 @@ def run_get(context: Context, arguments: Sequence[str]) -> int:
         from pyconsul_agent.cli.key_errors import key_error
 
         return context.print_error(f"Error querying Consul agent: {key_error(api, error.status, str(error))}")
-    if as_json and (many or rows):
-        context.print_json(rows if many else rows[0])
+    if as_json and (is_listing or rows):
+        context.print_json(rows if is_listing else rows[0])
     elif context.on("keys"):
         for name in rows:
             context.print_line(name)
@@ -73,7 +73,7 @@ def run_get(context: Context, arguments: Sequence[str]) -> int:
         context.out.write(_format_details(context, rows[0]))
     else:
         context.print_line(_format_value(context, rows[0]))
-    if many:
+    if is_listing:
         _warn_of_hidden_keys(context, api, key, reply)
     return 0
 
@@ -106,9 +106,9 @@ def _warn_of_hidden_keys(context: Context, api: API, prefix: str, reply: Reply, 
         context.print_error("Warning: the result is incomplete: ACLs hide some keys from the token")
     # With a default policy of allow and no token, ACLs are usually disabled, and the query would just fail.
     elif (always_ask or reply.is_filtered is None or api.connection.token) and (
-        doubt := _hidden_keys_reason(api, prefix)
+        reason := _hidden_keys_reason(api, prefix)
     ):
-        context.print_error(f"Warning: the result may be incomplete: {doubt}")
+        context.print_error(f"Warning: the result may be incomplete: {reason}")
 
 
 def _hidden_keys_reason(api: API, prefix: str) -> str:
@@ -185,8 +185,8 @@ def run_put(context: Context, arguments: Sequence[str]) -> int:
     index = context.number("modify-index")
     if context.on("cas"):
         condition["cas"] = index
-        lost = "CAS performed with index=0 and key already exists." if index == 0 else "CAS failed"
-        texts = (f"Success! Data written to: {key}", f"Error! Did not write to {key}: {lost}")
+        cas_error = "CAS performed with index=0 and key already exists." if index == 0 else "CAS failed"
+        texts = (f"Success! Data written to: {key}", f"Error! Did not write to {key}: {cas_error}")
     elif context.on("acquire"):
         condition["acquire"] = session
         texts = (f"Success! Lock acquired on: {key}", "Error! Did not acquire lock")
@@ -244,9 +244,9 @@ def run_delete(context: Context, arguments: Sequence[str]) -> int:
         )
     if context.on("cas") and context.on("recurse"):
         return context.print_error("Cannot specify both -cas and -recurse!")
-    what = "prefix" if context.on("recurse") else "key"
+    noun = "prefix" if context.on("recurse") else "key"
     removal = call(delete_tree, key, {}) if context.on("recurse") else call(delete_key, key, index or None, {})
-    if not context.api().perform(f"Error! Did not delete {what} {key}", removal) and context.on("cas"):
+    if not context.api().perform(f"Error! Did not delete {noun} {key}", removal) and context.on("cas"):
         return context.print_error(f"Error! Did not delete key {key}: CAS failed")
     context.print_line(f"Success! Deleted {'keys with prefix' if context.on('recurse') else 'key'}: {key}")
     return 0
@@ -313,8 +313,8 @@ def _keys_in_backup(context: Context, prefix: str) -> list[Pair]:
 
 
 def _print_export(context: Context, pairs: Sequence[Pair]) -> None:
-    exported = [{"key": p["Key"], "flags": p["Flags"], "value": p.get("Value") or ""} for p in pairs]
-    text = json.dumps(exported, indent="\t", ensure_ascii=False)
+    rows = [{"key": p["Key"], "flags": p["Flags"], "value": p.get("Value") or ""} for p in pairs]
+    text = json.dumps(rows, indent="\t", ensure_ascii=False)
     for character in "<>&\u2028\u2029":
         text = text.replace(character, f"\\u{ord(character):04x}")
     context.print_line(text)

@@ -54,22 +54,24 @@ def run_import(context: Context, arguments: Sequence[str]) -> int:
         entries = _parse_entries(data)
     api = context.api()
     prefix = context.text("prefix").rstrip("/")
-    keyed = [(f"{prefix}/{entry.key.removeprefix('/')}" if prefix else entry.key, entry) for entry in entries]
-    for key, entry in keyed:  # compat: Consul writes the keys that precede a malformed key
+    keyed_entries = [(f"{prefix}/{entry.key.removeprefix('/')}" if prefix else entry.key, entry) for entry in entries]
+    for key, entry in keyed_entries:  # compat: Consul writes the keys that precede a malformed key
         if problem := _key_problem(key, entry):
             return context.print_error(problem)
-    _warn_of_program_state(context, dict(keyed))
+    _warn_of_program_state(context, dict(keyed_entries))
     if context.on("dry-run"):
-        return _print_diff(context, api, dict(keyed)) or _report_failing_keys(context, api, keyed)
+        return _print_diff(context, api, dict(keyed_entries)) or _report_failing_keys(context, api, keyed_entries)
     # At a terminal, the output lines already show the progress.
     progress = Progress(context.err, "Importing", len(entries), unit="keys", shown=not context.out.isatty())
     with progress:
-        for written, (key, entry) in enumerate(keyed):
+        for written_count, (key, entry) in enumerate(keyed_entries):
             try:
                 # compat: if a key cannot be expressed as a URL path, Consul writes a different key or none.
                 api.body(_write(key, entry))
             except APIError as error:
-                rest = f"\n{_describe_partial_import(written, len(keyed), error)}" if written else ""
+                rest = (
+                    f"\n{_describe_partial_import(written_count, len(keyed_entries), error)}" if written_count else ""
+                )
                 raise Failure(f"Error! Failed writing data for key {key}: {error}{rest}") from None
             context.print_line(f"Imported: {key}")
             progress.add(1)
@@ -98,20 +100,24 @@ def _write(key: str, entry: Entry) -> Call[object]:
 
 def _print_diff(context: Context, api: API, entries: Mapping[str, Entry]) -> int:
     """Print what an import would change, as a diff."""
-    added = changed = 0
+    added_count = changed_count = 0
     for key, entry in entries.items():
         with fail_on_error(f"Error! Cannot compare key {printable(key)}", ValueError, APIError):
-            value, present = from_base64(entry.value), _current_entry(api, key)
-        old, flags = (base64.b64decode(present["Value"] or ""), present["Flags"]) if present else (b"", 0)
-        if present and (old, flags) == (value, entry.flags):
+            value, current_entry = from_base64(entry.value), _current_entry(api, key)
+        old, flags = (
+            (base64.b64decode(current_entry["Value"] or ""), current_entry["Flags"]) if current_entry else (b"", 0)
+        )
+        if current_entry and (old, flags) == (value, entry.flags):
             continue
-        added, changed = added + (not present), changed + bool(present)
-        context.print_line(f"--- {printable(key) if present else '/dev/null'}\n+++ {printable(key)}")
+        added_count, changed_count = added_count + (not current_entry), changed_count + bool(current_entry)
+        context.print_line(f"--- {printable(key) if current_entry else '/dev/null'}\n+++ {printable(key)}")
         if flags != entry.flags:
             context.print_line(f"Flags: {flags} -> {entry.flags}")
         context.out.writelines(f"{line}\n" for line in diff_lines(old, value))
-    unchanged = len(entries) - added - changed
-    context.print_line(f"Dry run: {added} to add, {changed} to change, {unchanged} unchanged. Nothing was written.")
+    unchanged_count = len(entries) - added_count - changed_count
+    context.print_line(
+        f"Dry run: {added_count} to add, {changed_count} to change, {unchanged_count} unchanged. Nothing was written."
+    )
     return 0
 
 
@@ -143,10 +149,10 @@ def _current_entry(api: API, key: str) -> Pair | None:
 
 def _parse_entries(data: bytes) -> list[Entry]:
     """Parse the entries of an export. Raises ValueError or DecodeError."""
-    doubts: list[str] = []
-    value = read(decode_text(data), "json", doubts)
-    if doubts:
-        raise ValueError(doubts[0])  # one of two values would be lost
+    warnings: list[str] = []
+    value = read(decode_text(data), "json", warnings)
+    if warnings:
+        raise ValueError(warnings[0])  # one of two values would be lost
     if not isinstance(value, list | None):
         raise type_mismatch_error(value, "", "[]*impexp.Entry")
     return [_parse_entry(item, number) for number, item in enumerate(value or (), 1)]
@@ -159,9 +165,9 @@ def _parse_entry(item: object, number: int) -> Entry:
         names = {name.lower() for name in item} if isinstance(item, dict) else set()
         if "value" not in names and (unknown := names - EXPORTED_FIELDS):  # compat: Consul writes an empty value
             raise ValueError(f'an entry has no "value" field, but has the unknown field "{min(unknown)}"')
-        for name, place in item.items() if isinstance(item, dict) else ():
-            if name.lower() in ("namespace", "partition") and place not in (None, "", "default"):
-                raise ValueError(f"the {name.lower()} {json.dumps(place)} is a feature of Consul Enterprise")
+        for name, field_value in item.items() if isinstance(item, dict) else ():
+            if name.lower() in ("namespace", "partition") and field_value not in (None, "", "default"):
+                raise ValueError(f"the {name.lower()} {json.dumps(field_value)} is a feature of Consul Enterprise")
         if entry.flags < 0:
             raise ValueError(f"json: cannot unmarshal number {entry.flags} into Go struct field .flags of type uint64")
     except ValueError as error:
@@ -183,17 +189,17 @@ def _key_problem(key: str, entry: Entry) -> str | None:
 def oversized_keys(api: API, values: KeySizes, transactions: KeySizes) -> Iterator[tuple[str, str]]:
     """Yield the keys that exceed a size limit, with the reason. Raises APIError."""
     answer = api.reply(call(LocalAgent.info))
-    shown = (decode_body(answer.body).get("DebugConfig") or {}) if answer.status == 200 else {}
-    most = shown.get("KVMaxValueSize") or VALUE_BYTES_USUAL
-    doubt = "" if shown else " by default (reading the agent's setting needs agent:read)"
+    debug_config = (decode_body(answer.body).get("DebugConfig") or {}) if answer.status == 200 else {}
+    max_bytes = debug_config.get("KVMaxValueSize") or VALUE_BYTES_USUAL
+    caveat = "" if debug_config else " by default (reading the agent's setting needs agent:read)"
     for key, size in values:
-        if size > most:
-            yield key, f"its value is {size} bytes, but limits.kv_max_value_size is {most}{doubt}"
-    if shown and _has_strict_txn_limit(shown.get("Version") or ""):
-        most = max(most, shown.get("TxnMaxReqLen") or 0)
+        if size > max_bytes:
+            yield key, f"its value is {size} bytes, but limits.kv_max_value_size is {max_bytes}{caveat}"
+    if debug_config and _has_strict_txn_limit(debug_config.get("Version") or ""):
+        max_bytes = max(max_bytes, debug_config.get("TxnMaxReqLen") or 0)
         for key, size in transactions:
-            if size > most:
-                yield key, f"its transaction is {size} bytes, but limits.txn_max_req_len is {most}"
+            if size > max_bytes:
+                yield key, f"its transaction is {size} bytes, but limits.txn_max_req_len is {max_bytes}"
 
 
 def _has_strict_txn_limit(version: str) -> bool:

@@ -23,26 +23,27 @@ def run_keep(context: Context, arguments: Sequence[str]) -> int:
     """Show or replace the list of prefixes whose earlier values are kept."""
     as_json, body = context.wants_json(), _request_body(context, arguments)
     api = context.api()
-    needed = "operator:read" if body is None else "operator:write"
-    with fail_on_api_error(api, needed, "Error! Cannot read or change which values are kept"):
+    permission = "operator:read" if body is None else "operator:write"
+    with fail_on_api_error(api, permission, "Error! Cannot read or change which values are kept"):
         reply = api.reply(command_calls.kept_values(body))
         if reply.status == 404:
             raise Failure("Error! This agent runs Consul or an older pyconsul")
-        kept = decode_body(reply.body if reply.status == 409 else expect_ok(reply).body)
-    if kept["WouldErase"]:
+        setting = decode_body(reply.body if reply.status == 409 else expect_ok(reply).body)
+    if setting["WouldErase"]:
         return context.print_error(
-            f"Error! Nothing was changed. Values are currently kept for {_keys(kept['Prefixes'])}, and the new list "
+            f"Error! Nothing was changed. Values are currently kept for {_keys(setting['Prefixes'])}, and the new list "
             "would erase some of them. List all prefixes that you want to keep, or confirm with -erase."
         )
     if as_json:
-        context.print_json(kept)
+        context.print_json(setting)
     else:
         context.print_line(
-            f"Earlier values are kept for {_keys(kept['Prefixes'])} ({SOURCE_LABELS.get(kept['Source'], 'unknown')})."
+            f"Earlier values are kept for {_keys(setting['Prefixes'])} "
+            f"({SOURCE_LABELS.get(setting['Source'], 'unknown')})."
         )
-    if kept["Pending"]:
+    if setting["Pending"]:
         context.err.write(
-            f"Not confirmed by: {', '.join(kept['Pending'])}. A server that is down applies the change when it "
+            f"Not confirmed by: {', '.join(setting['Pending'])}. A server that is down applies the change when it "
             "returns. A server with an older pyconsul uses its own history.kv_prefixes until you upgrade it.\n"
         )
         return 2

@@ -123,8 +123,8 @@ class _LockRun:
                 code = self._run_child(words)
         finally:
             keeper.stop()
-        failed = self._release()
-        return code if code == EXIT_LOCK_LOST else failed or code
+        release_code = self._release()
+        return code if code == EXIT_LOCK_LOST else release_code or code
 
     def _acquire(self) -> None:
         self._is_waiting = True
@@ -189,9 +189,9 @@ class _LockRun:
         if self._is_stopped:
             self._terminate_child(child, "Shutdown triggered, killing child")
             return 0 if child.poll() == 0 else self._signal_exit_code()
-        failed = self._report_child_failure(child)
+        has_failed = self._report_child_failure(child)
         self._print_verbose("Child terminated, releasing lock")
-        return EXIT_CHILD_FAILED if failed and self._context.on("child-exit-code") else 0
+        return EXIT_CHILD_FAILED if has_failed and self._context.on("child-exit-code") else 0
 
     def _signal_exit_code(self) -> int:
         """Return the exit code for a program that was stopped by a signal. SIGTERM counts as an orderly stop.

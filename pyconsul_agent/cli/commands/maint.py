@@ -33,24 +33,24 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     node = target_node(context)
     if not enable and not disable:
         return _show(context, node)
-    what = "service" if service else "node"
-    failed = f"Error {'enabling' if enable else 'disabling'} {what} maintenance"
-    named = f" for {quote(service)}" if service else ""
+    noun = "service" if service else "node"
+    error_prefix = f"Error {'enabling' if enable else 'disabling'} {noun} maintenance"
+    target_suffix = f" for {quote(service)}" if service else ""
     if node and "service" in context.given and not service:
         return context.print_error("-service is empty")
     try:
         if node:
             query = {"node": node, "service": service, "enable": str(enable).lower(), "reason": context.text("reason")}
-            submit_node_operation(context, failed, command_calls.node_operation("maintenance", query))
-            named += f" on {node}"
+            submit_node_operation(context, error_prefix, command_calls.node_operation("maintenance", query))
+            target_suffix += f" on {node}"
         else:
             switch = call(LocalAgent.maintenance, enable, service_id=service or None, reason=context.text("reason"))
-            context.api().perform(failed, switch if enable else switch.with_query({"reason": None}))
+            context.api().perform(error_prefix, switch if enable else switch.with_query({"reason": None}))
     except Failure as failure:
         if candidates := _instance_ids(context, node, service):
             raise Failure(f"{failure}\n-service takes an ID. The instances of that service are: {candidates}") from None
         raise
-    context.print_line(f"{what.capitalize()} maintenance is now {'enabled' if enable else 'disabled'}{named}")
+    context.print_line(f"{noun.capitalize()} maintenance is now {'enabled' if enable else 'disabled'}{target_suffix}")
     return 0
 
 
@@ -59,27 +59,28 @@ def _instance_ids(context: Context, node: str, name: str) -> str:
     if not name:
         return ""
     try:
-        found = context.api().json(call(Catalog.node, node) if node else call(LocalAgent.services)) or {}
+        reply = context.api().json(call(Catalog.node, node) if node else call(LocalAgent.services)) or {}
     except APIError:  # the original error is shown without a hint
         return ""
-    services = {service["ID"]: service for service in found.get("Services") or ()} if node else found
+    services = {service["ID"]: service for service in reply.get("Services") or ()} if node else reply
     ids = [] if name in services else [id_ for id_, service in services.items() if service["Service"] == name]
     return printable(", ".join(sorted(ids)))
 
 
 def _show(context: Context, node: str) -> int:
-    failed = "Error getting checks"
+    error_prefix = "Error getting checks"
     if node:
         checks = {
-            check["CheckID"]: check for check in read_listing(context, failed, call(Health.node_checks, node)) or ()
+            check["CheckID"]: check
+            for check in read_listing(context, error_prefix, call(Health.node_checks, node)) or ()
         }
-        if not checks and not (context.api().read(failed, call(Catalog.node, node)) or {}).get("Node"):
+        if not checks and not (context.api().read(error_prefix, call(Catalog.node, node)) or {}).get("Node"):
             return context.print_error(
                 f"There is no node {quote(node)} in the catalog, or ACLs hide it from this token"
             )
     else:
         node = context.api().read("Error querying Consul agent", call(LocalAgent.info))["Config"]["NodeName"]
-        checks = context.api().read(failed, call(LocalAgent.checks)) or {}
+        checks = context.api().read(error_prefix, call(LocalAgent.checks)) or {}
     rows = [
         {"Node": node, "ServiceID": check.get("ServiceID", ""), "Reason": check["Notes"]}
         for check_id, check in sorted(checks.items())

@@ -23,7 +23,7 @@ STATUS_COLUMN = re.compile(rf"^(.* {{2,}}\S+:\d+ {{2,}})({'|'.join(COLORS)})\b",
 
 def run(context: Context, arguments: Sequence[str]) -> int:
     """Print the member table. The exit code is 2 if no members match."""
-    wanted = _status_matcher(context.text("status"))
+    matches_status = _status_matcher(context.text("status"))
     if address := context.rpc_address():
         if context.text("filter"):
             return context.print_error(
@@ -33,21 +33,21 @@ def run(context: Context, arguments: Sequence[str]) -> int:
             return context.print_error("-format=json requires the HTTP API")
         from pyconsul_agent.cli import legacy
 
-        return legacy.members(context, address, wanted)
+        return legacy.members(context, address, matches_status)
     listing = call(LocalAgent.members, wan=context.on("wan"), filter=context.text("filter"))
     # compat: the `release` parameter adds the `pyconsul` tag of pyconsul agents to the response.
-    more = {"segment": context.text("segment"), "release": "1" if context.on("detailed") else ""}
-    members = read_listing(context, "Error retrieving members", listing.with_query(more))
+    extra_query = {"segment": context.text("segment"), "release": "1" if context.on("detailed") else ""}
+    members = read_listing(context, "Error retrieving members", listing.with_query(extra_query))
     if isinstance(members, dict):  # Nomad has the same route
         return context.print_error(f"Error retrieving members: {NOT_AN_AGENT}")
-    shown = [m for m in map(_with_segment, members or []) if wanted(_status_name(m))]
-    shown.sort(key=lambda m: (m["Tags"]["segment"], m["Name"]))
+    matching_members = [m for m in map(_with_segment, members or []) if matches_status(_status_name(m))]
+    matching_members.sort(key=lambda m: (m["Tags"]["segment"], m["Name"]))
     if context.wants_json():
-        context.print_json([{**member, "Status": _status_name(member)} for member in shown])
-        return 0 if shown else NOTHING_TO_SHOW
-    if not shown:
+        context.print_json([{**member, "Status": _status_name(member)} for member in matching_members])
+        return 0 if matching_members else NOTHING_TO_SHOW
+    if not matching_members:
         return NOTHING_TO_SHOW
-    table = columnize(_detailed_rows(shown) if context.on("detailed") else _standard_rows(shown))
+    table = columnize(_detailed_rows(matching_members) if context.on("detailed") else _standard_rows(matching_members))
     context.print_line(_colorize(table) if supports_color(context.out, context.environ) else table)
     return 0
 

@@ -22,16 +22,16 @@ def run_join(context: Context, addresses: Sequence[str]) -> int:
 
         return legacy.join(context, address, addresses)
     api = context.api()
-    joined = 0
+    joined_count = 0
     for address in addresses:
         try:
             api.body(call(LocalAgent.join, address, wan=context.on("wan")))
-            joined += 1
+            joined_count += 1
         except APIError as error:
             context.print_error(f"Error joining address '{address}': {error}")
-    if not joined:
+    if not joined_count:
         return context.print_error("Failed to join any nodes.")
-    context.print_line(f"Successfully joined cluster by contacting {joined} nodes.")
+    context.print_line(f"Successfully joined cluster by contacting {joined_count} nodes.")
     return 0
 
 

@@ -40,16 +40,16 @@ def run_check(context: Context, paths: Sequence[str]) -> int:
         return context.print_error(f"Error fetching a snapshot (this requires a management token): {error}")
     except (DecodeError, OSError) as error:
         return context.print_error(f"Error reading snapshot: {error}")
-    found, refusals, notes = unsupported_features(store), [], []
+    features, refusals, notes = unsupported_features(store), [], []
     if not paths:
         notes.append("No configuration files were specified, so none were checked.")
     else:
         try:
             options, notes = validate_options(context, paths, context.text("config-format"), **ASSUMED_FLAGS)
-            found = unsupported_features(store, options.services)
+            features = unsupported_features(store, options.services)
         except ConfigError as error:
             refusals.append(f"the agent would not start with this configuration: {error}")
-    stops = [_format_finding(what, names) for what, names in found.items()] + refusals
+    stops = [_format_finding(feature, names) for feature, names in features.items()] + refusals
     if enabled_at(store.tables, VIRTUAL_IPS):
         notes.append(
             'The servers run a Consul version newer than 1.10: set present_version = "1.16.4" (or "1.22" after 1.21).'
@@ -74,24 +74,24 @@ def _read(context: Context) -> Store:
     if path := context.text("snapshot"):
         with open(path, "rb") as file:
             return _restore_state(iter(partial(file.read, CHUNK_BYTES), b""))
-    with context.api().download(call(Snapshots.save)) as (_, pieces):
-        return _restore_state(pieces)
+    with context.api().download(call(Snapshots.save)) as (_, chunks):
+        return _restore_state(chunks)
 
 
 def _restore_state(archive: Iterable[bytes]) -> Store:
     """Return the state as a pyconsul server would restore it. Raises DecodeError."""
     with tempfile.TemporaryFile() as state:
         reader = ArchiveReader(state.write)
-        for piece in archive:
-            reader.feed(piece)
+        for chunk in archive:
+            reader.feed(chunk)
         reader.finish()
         state.seek(0)
         return snapshot.read(iter(partial(state.read, CHUNK_BYTES), b""))[0]
 
 
 def _format_finding(what: str, names: list[str]) -> str:
-    more = [f"{len(names) - NAMES_SHOWN} more"] if len(names) > NAMES_SHOWN else []
-    return f"{what} ({', '.join(names[:NAMES_SHOWN] + more)})" if names else what
+    overflow = [f"{len(names) - NAMES_SHOWN} more"] if len(names) > NAMES_SHOWN else []
+    return f"{what} ({', '.join(names[:NAMES_SHOWN] + overflow)})" if names else what
 
 
 def _printable(line: str) -> str:

@@ -23,13 +23,13 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     as_json = context.wants_json()
     api = admin_client(context)
     with fail_on_api_error(api, "operator:write", "Error testing notifications"):
-        tested = _send_request(api, command_calls.notification_test())
-    results = tested["Results"] or ()
+        reply = _send_request(api, command_calls.notification_test())
+    results = reply["Results"] or ()
     if as_json:
-        context.print_json(tested)
+        context.print_json(reply)
     elif not results:
         context.print_error(
-            f"The leader {tested['Sender']} has no receivers. Set `notifications` on every server, and reload them."
+            f"The leader {reply['Sender']} has no receivers. Set `notifications` on every server, and reload them."
         )
     else:
         for result in results:

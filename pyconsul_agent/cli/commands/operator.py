@@ -13,8 +13,8 @@ from pyconsul_agent.cli.tables import columnize
 
 def run_list_peers(context: Context, arguments: Sequence[str]) -> int:
     """Print the Raft peers in the order of the Raft configuration."""
-    failed = "Error getting peers: Failed to retrieve raft configuration"
-    servers = context.api().read(failed, call(Operator.servers))["Servers"]
+    error_prefix = "Error getting peers: Failed to retrieve raft configuration"
+    servers = context.api().read(error_prefix, call(Operator.servers))["Servers"]
     if context.wants_json():
         context.print_json(servers)
         return 0

@@ -36,7 +36,7 @@ FILE_NAME_CHARACTERS_MAX = 255
 
 def run_generate(context: Context, arguments: Sequence[str]) -> int:
     """Generate a peering token, and print only the token to standard output."""
-    name, exported = _peer_name(context, arguments), split_names(context.text("export"), "export")
+    name, service_names = _peer_name(context, arguments), split_names(context.text("export"), "export")
     api, as_json = admin_client(context), context.wants_json()
     external = split_names(context.text("server-external-addresses"), "server-external-addresses")
     body = {"PeerName": name, "Meta": context.flag_pairs("meta"), "ServerExternalAddresses": external}
@@ -49,13 +49,13 @@ def run_generate(context: Context, arguments: Sequence[str]) -> int:
         token = decode_token(reply["PeeringToken"])
     addresses = ", ".join(token.manual_server_addresses or token.server_addresses or ())
     context.err.write(f"{REACH_NOTICE} {addresses}.\n")
-    _export_services(api, exported, name)
+    _export_services(api, service_names, name)
     return 0
 
 
 def run_establish(context: Context, arguments: Sequence[str]) -> int:
     """Peer with the cluster that generated a token, and print the services that it exports."""
-    name, exported = _peer_name(context, arguments), split_names(context.text("export"), "export")
+    name, service_names = _peer_name(context, arguments), split_names(context.text("export"), "export")
     api, as_json = admin_client(context), context.wants_json()
     body = {"PeerName": name, "PeeringToken": _read_peering_token(context), "Meta": context.flag_pairs("meta")}
     try:
@@ -67,7 +67,7 @@ def run_establish(context: Context, arguments: Sequence[str]) -> int:
         context.print_json(reply)
     else:
         context.print_line(f"Successfully established peering connection with {name}")
-    _export_services(api, exported, name)
+    _export_services(api, service_names, name)
     if not as_json:
         context.print_line(_describe_imports(name, _read(api, name)))
     return 0
@@ -98,9 +98,9 @@ def _describe_imports(name: str, peering: Row) -> str:
         return f"The peering is not connected yet{cause}. See `peering list`."
     if not services:
         return f"{name} does not export any services to this cluster yet."
-    more = f" and {len(services) - NAMES_SHOWN} more" if len(services) > NAMES_SHOWN else ""
+    overflow = f" and {len(services) - NAMES_SHOWN} more" if len(services) > NAMES_SHOWN else ""
     return (
-        f"Imported services: {', '.join(services[:NAMES_SHOWN])}{more}. Try: dig "
+        f"Imported services: {', '.join(services[:NAMES_SHOWN])}{overflow}. Try: dig "
         f"{services[0]}.service.{name}.peer.consul"
     )
 
@@ -228,11 +228,11 @@ def run_export(context: Context, arguments: Sequence[str]) -> int:
         f"Successfully exported service {quote(name)} to cluster peers {quote(context.text('consumer-peers'))}"
     )
     try:
-        known = {peering["Name"] for peering in api.json(command_calls.peerings()) or ()}
+        peer_names = {peering["Name"] for peering in api.json(command_calls.peerings()) or ()}
     except APIError:  # exporting does not require peering:read, so this read may be denied
         return 0
     for peer in peers:
-        if peer.lower() not in known:
+        if peer.lower() not in peer_names:
             context.print_error(f"Warning: there is no peering with the name {quote(peer)} yet.")
     return 0
 

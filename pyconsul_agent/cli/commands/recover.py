@@ -24,13 +24,13 @@ UNDONE_REMOVALS_NOTICE = (
 @contextlib.contextmanager
 def become_directory_owner(path: str) -> Iterator[None]:
     """If running as root, switch to the directory's owner, so that the agent can use the new files. Raises OSError."""
-    found = os.stat(path)
-    if os.geteuid() != 0 or found.st_uid == 0:
+    dir_stat = os.stat(path)
+    if os.geteuid() != 0 or dir_stat.st_uid == 0:
         yield
         return
     group = os.getegid()
-    os.setegid(found.st_gid)
-    os.seteuid(found.st_uid)
+    os.setegid(dir_stat.st_gid)
+    os.seteuid(dir_stat.st_uid)
     try:
         yield
     finally:
@@ -47,22 +47,22 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         return context.print_error("Missing DATA_DIR argument: the data directory of each surviving server")
     env = context.make_env()
     assert isinstance(env, Env)
-    others = context.flag_pairs("peer")
+    other_peers = context.flag_pairs("peer")
     try:
         survivors = [_examine_data_dir(context, env, path) for path in arguments]
     except (ConsulError, OSError) as error:
         reason = format_os_error(error) if isinstance(error, OSError) else error
         return context.print_error(f"Error reading a data directory: {reason}. Pass the directories of stopped servers")
     best = max(survivors, key=lambda one: one.progress)
-    _show_survivors(context, survivors, best, compared_all=not others)
-    if wrong := _refusal_reason(survivors, best, others):
-        return context.print_error(wrong)
-    lost = [
+    _show_survivors(context, survivors, best, compared_all=not other_peers)
+    if refusal := _refusal_reason(survivors, best, other_peers):
+        return context.print_error(refusal)
+    lost_servers = [
         f"{address} ({name})"
         for name, address in best.voters.items()
-        if name not in others and all(name != candidate.node_id for candidate in survivors)
+        if name not in other_peers and all(name != candidate.node_id for candidate in survivors)
     ]
-    context.print_line(f"\nLost servers: {', '.join(lost) or 'none'}. Data stored only on them is lost.")
+    context.print_line(f"\nLost servers: {', '.join(lost_servers) or 'none'}. Data stored only on them is lost.")
     if best.is_enrolled:
         context.print_line(UNDONE_REMOVALS_NOTICE)
         context.print_line("If they come back, start them one at a time: together they could form a second cluster.")
@@ -74,7 +74,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     )
     if not context.on("yes") and not ask_confirmation(context):
         return context.print_error("Nothing was changed")
-    servers = {**{candidate.node_id: candidate.address for candidate in survivors}, **others}
+    servers = {**{candidate.node_id: candidate.address for candidate in survivors}, **other_peers}
     for candidate in survivors:
         try:
             with become_directory_owner(candidate.data_dir):
@@ -143,9 +143,9 @@ def _refusal_reason(survivors: Sequence[Survivor], best: Survivor, others: Mappi
         return "Two of these directories have the same node ID, so one is a copy. Specify only the one that ran last"
     if empty := [candidate.data_dir for candidate in survivors if candidate.reached and not candidate.last_index]:
         return f"No part of the log is readable in {', '.join(empty)}. Use another server, or restore a backup"
-    if strangers := [candidate.data_dir for candidate in survivors if not candidate.address]:
+    if non_voter_dirs := [candidate.data_dir for candidate in survivors if not candidate.address]:
         return (
-            f"These servers were never voters, or have been removed: {', '.join(strangers)}. Omit them; "
+            f"These servers were never voters, or have been removed: {', '.join(non_voter_dirs)}. Omit them; "
             "they can join as new servers"
         )
     for name, address in others.items():
@@ -153,10 +153,10 @@ def _refusal_reason(survivors: Sequence[Survivor], best: Survivor, others: Mappi
             return f"-peer {name} is not a voter according to these directories. Known voters: {', '.join(best.voters)}"
         if not _is_address(address):
             return f'-peer {name}: "{address}" is not of the form IP:port'
-    present = {*names, *others} & best.voters.keys()
+    surviving_voters = {*names, *others} & best.voters.keys()
     if have_quorum(best.voters, survivors, others) and not any(candidate.recovering for candidate in survivors):
         return (
-            f"{len(present)} of {len(best.voters)} voters are left, which is a quorum: just start them, "
+            f"{len(surviving_voters)} of {len(best.voters)} voters are left, which is a quorum: just start them, "
             "and nothing is lost"
         )
     return None

@@ -29,17 +29,17 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     if wan and any(name.count(".") != 1 for name in names):
         return context.print_error("Node names must be specified as <node name>.<datacenter> with -wan")
     with fail_on_error("Error getting coordinates", APIError):
-        found = _wan_coordinates(api, names) if wan else _lan_coordinates(api, names)
-    for name, coordinate in zip(names, found, strict=True):
+        coordinates = _wan_coordinates(api, names) if wan else _lan_coordinates(api, names)
+    for name, coordinate in zip(names, coordinates, strict=True):
         if coordinate is None:
             return context.print_error(f"Could not find a coordinate for node {quote(name)}")
-    first, second = (_parse_coordinate(row) for row in found if row is not None)
+    first, second = (_parse_coordinate(row) for row in coordinates if row is not None)
     milliseconds = distance_s(first, second) * 1000.0
-    where = "WAN" if wan else "LAN"
+    pool = "WAN" if wan else "LAN"
     if context.wants_json():
-        context.print_json({"Nodes": names, "Milliseconds": milliseconds, "Coordinates": where})
+        context.print_json({"Nodes": names, "Milliseconds": milliseconds, "Coordinates": pool})
         return 0
-    context.print_line(f"Estimated {names[0]} <-> {names[1]} rtt: {milliseconds:.3f} ms (using {where} coordinates)")
+    context.print_line(f"Estimated {names[0]} <-> {names[1]} rtt: {milliseconds:.3f} ms (using {pool} coordinates)")
     return 0
 
 
@@ -52,9 +52,9 @@ def _lan_coordinates(api: API, names: Sequence[str]) -> list[OptionalCoordinate]
     """Return the nodes' coordinates in a segment that both belong to."""
     rows = api.json(call(Operator.coordinates)) or []
     sets = [{row["Segment"]: row["Coord"] for row in rows if row["Node"].lower() == name.lower()} for name in names]
-    shared = sorted(set(sets[0]) & set(sets[1]))
-    if shared:
-        return [coordinates[shared[0]] for coordinates in sets]
+    shared_segments = sorted(set(sets[0]) & set(sets[1]))
+    if shared_segments:
+        return [coordinates[shared_segments[0]] for coordinates in sets]
     # Consul blames the first node here, even if only the second is unknown, unless only the first has a coordinate.
     return [next(iter(sets[0].values()), None), None]
 
@@ -74,8 +74,8 @@ def _wan_coordinates(api: API, names: Sequence[str]) -> list[OptionalCoordinate]
                 if row["Node"].partition(".")[0].lower() == node.lower()
             }
         )
-    shared = sorted(set(areas[0]) & set(areas[1]))
-    return [area[shared[0]] for area in areas] if shared else [None, None]
+    shared_areas = sorted(set(areas[0]) & set(areas[1]))
+    return [area[shared_areas[0]] for area in areas] if shared_areas else [None, None]
 
 
 def _parse_coordinate(value: Mapping[str, Any]) -> VivaldiCoordinate:

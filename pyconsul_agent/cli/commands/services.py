@@ -119,20 +119,21 @@ def run_deregister(context: Context, files: Sequence[str]) -> int:
         services = list(_from_files(context, files)) if files else [{"ID": identity}]
     api, node = context.api(), target_node(context)
     for service in services:
-        each = str(service.get("ID") or service.get("Name", ""))
+        service_id = str(service.get("ID") or service.get("Name", ""))
         # compat: Consul quotes the name, which is empty with -id, and 1.10.11 says `registering`.
-        failed = f"Error deregistering service {quote(each)}"
+        error_prefix = f"Error deregistering service {quote(service_id)}"
         if node:
             submit_node_operation(
-                context, failed, command_calls.node_operation("deregister", {"node": node, "service": each})
+                context, error_prefix, command_calls.node_operation("deregister", {"node": node, "service": service_id})
             )
-        elif not _deregister_locally(api, failed, each):
+        elif not _deregister_locally(api, error_prefix, service_id):
             context.print_error(
-                f"Nothing was deregistered: this agent has no service with the ID {quote(each)}. For a service on "
+                f"Nothing was deregistered: this agent has no service with the ID {quote(service_id)}. "
+                "For a service on "
                 "another machine, add -node."
             )
             continue
-        context.print_line(f"Deregistered service: {each}")
+        context.print_line(f"Deregistered service: {service_id}")
     return 0
 
 

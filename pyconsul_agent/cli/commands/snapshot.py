@@ -65,32 +65,32 @@ def run_save(context: Context, arguments: Sequence[str]) -> int:
 
 def save_to(context: Context, path: str, *, hints: bool = True) -> int:
     """Write an archive, verify it, and only then move it into place. Return the exit code."""
-    unverified = f"{path}.unverified"
+    unverified_path = f"{path}.unverified"
     try:
-        with context.api().download(call(Snapshots.save)) as (header, pieces):
+        with context.api().download(call(Snapshots.save)) as (header, chunks):
             index, size = header("X-Consul-Index") or "", header("Content-Length") or ""
             try:
                 with Progress(context.err, "Saving", int(size) if size.isdecimal() else 0) as progress:
-                    _write(unverified, pieces, progress)
+                    _write(unverified_path, chunks, progress)
             except OSError as error:
                 return context.print_error(f"Error writing unverified snapshot file: {_format_error(error)}")
             except APIError as error:
                 return context.print_error(f"Error writing unverified snapshot file: {error}")
-        return _verify_saved(context, unverified, path, index, hints=hints)
+        return _verify_saved(context, unverified_path, path, index, hints=hints)
     except APIError as error:
         return context.print_error(f"Error saving snapshot: {error}")
     finally:
-        _remove_if_exists(unverified)
+        _remove_if_exists(unverified_path)
 
 
 def _append_to_filename(api: API, path: str, parts: Sequence[str], datacenter: str) -> str:
     """Insert the leader's version and the queried agent's details before the path's extension. Raises APIError."""
-    own = api.json(call(LocalAgent.info))
+    agent_info = api.json(call(LocalAgent.info))
     facts = {
-        "version": own["Config"]["Version"],
-        "dc": datacenter or own["Config"]["Datacenter"],
-        "node": own["Config"]["NodeName"],
-        "status": "leader" if own["Stats"]["consul"].get("leader") == "true" else "follower",
+        "version": agent_info["Config"]["Version"],
+        "dc": datacenter or agent_info["Config"]["Datacenter"],
+        "node": agent_info["Config"]["NodeName"],
+        "status": "leader" if agent_info["Stats"]["consul"].get("leader") == "true" else "follower",
     }
     if "version" in parts:
         state = api.json(call(Operator.state))
@@ -129,20 +129,20 @@ def run_restore(context: Context, arguments: Sequence[str]) -> int:
     path = _file_argument(arguments)
     with open_archive(context, path) as file, ExitStack() as temporary:
         try:
-            sent = _open_for_upload(context, file, path, temporary)
+            upload_file = _open_for_upload(context, file, path, temporary)
         except (OSError, ValueError) as error:
             reason = _format_error(error) if isinstance(error, OSError) else error
             return context.print_error(f"Error decrypting the Connect CA with {_ca_key_path(context, path)}: {reason}")
         with (
             fail_on_error("Error restoring snapshot", APIError),
-            Progress(context.err, "Sending", os.fstat(sent.fileno()).st_size) as progress,
+            Progress(context.err, "Sending", os.fstat(upload_file.fileno()).st_size) as progress,
         ):
             restore = call(Snapshots.restore, b"")
             skips_backup = context.values.get("skip-backup") is True  # `snapshot agent` lacks the flag
             restore.query = {**restore.query, "skip-backup": skips_backup, "name-backup": context.out.isatty()}
-            saved = context.api().upload(restore, ProgressReader(sent, progress))(BACKUP_HEADER) or ""
-    if saved:
-        node, _, saved_path = unquote(saved).partition(":")
+            backup_location = context.api().upload(restore, ProgressReader(upload_file, progress))(BACKUP_HEADER) or ""
+    if backup_location:
+        node, _, saved_path = unquote(backup_location).partition(":")
         context.print_line(f"Saved the previous state on {node} as {saved_path}")
         context.print_line("That backup lacks any writes that arrived while it was being saved")
         context.print_line("If you use Vault or Nomad, restart Vault and the jobs that are newer than the snapshot")
@@ -156,18 +156,18 @@ def run_decrypt(context: Context, arguments: Sequence[str]) -> int:
     """Decrypt a backup and write the snapshot archive that it contains."""
     if len(arguments) != 2 or not context.text("backup-key-file"):
         return context.usage_error("Specify -backup-key-file, a backup and the name of a new file")
-    path, out = arguments
-    if os.path.lexists(out):
-        return context.print_error(f"{out} already exists: specify a new file")
-    unverified = f"{out}.unverified"
+    path, output_path = arguments
+    if os.path.lexists(output_path):
+        return context.print_error(f"{output_path} already exists: specify a new file")
+    unverified_path = f"{output_path}.unverified"
     with open_archive(context, path) as file, fail_on_os_error("Error writing snapshot file: "):
         try:
             with Progress(context.err, "Writing", 0) as progress, fail_on_error("Error reading snapshot", DecodeError):
-                _write(unverified, read_chunks(file), progress)
-                index = read_archive_meta(unverified).index
-            os.replace(unverified, out)
+                _write(unverified_path, read_chunks(file), progress)
+                index = read_archive_meta(unverified_path).index
+            os.replace(unverified_path, output_path)
         finally:
-            _remove_if_exists(unverified)
+            _remove_if_exists(unverified_path)
     context.print_line(
         f"Wrote and verified snapshot to index {index}. It contains all of the cluster's secrets, unencrypted"
     )
@@ -201,11 +201,11 @@ def _decode(context: Context, meta: SnapshotMeta, state: Iterator[bytes]) -> int
 
 def _inspect(context: Context, meta: SnapshotMeta, state: Iterator[bytes]) -> int:
     depth = context.number("kvdepth") if context.on("kvdetails") else None
-    found = count_records(state, key_depth=depth, key_prefix=context.text("kvfilter"))
+    stats = count_records(state, key_depth=depth, key_prefix=context.text("kvfilter"))
     style = context.text("format")
     if style not in ("pretty", "json"):
         return context.print_error(f"Error outputting enhanced snapshot data: Unknown format: {style}")
-    context.print_line(_format_pretty(meta, found) if style == "pretty" else _format_json(meta, found))
+    context.print_line(_format_pretty(meta, stats) if style == "pretty" else _format_json(meta, stats))
     return 0
 
 
@@ -223,8 +223,8 @@ def _encrypt_ca(context: Context, path: str, *, hints: bool) -> None:
     """
     key_path = _ca_key_path(context, path)
     with open(path, "rb") as file:
-        found = ArchivedCA(file)
-        if not found.has_clear_key:
+        archived_ca = ArchivedCA(file)
+        if not archived_ca.has_clear_key:
             return
         if _create_key(key_path) and hints:
             context.err.write(
@@ -232,7 +232,7 @@ def _encrypt_ca(context: Context, path: str, *, hints: bool) -> None:
             )
         os.remove(path)
         with Progress(context.err, "Encrypting", 0) as progress:
-            _write(path, found.encrypted_archive(read_key(key_path)), progress)
+            _write(path, archived_ca.encrypted_archive(read_key(key_path)), progress)
     read_archive_meta(path)
 
 
@@ -251,17 +251,17 @@ def _create_key(path: str) -> bool:
 def _open_for_upload(context: Context, file: IO[bytes], path: str, temporary: ExitStack) -> IO[bytes]:
     """Return the file to upload for an archive, positioned at its start. Raises OSError, ValueError."""
     if not file.seekable():
-        piped, file = file, temporary.enter_context(tempfile.TemporaryFile())  # noqa: SIM115
-        file.writelines(read_chunks(piped))
+        pipe, file = file, temporary.enter_context(tempfile.TemporaryFile())  # noqa: SIM115
+        file.writelines(read_chunks(pipe))
     try:
-        found = ArchivedCA(file)
+        archived_ca = ArchivedCA(file)
     except DecodeError:
-        found = None  # the server will reject the archive and report the reason
-    if found is not None and found.is_sealed:
+        archived_ca = None  # the server will reject the archive and report the reason
+    if archived_ca is not None and archived_ca.is_sealed:
         key_path = _ca_key_path(context, path)
         if context.text("ca-key-file") or os.path.exists(key_path):
             file = temporary.enter_context(tempfile.TemporaryFile())  # noqa: SIM115
-            file.writelines(found.decrypted_archive(read_key(key_path)))
+            file.writelines(archived_ca.decrypted_archive(read_key(key_path)))
         else:
             context.err.write(
                 f"Warning: {key_path} is missing, so the Connect CA gets a new root (in a secondary datacenter: a new "
@@ -287,9 +287,9 @@ def _write(path: str, pieces: Iterator[bytes], progress: Progress) -> None:
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
     with add_path_to_errors(path), open(descriptor, "wb") as file:
         os.fchmod(descriptor, 0o600)
-        for piece in pieces:
-            file.write(piece)
-            progress.add(len(piece))
+        for chunk in pieces:
+            file.write(chunk)
+            progress.add(len(chunk))
         file.flush()
         fsync(descriptor)
 
@@ -345,8 +345,8 @@ def _format_bytes(size: int) -> str:
 
 def _format_json(meta: SnapshotMeta, found: RecordStats) -> str:
     def rows(counts: dict[str, RecordCount]) -> list[Ordered] | None:
-        made = [Ordered(Name=name, Sum=row.size, Count=row.count) for name, row in _largest_first(counts)]
-        return made or None
+        stat_rows = [Ordered(Name=name, Sum=row.size, Count=row.count) for name, row in _largest_first(counts)]
+        return stat_rows or None
 
     document = Ordered(
         Meta=Ordered(ID=meta.id, Size=meta.size, Index=meta.index, Term=meta.term, Version=1),

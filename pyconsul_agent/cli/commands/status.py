@@ -34,11 +34,11 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     if context.on("watch"):
         return _watch(context, api, service, as_json=as_json)
     try:
-        shown = overview(api, service)
+        document = overview(api, service)
     except APIError as error:
         return context.print_error(_explain_error(api, error))
-    _print_overview(context, shown, as_json=as_json)
-    return int(is_critical(shown))
+    _print_overview(context, document, as_json=as_json)
+    return int(is_critical(document))
 
 
 def _watch(context: Context, api: API, service: str, *, as_json: bool) -> int:
@@ -88,8 +88,8 @@ def _overview_lines(shown: Row) -> Iterator[str]:
     if shown["Findings"]:
         yield "\nFindings (run `troubleshoot` for suggested fixes):"
     for finding in shown["Findings"]:
-        where = finding["Node"] or "the cluster"
-        yield printable(f"  {finding['Severity']}: {where}: {finding['Kind']}: {finding['Summary']}")
+        location = finding["Node"] or "the cluster"
+        yield printable(f"  {finding['Severity']}: {location}: {finding['Kind']}: {finding['Summary']}")
     if problems := [problem for problem in shown["Problems"] if not problem["HasChecks"]]:
         yield "\nProblems:"
         yield from (f"  {line}" for problem in problems for line in problem_lines(problem))
@@ -112,12 +112,13 @@ def _passing_row(row: Row) -> list[str]:
 
 
 def _failing_row(row: Row) -> list[str]:
-    since = f"{datetime.fromisoformat(row['Since']).astimezone():%Y-%m-%d %H:%M:%S}" if row["Since"] else "unknown"
+    since_text = f"{datetime.fromisoformat(row['Since']).astimezone():%Y-%m-%d %H:%M:%S}" if row["Since"] else "unknown"
     reason = " ".join(row["Reason"].split())
     if len(reason) > REASON_CHARACTERS:
         reason = f"{reason[:REASON_CHARACTERS]}..."
     return [
-        printable(cell) for cell in (row["Status"], row["Service"] or "-", row["ID"] or "-", row["Node"], since, reason)
+        printable(cell)
+        for cell in (row["Status"], row["Service"] or "-", row["ID"] or "-", row["Node"], since_text, reason)
     ]
 
 

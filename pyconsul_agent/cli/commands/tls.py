@@ -32,14 +32,14 @@ def run_ca_create(context: Context, arguments: Sequence[str]) -> int:
     constraints = context.flag_values("additional-name-constraint")
     if constraints and not context.on("name-constraint"):
         return context.print_error("-additional-name-constraint requires -name-constraint")
-    permitted = [*constraints, domain, "localhost"] if context.on("name-constraint") else []
+    permitted_domains = [*constraints, domain, "localhost"] if context.on("name-constraint") else []
     try:
         pem, key_pem = make_authority(
             days=context.number("days"),
             domain=domain,
             common_name=context.text("common-name"),
             cluster_id=context.text("cluster-id"),
-            permitted=permitted,
+            permitted=permitted_domains,
         )
     except (Refused, ValueError) as error:
         return context.print_error(str(error))
@@ -53,9 +53,9 @@ def run_ca_create(context: Context, arguments: Sequence[str]) -> int:
 
 def run_cert_create(context: Context, arguments: Sequence[str]) -> int:
     """Create a certificate signed by the CA in the current directory."""
-    for flag, what in (("ca", "the ca"), ("key", "the key")):
+    for flag, description in (("ca", "the ca"), ("key", "the key")):
         if not context.text(flag):
-            return context.print_error(f"Please provide {what}")
+            return context.print_error(f"Please provide {description}")
     kinds = [kind for kind in ("server", "client", "cli") if context.on(kind)]
     if len(kinds) != 1:
         return context.print_error("Please provide either -server, -client, or -cli")

@@ -54,21 +54,23 @@ def run_quickstart(context: Context, arguments: Sequence[str]) -> int:
             _load_existing_ca(folder) if renew else make_authority(days=CA_VALIDITY_DAYS, domain=context.text("domain"))
         )
         names = _certificate_names(context, folder / "server" / CERTIFICATE)
-        made = {kind: sign(kind, *authority, days=context.number("days"), **names) for kind in MACHINE_KINDS}
-        ends, authority_ends = _expiry_of(made["server"][0]), _expiry_of(authority[0])
+        pairs_by_kind = {kind: sign(kind, *authority, days=context.number("days"), **names) for kind in MACHINE_KINDS}
+        expires_at, authority_ends = _expiry_of(pairs_by_kind["server"][0]), _expiry_of(authority[0])
         if not renew:
             _write_authority(folder / "ca", authority)
-        for kind, pair in made.items():
+        for kind, pair in pairs_by_kind.items():
             _write_machine_files(context, folder / kind, kind, authority[0], pair)
     except (Refused, ValueError) as error:
         return context.print_error(str(error))
     except OSError as error:
         return context.print_error(f"open {error.filename}: {(error.strerror or '').lower()}")
-    installed = Path(context.text("installed")) if context.text("installed") else None
+    install_dir = Path(context.text("installed")) if context.text("installed") else None
     context.print_line(
-        _renewal_summary(folder, ends.date()) if renew and not installed else _summary(folder, installed, ends.date())
+        _renewal_summary(folder, expires_at.date())
+        if renew and not install_dir
+        else _summary(folder, install_dir, expires_at.date())
     )
-    if ends == authority_ends:
+    if expires_at == authority_ends:
         context.print_line(
             "Their CA expires on the same date: replace it before then (docs/guides/tls.md#replacing-the-authority)."
         )
@@ -77,8 +79,8 @@ def run_quickstart(context: Context, arguments: Sequence[str]) -> int:
 
 def _load_existing_ca(folder: Path) -> CertificateAndKey:
     certificate, key = (folder / "ca" / AUTHORITY).read_bytes(), (folder / "ca" / KEY).read_bytes()
-    if (ends := _expiry_of(certificate)) <= datetime.datetime.now(datetime.UTC):
-        raise Refused(f"the CA expired on {ends.date()}: create a new directory, without -renew")
+    if (expires_at := _expiry_of(certificate)) <= datetime.datetime.now(datetime.UTC):
+        raise Refused(f"the CA expired on {expires_at.date()}: create a new directory, without -renew")
     return certificate, key
 
 
@@ -97,19 +99,21 @@ def _certificate_names(context: Context, earlier: Path) -> dict[str, Any]:
     flags = {"datacenter": "dc", "domain": "domain", "dns": "additional-dnsname", "addresses": "additional-ipaddress"}
     names: dict[str, Any] = {key: context.values[flag] or "" for key, flag in flags.items()}
     if earlier.exists():
-        found = load_certificate(normalize_text(earlier.read_bytes()))
-        own = found.subject.rfc4514_string().removeprefix("CN=")
-        others = find_extension(found, x509.SubjectAlternativeName) or x509.SubjectAlternativeName([])
-        datacenter, _, domain = own.removeprefix("server.").partition(".")
-        kept = {
+        certificate = load_certificate(normalize_text(earlier.read_bytes()))
+        common_name = certificate.subject.rfc4514_string().removeprefix("CN=")
+        alt_names = find_extension(certificate, x509.SubjectAlternativeName) or x509.SubjectAlternativeName([])
+        datacenter, _, domain = common_name.removeprefix("server.").partition(".")
+        previous_names = {
             "datacenter": datacenter,
             "domain": domain,
             "dns": [
-                dns_name for dns_name in others.get_values_for_type(x509.DNSName) if dns_name not in (own, "localhost")
+                dns_name
+                for dns_name in alt_names.get_values_for_type(x509.DNSName)
+                if dns_name not in (common_name, "localhost")
             ],
-            "addresses": [ip for ip in map(str, others.get_values_for_type(x509.IPAddress)) if ip != "127.0.0.1"],
+            "addresses": [ip for ip in map(str, alt_names.get_values_for_type(x509.IPAddress)) if ip != "127.0.0.1"],
         }
-        names |= {key: value for key, value in kept.items() if flags[key] not in context.given}
+        names |= {key: value for key, value in previous_names.items() if flags[key] not in context.given}
     return names
 
 
@@ -126,21 +130,27 @@ def _write_machine_files(context: Context, folder: Path, kind: str, ca: bytes, p
     _write(folder / KEY, pair[1], 0o600)
     _write(folder / CERTIFICATE, pair[0], 0o644)
     _write(folder / AUTHORITY, ca, 0o644)
-    at = folder if kind == "cli" or not context.text("installed") else Path(context.text("installed"))
-    places = {"ca": str(at / AUTHORITY), "certificate": str(at / CERTIFICATE), "key": str(at / KEY)}
+    install_dir = folder if kind == "cli" or not context.text("installed") else Path(context.text("installed"))
+    places = {
+        "ca": str(install_dir / AUTHORITY),
+        "certificate": str(install_dir / CERTIFICATE),
+        "key": str(install_dir / KEY),
+    }
     if kind == "cli":
-        quoted = {name: shlex.quote(path) for name, path in places.items()}
+        quoted_paths = {name: shlex.quote(path) for name, path in places.items()}
         _write(
-            folder / "env", ENV_FILE_TEMPLATE.format(here=shlex.quote(str(folder / "env")), **quoted).encode(), 0o644
+            folder / "env",
+            ENV_FILE_TEMPLATE.format(here=shlex.quote(str(folder / "env")), **quoted_paths).encode(),
+            0o644,
         )
     elif context.text("installed") or not (folder / "tls.hcl").exists():  # a renewal leaves the settings alone
-        quoted = {name: _quote_hcl_path(path) for name, path in places.items()}
-        _write(folder / "tls.hcl", CONFIG_TEMPLATE.format(**quoted).encode(), 0o644)
+        quoted_paths = {name: _quote_hcl_path(path) for name, path in places.items()}
+        _write(folder / "tls.hcl", CONFIG_TEMPLATE.format(**quoted_paths).encode(), 0o644)
 
 
 def _quote_hcl_path(path: str) -> str:
-    escaped = path.replace("\\", "\\\\").replace('"', '\\"')
-    return f'"{escaped}"'
+    escaped_path = path.replace("\\", "\\\\").replace('"', '\\"')
+    return f'"{escaped_path}"'
 
 
 def _write(path: Path, data: bytes, mode: int) -> None:
@@ -164,10 +174,10 @@ def _renewal_summary(folder: Path, ends: datetime.date) -> str:
 
 
 def _summary(folder: Path, installed: Path | None, ends: datetime.date) -> str:
-    copied = f", to {installed}" if installed else ", to the same place"
+    destination_note = f", to {installed}" if installed else ", to the same place"
     return f"""\
-==> {folder}/server  copy it to each server{copied}
-==> {folder}/client  copy it to each other agent{copied}
+==> {folder}/server  copy it to each server{destination_note}
+==> {folder}/client  copy it to each other agent{destination_note}
 ==> {folder}/cli     for users of the command line
 ==> {folder}/ca      signs more certificates: keep it safe, and do not copy it
 

@@ -106,17 +106,17 @@ class AgentObservations(Record):
 
 def find_faults(seen: AgentObservations) -> list[str]:
     """Return why this agent is not in a working cluster, root cause first, or an empty list if it is."""
-    others = sorted(name for name, state in seen.members.items() if name != seen.name and state == ALIVE)
+    alive_peers = sorted(name for name, state in seen.members.items() if name != seen.name and state == ALIVE)
     faults = []
     if seen.rate_limited:
         return [f"the leader and the catalog could not be checked, because of a rate limit: {seen.rate_limited}"]
     # ACLs hide members silently. Every agent knows itself, and a client that has a leader knows a server.
-    if seen.has_acls and (seen.name not in seen.members or (seen.leader and not others and not seen.is_server)):
+    if seen.has_acls and (seen.name not in seen.members or (seen.leader and not alive_peers and not seen.is_server)):
         return ["the token cannot list the members: it needs node:read on all nodes"]
-    if not others and not (seen.is_server and seen.leader):
+    if not alive_peers and not (seen.is_server and seen.leader):
         faults += _isolation_reasons(seen)
     if not seen.leader:
-        faults += _duplicate_nodes(seen, is_alone=not others)
+        faults += _duplicate_nodes(seen, is_alone=not alive_peers)
         unknown = "the servers report no reason" if seen.is_server else "run this command on a server to see why"
         if not any(
             finding["Severity"] == CRITICAL and finding["Node"] in ("", seen.name) for finding in seen.findings or ()
@@ -134,18 +134,18 @@ def find_faults(seen: AgentObservations) -> list[str]:
             "the catalog shows no nodes: check whether ACLs are enabled on the servers. "
             "They are disabled on this agent (acl.enabled)"
         ]
-    recorded = seen.catalog.get(seen.name)
-    if recorded is None:
+    catalog_id = seen.catalog.get(seen.name)
+    if catalog_id is None:
         faults.append(f"the node {seen.name} is not in the catalog yet")
-    elif recorded and recorded != seen.node_id:
-        faults.append(f"another node is named {seen.name} (ID {recorded}): rename one of them with -node")
+    elif catalog_id and catalog_id != seen.node_id:
+        faults.append(f"another node is named {seen.name} (ID {catalog_id}): rename one of them with -node")
     elif seen.health == "critical":
         faults.append(
             "the other members cannot reach this agent: is port 8301 open for UDP and TCP, in both directions?"
         )
-    if missing := [name for name in others if name not in seen.catalog]:
+    if missing := [name for name in alive_peers if name not in seen.catalog]:
         faults.append(f"these members are not in the catalog yet: {', '.join(missing)}")
-    if seen.is_follower and not others and len(seen.catalog) > 1:
+    if seen.is_follower and not alive_peers and len(seen.catalog) > 1:
         faults.append("the agent follows the leader, but gossip shows no other members yet: is port 8301 open?")
     return faults
 
@@ -162,9 +162,13 @@ def _isolation_reasons(seen: AgentObservations) -> list[str]:
             "the agent has not found other members and has no join address: start it with -retry-join=<member address>"
             " or, if it has joined before, check that the servers are running"
         ]
-    faults = [f"the agent is configured to join {address}: {wrong}" for address, wrong in seen.dialled.items() if wrong]
+    faults = [
+        f"the agent is configured to join {address}: {dial_error}"
+        for address, dial_error in seen.dialled.items()
+        if dial_error
+    ]
     if len(faults) < len(seen.dialled):
-        answering = ", ".join(address for address, wrong in seen.dialled.items() if not wrong)
+        answering = ", ".join(address for address, dial_error in seen.dialled.items() if not dial_error)
         reason = (
             _one_line(seen.join_error)
             or "check that it uses the same gossip key and datacenter, and that the address is not this agent's own"
@@ -199,15 +203,15 @@ def _one_line(error: str) -> str:
 
 def query_agent(api: API, dial: Callable[[str, int], str | None]) -> AgentObservations:
     """Query the agent. Raises APIError if it does not respond."""
-    told = api.json(call(LocalAgent.info))
-    if not isinstance(told, dict) or "Config" not in told:  # Nomad has the same route
+    agent_info = api.json(call(LocalAgent.info))
+    if not isinstance(agent_info, dict) or "Config" not in agent_info:  # Nomad has the same route
         raise APIError(NOT_AN_AGENT)
-    config, debug = told["Config"], told.get("DebugConfig") or {}
+    config, debug = agent_info["Config"], agent_info.get("DebugConfig") or {}
     name = config["NodeName"]
-    listed = api.json(call(LocalAgent.members).with_query({"release": "1"}))
-    members = {member["Name"]: member["Status"] for member in listed}
+    member_rows = api.json(call(LocalAgent.members).with_query({"release": "1"}))
+    members = {member["Name"]: member["Status"] for member in member_rows}
     diagnosis = _read_or_none(api, command_calls.diagnosis()) or {}
-    living = [member for member in listed if member["Status"] == ALIVE and "Release" in diagnosis]
+    alive_members = [member for member in member_rows if member["Status"] == ALIVE and "Release" in diagnosis]
     is_cut_off = any(
         finding["Kind"] in RPC_BLOCKING_KINDS and finding["Node"] == name for finding in diagnosis.get("Findings") or ()
     )
@@ -215,10 +219,12 @@ def query_agent(api: API, dial: Callable[[str, int], str | None]) -> AgentObserv
     rows, unread = _fetch_nodes(api) if leader else ([], None)
     is_refused = unread is not None and unread.status == 403
     checks = (_read_or_none(api, call(Health.node_checks, name)) or []) if leader and not unread else []
-    alone = not any(state == ALIVE for other, state in members.items() if other != name)
-    join = [*(debug.get("RetryJoinLAN") or []), *(debug.get("StartJoinAddrsLAN") or [])] if alone else []
-    own, port = told.get("Member") or {}, int(debug.get("SerfPortLAN") or 8301)
-    join = [address for address in join if split(address, port) != (own.get("Addr"), str(own.get("Port")))]
+    is_alone = not any(state == ALIVE for other, state in members.items() if other != name)
+    join = [*(debug.get("RetryJoinLAN") or []), *(debug.get("StartJoinAddrsLAN") or [])] if is_alone else []
+    own_member, port = agent_info.get("Member") or {}, int(debug.get("SerfPortLAN") or 8301)
+    join = [
+        address for address in join if split(address, port) != (own_member.get("Addr"), str(own_member.get("Port")))
+    ]
     return AgentObservations(
         name=name,
         node_id=config["NodeID"],
@@ -228,8 +234,8 @@ def query_agent(api: API, dial: Callable[[str, int], str | None]) -> AgentObserv
         reason=diagnosis.get("Reason", ""),
         catalog={row["Node"]: row["ID"] for row in rows},
         health=next((check["Status"] for check in checks if check["CheckID"] == "serfHealth"), ""),
-        join_error=told["Stats"]["agent"].get("join_error", ""),
-        name_taken_by=told["Stats"]["agent"].get("name_taken_by", ""),
+        join_error=agent_info["Stats"]["agent"].get("join_error", ""),
+        name_taken_by=agent_info["Stats"]["agent"].get("name_taken_by", ""),
         dialled={address: dial(address, port) or "" for address in join},
         dns=next((url[len(UDP_SCHEME) :] for url in debug.get("DNSAddrs") or [] if url.startswith(UDP_SCHEME)), ""),
         domain=(debug.get("DNSDomain") or "consul").strip("."),
@@ -237,11 +243,11 @@ def query_agent(api: API, dial: Callable[[str, int], str | None]) -> AgentObserv
         is_refused=is_refused,
         catalog_error="" if unread is None or is_refused else str(unread),
         rate_limited=rate_limited,
-        is_follower=told["Stats"].get("raft", {}).get("state") == "Follower",
+        is_follower=agent_info["Stats"].get("raft", {}).get("state") == "Follower",
         divergence=diagnosis.get("Divergence") or (),
         findings=diagnosis.get("Findings"),
-        releases={member["Name"]: _describe_release(member.get("Tags") or {}) for member in living},
-        live_servers=sum((member.get("Tags") or {}).get("role") == "consul" for member in living),
+        releases={member["Name"]: _describe_release(member.get("Tags") or {}) for member in alive_members},
+        live_servers=sum((member.get("Tags") or {}).get("role") == "consul" for member in alive_members),
     )
 
 
@@ -277,15 +283,15 @@ def _read_or_none(api: API, read: Call[Any]) -> Any:
 
 def dial_member(address: str, port: int) -> str | None:
     """Connect to `host` or `host:port`, and return the problem, or None on success."""
-    host, given = split(address, port)
+    host, port_text = split(address, port)
     try:
-        socket.create_connection((host, int(given)), DIAL_TIMEOUT_S).close()
+        socket.create_connection((host, int(port_text)), DIAL_TIMEOUT_S).close()
     except socket.gaierror:
         return "no such host"
     except TimeoutError:
-        return f"no response from port {given}: is the host up, and is a firewall blocking the port?"
+        return f"no response from port {port_text}: is the host up, and is a firewall blocking the port?"
     except (OSError, ValueError) as error:
-        return f"port {given}: {getattr(error, 'strerror', None) or error}".lower()
+        return f"port {port_text}: {getattr(error, 'strerror', None) or error}".lower()
     return None
 
 
@@ -298,14 +304,16 @@ def dns_fault(seen: AgentObservations) -> str | None:
 
     name = f"{seen.name}.node.{seen.domain}"
     host = host.strip("[]").replace("0.0.0.0", "127.0.0.1")  # noqa: S104 - replaced, not bound
-    wrong = probe_dns("::1" if host == "::" else host, int(port), name)
-    refused = seen.has_acls and wrong in ("NXDOMAIN", "SERVFAIL")
+    dns_error = probe_dns("::1" if host == "::" else host, int(port), name)
+    is_refused = seen.has_acls and dns_error in ("NXDOMAIN", "SERVFAIL")
     hint = (
         ". Check that its token (acl.tokens.dns, or acl.tokens.default if that is unset) can read nodes and services."
-        if refused
+        if is_refused
         else ""
     )
-    return f"but its DNS server at {seen.dns} cannot resolve its name: {wrong} for {name}{hint}" if wrong else None
+    return (
+        f"but its DNS server at {seen.dns} cannot resolve its name: {dns_error} for {name}{hint}" if dns_error else None
+    )
 
 
 # --- judging and telling ------------------------------------------------------------------------------------------
@@ -334,15 +342,17 @@ def diagnose_agent(apis: Iterable[API], dial: Callable[[str, int], str | None]) 
     faults: list[str] = []
     for api in apis:
         try:
-            seen = query_agent(api, dial)
+            observations = query_agent(api, dial)
         except APIError as error:
             if error.status in (0, HTTPStatus.TOO_MANY_REQUESTS):  # another token would not help
                 return Outcome(None, [_no_agent_message(error)])
             faults = [_no_agent_message(error), *([ACL_ADVICE] if error.status in (403, 500) else [])]
         else:
-            faults = find_faults(seen)
-            is_in_cluster = seen.leader and seen.findings is not None and not faults
-            return Outcome(seen, faults, _findings_of(seen), read_problems(api) if is_in_cluster else ())
+            faults = find_faults(observations)
+            is_in_cluster = observations.leader and observations.findings is not None and not faults
+            return Outcome(
+                observations, faults, _findings_of(observations), read_problems(api) if is_in_cluster else ()
+            )
     return Outcome(None, faults)
 
 
@@ -357,22 +367,22 @@ def _findings_of(seen: AgentObservations) -> Sequence[Mapping[str, str]]:
 
 
 def _make_finding(kind: str, severity: str, node: str, summary: str, action: str = "") -> dict[str, str]:
-    since = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
-    return {"Kind": kind, "Severity": severity, "Node": node, "Summary": summary, "Since": since, "Action": action}
+    timestamp = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
+    return {"Kind": kind, "Severity": severity, "Node": node, "Summary": summary, "Since": timestamp, "Action": action}
 
 
 def print_outcome(context: Context, outcome: Outcome) -> int:
     """Print an outcome as text, and return the exit code."""
-    seen = outcome.seen
-    if seen is not None and not outcome.faults and seen.leader:
-        alive = sum(state == ALIVE for state in seen.members.values())
-        context.print_line(f"{seen.name} is in a cluster of {alive}, its leader is {seen.leader}")
-    releases = seen.releases if seen else {}
+    observations = outcome.seen
+    if observations is not None and not outcome.faults and observations.leader:
+        alive = sum(state == ALIVE for state in observations.members.values())
+        context.print_line(f"{observations.name} is in a cluster of {alive}, its leader is {observations.leader}")
+    releases = observations.releases if observations else {}
     for release in sorted(set(releases.values())):
         context.print_line(f"{release}: {', '.join(sorted(name for name in releases if releases[name] == release))}")
     for finding in outcome.findings:
-        where = finding["Node"] or "the cluster"
-        context.print_error(f"{finding['Severity']}: {where}: {finding['Kind']} since {finding['Since']}")
+        location = finding["Node"] or "the cluster"
+        context.print_error(f"{finding['Severity']}: {location}: {finding['Kind']} since {finding['Since']}")
         for line in filter(None, (finding["Summary"], finding["Action"])):
             context.print_error(f"    {line}")
     for fault in outcome.faults:
@@ -386,12 +396,20 @@ def print_outcome(context: Context, outcome: Outcome) -> int:
 
 
 def _print_json(context: Context, outcome: Outcome) -> int:
-    seen = outcome.seen
-    name = seen.name if seen else ""
-    own = [_make_finding("not-in-cluster" if seen else "no-answer", CRITICAL, name, fault) for fault in outcome.faults]
-    findings = sorted([*outcome.findings, *own], key=lambda each: each["Severity"] != CRITICAL)
-    releases = dict(seen.releases) if seen else {}
-    document = {"Node": name, "Leader": seen.leader if seen else "", "Releases": releases, "Findings": findings}
+    observations = outcome.seen
+    name = observations.name if observations else ""
+    fault_findings = [
+        _make_finding("not-in-cluster" if observations else "no-answer", CRITICAL, name, fault)
+        for fault in outcome.faults
+    ]
+    findings = sorted([*outcome.findings, *fault_findings], key=lambda each: each["Severity"] != CRITICAL)
+    releases = dict(observations.releases) if observations else {}
+    document = {
+        "Node": name,
+        "Leader": observations.leader if observations else "",
+        "Releases": releases,
+        "Findings": findings,
+    }
     context.print_line(json.dumps({**document, "Problems": outcome.problems}, indent=4))
     return int(outcome.is_broken)
 
@@ -410,13 +428,13 @@ def _wait_until_healthy(apis: Callable[[], Iterable[API]], wait_s: float) -> Out
     Then wait briefly for the findings that appear only because an agent has just started.
     """
     deadline, working_since = time.monotonic() + wait_s, math.inf
-    until = deadline
+    stop_at = deadline
     while True:
         outcome = diagnose_agent(apis(), dial_member)
         if not outcome.is_broken:
             working_since = min(working_since, time.monotonic())
-            until = min(deadline, working_since + _settling_time_s(outcome))
-        if time.monotonic() >= until:
+            stop_at = min(deadline, working_since + _settling_time_s(outcome))
+        if time.monotonic() >= stop_at:
             return outcome
         time.sleep(PAUSE_S)
 
@@ -437,10 +455,15 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     )
     if ACL_ADVICE in outcome.faults:
         outcome = replace(outcome, faults=[*outcome.faults, *dict.fromkeys(problems)])
-    if (seen := outcome.seen) and seen.leader and not outcome.faults and (wrong := dns_fault(seen)):
-        summary = f"The agent is in the cluster, {wrong}"
+    if (
+        (observations := outcome.seen)
+        and observations.leader
+        and not outcome.faults
+        and (dns_problem := dns_fault(observations))
+    ):
+        summary = f"The agent is in the cluster, {dns_problem}"
         outcome = replace(
-            outcome, findings=[*outcome.findings, _make_finding("dns-failing", WARNING, seen.name, summary)]
+            outcome, findings=[*outcome.findings, _make_finding("dns-failing", WARNING, observations.name, summary)]
         )
     return (_print_json if form == "json" else print_outcome)(context, outcome)
 

@@ -40,12 +40,12 @@ def check_certificates(listed: Json, config: EnvoyConfig, now: datetime) -> Iter
     serials = _active_serial_numbers(config)
     contexts = [context for context in contexts if not _is_draining_certificate(context, serials)] or contexts
     problems = []
-    for key, what in (("ca_cert", "CA certificate"), ("cert_chain", "Certificate chain")):
+    for key, label in (("ca_cert", "CA certificate"), ("cert_chain", "Certificate chain")):
         for certificate in (certificate for context in contexts for certificate in context.get(key, ())):
             if "expiration_time" in certificate and datetime.fromisoformat(certificate["expiration_time"]) < now:
-                problems.append(f"{what} expired at {certificate['expiration_time']}")
+                problems.append(f"{label} expired at {certificate['expiration_time']}")
             elif "valid_from" in certificate and datetime.fromisoformat(certificate["valid_from"]) > now:
-                problems.append(f"{what} is not valid before {certificate['valid_from']}")
+                problems.append(f"{label} is not valid before {certificate['valid_from']}")
     for problem in dict.fromkeys(problems):
         yield Result(problem, "Check this machine's clock, and that the agent is running and can reach a leader")
     if not problems:
@@ -82,9 +82,9 @@ def check_statistics(stats: Json, config: EnvoyConfig) -> Iterator[Result]:
     else:
         action = "Check that -grpc-addr points to the agent where the proxy is registered, and run `troubleshoot` there"
         yield Result("Envoy is connected to an agent, but has received no configuration", action)
-    rejected = total("update_rejected")
-    action = f"This is the total since Envoy started. {CHECK_AGENT_ADVICE}" if rejected else ""
-    yield Result(f"Envoy has {rejected} rejected configurations", action)
+    rejected_count = total("update_rejected")
+    action = f"This is the total since Envoy started. {CHECK_AGENT_ADVICE}" if rejected_count else ""
+    yield Result(f"Envoy has {rejected_count} rejected configurations", action)
     for name, error in config.listener_errors.items():
         reason = " ".join(error.partition("-----BEGIN")[0].split())[:ERROR_CHARACTERS_MAX]
         yield Result(f'Listener "{name}" was rejected: {reason}', CHECK_AGENT_ADVICE)
@@ -129,19 +129,19 @@ def _check_cluster(
         yield Result(f'Cluster "{name}" passes connections through, so it has no endpoints to check')
         return
     members = cluster.get("cluster_type", {}).get("typed_config", {}).get("clusters")
-    what = f'aggregate cluster "{name}"' if members else f'cluster "{name}"'
+    label = f'aggregate cluster "{name}"' if members else f'cluster "{name}"'
     endpoints = [host for member in members or [name] for host in hosts.get(member, ())]
     if any(map(_is_healthy, endpoints)):
-        yield Result(f"Healthy endpoints for {what} {of_upstream} found")
+        yield Result(f"Healthy endpoints for {label} {of_upstream} found")
     elif endpoints:
         action = (
             "Either the endpoints' health checks are failing (see `status`), or Envoy has ejected them after repeated "
             "errors"
         )
-        yield Result(f"No healthy endpoints for {what} {of_upstream}", action)
+        yield Result(f"No healthy endpoints for {label} {of_upstream}", action)
     else:
         action = "Check that the service is registered with a sidecar, and that Envoy's token may read it and its nodes"
-        yield Result(f"No healthy endpoints for {what} {of_upstream}", action)
+        yield Result(f"No healthy endpoints for {label} {of_upstream}", action)
 
 
 def _is_healthy(host: Json) -> bool:
@@ -199,10 +199,10 @@ def run_upstreams(context: Context, arguments: Sequence[str]) -> int:
     config = EnvoyConfig(_admin_client(context).get("/config_dump"))
     identifiers, paths = config.upstream_ids(), config.transparent_paths()
     if as_json:
-        dialed = [
+        upstream_ips = [
             {"IPs": path.addresses, "Virtual": _has_virtual_ips(path), "ClusterNames": path.clusters} for path in paths
         ]
-        context.print_json({"Upstreams": identifiers, "UpstreamIPs": dialed})
+        context.print_json({"Upstreams": identifiers, "UpstreamIPs": upstream_ips})
         return 0
     context.print_line(f"==> Upstreams (explicit upstreams only) ({len(identifiers)})")
     for identifier in identifiers:

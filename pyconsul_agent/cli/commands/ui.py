@@ -24,15 +24,15 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     """Print only the login URL to standard output."""
     check_max_arguments(arguments, 0)
     with fail_on_error("Error", APIError):
-        api, told = _first_accepted_client(context)
-        wanted = (told.get("DebugConfig") or {}).get("UIConfig") or {}
-        if not wanted.get("Enabled", True):
+        api, agent_info = _first_accepted_client(context)
+        ui_config = (agent_info.get("DebugConfig") or {}).get("UIConfig") or {}
+        if not ui_config.get("Enabled", True):
             raise Failure(
                 "Error: this agent does not serve the web interface: set ui_config { enabled = true } and reload it"
             )
         if api.connection.unix_path:
             raise Failure("Error: a browser cannot open a Unix socket: pass -http-addr with a host and a port")
-        path = f"/{wanted.get('ContentPath', 'ui').strip('/')}/".replace("//", "/")
+        path = f"/{ui_config.get('ContentPath', 'ui').strip('/')}/".replace("//", "/")
         address = api.url(Call("GET", quote(path), bytes, {}))
         answer = api.reply(command_calls.login_code(_user_name(context)))
         if answer.status == 404:
@@ -41,10 +41,10 @@ def run(context: Context, arguments: Sequence[str]) -> int:
             return 0
         if answer.status == 403:
             raise Failure(f"Error: the token is not permitted to create a login code: {CURE}")
-        made = decode_body(expect_ok(answer).body)
-    context.print_line(f"{address}#login={made['Code']}")
+        login = decode_body(expect_ok(answer).body)
+    context.print_line(f"{address}#login={login['Code']}")
     context.err.write(
-        f"This URL logs in one browser as an administrator, and is valid for {made['TTL'] // 60} minutes.\n"
+        f"This URL logs in one browser as an administrator, and is valid for {login['TTL'] // 60} minutes.\n"
     )
     return 0
 

@@ -49,9 +49,9 @@ def run(context: Context, paths: Sequence[str]) -> int:
 
     if not paths:
         return context.print_error("Must specify at least one config file or directory")
-    assumed = {"data_dir": context.text("data-dir")} if context.text("data-dir") else {}
+    defaults = {"data_dir": context.text("data-dir")} if context.text("data-dir") else {}
     with fail_on_error("Config validation failed", ConfigError):
-        warnings = collect_warnings(context, paths, context.text("config-format"), **assumed)
+        warnings = collect_warnings(context, paths, context.text("config-format"), **defaults)
     if not context.on("quiet"):
         for warning in warnings:
             context.print_error(warning)

@@ -21,16 +21,17 @@ from pyconsul_agent.version import (
 
 def run(context: Context, arguments: Sequence[str]) -> int:
     """Print the version. When invoked as `consul`, print only what Consul does, since scripts parse it."""
-    asked = context.environ.get(PRESENT_VERSION_VARIABLE) or CONSUL_VERSION
-    if asked not in PRESENTABLE_VERSIONS:
+    requested_version = context.environ.get(PRESENT_VERSION_VARIABLE) or CONSUL_VERSION
+    if requested_version not in PRESENTABLE_VERSIONS:
         return context.print_error(
-            f"{PRESENT_VERSION_VARIABLE} cannot be {asked!r}. Must be one of {', '.join(PRESENTABLE_VERSIONS)}"
+            f"{PRESENT_VERSION_VARIABLE} cannot be {requested_version!r}. "
+            f"Must be one of {', '.join(PRESENTABLE_VERSIONS)}"
         )
-    presented, with_own = PRESENTABLE_VERSIONS[asked].version, context.program == "pyconsul"
+    consul_version, with_own = PRESENTABLE_VERSIONS[requested_version].version, context.program == "pyconsul"
     form = context.text("format")
     if form == "json":
         rpc = {"Default": PROTOCOL_VERSION, "Min": PROTOCOL_VERSION_MIN, "Max": PROTOCOL_VERSION_MAX}
-        version = {"Version": presented, "Revision": CONSUL_REVISION, "Prerelease": "", "RPC": rpc}
+        version = {"Version": consul_version, "Revision": CONSUL_REVISION, "Prerelease": "", "RPC": rpc}
         if with_own:
             version["PyconsulVersion"] = VERSION
         context.print_line(json.dumps(version, indent=3))
@@ -38,9 +39,10 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     if form != "pretty":
         return context.print_error(f"Unknown format: {form}")
     revision = f"Revision {CONSUL_REVISION}\n" if CONSUL_REVISION else ""
-    own = f"pyconsul v{VERSION}\n" if with_own else ""
+    pyconsul_line = f"pyconsul v{VERSION}\n" if with_own else ""
     context.print_line(
-        f"Consul v{presented}\n{revision}{own}Protocol {PROTOCOL_VERSION} spoken by default, understands "
+        f"Consul v{consul_version}\n{revision}{pyconsul_line}Protocol {PROTOCOL_VERSION} spoken by default, "
+        "understands "
         f"{PROTOCOL_VERSION_MIN} to {PROTOCOL_VERSION_MAX} (agent will automatically use protocol "
         f">{PROTOCOL_VERSION} when speaking to compatible agents)\n"
     )

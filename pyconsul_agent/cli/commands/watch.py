@@ -78,11 +78,11 @@ def _unsupported_filter_error(api: API) -> str | None:
     """
     hint = f"-filter needs an agent with present_version {first_version_with('watch_filter')} or later."
     try:
-        shown = api.json(call(LocalAgent.version), absent=404) or {}
+        version_info = api.json(call(LocalAgent.version), absent=404) or {}
     except APIError as error:
-        shown, hint = {}, f"{hint} Error querying Consul agent: {error}"
-    version = shown.get("HumanVersion")
-    if shown.get("PyconsulAdditions") or (
+        version_info, hint = {}, f"{hint} Error querying Consul agent: {error}"
+    version = version_info.get("HumanVersion")
+    if version_info.get("PyconsulAdditions") or (
         version and (version not in PRESENTABLE_VERSIONS or PRESENTABLE_VERSIONS[version].watch_filter)
     ):
         return None
@@ -140,8 +140,8 @@ def _run_handler(context: Context, words: Sequence[str], news: WatchUpdate) -> s
         process.terminate()  # a program must not outlive the watch that started it
         process.wait()
         raise
-    ended = children.describe_exit(process.returncode)
-    return f"Error executing handler: {ended}" if ended else None
+    exit_reason = children.describe_exit(process.returncode)
+    return f"Error executing handler: {exit_reason}" if exit_reason else None
 
 
 WATCH = Command(

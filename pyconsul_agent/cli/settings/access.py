@@ -56,19 +56,21 @@ class AccessFiles:
 
 def read_files(directory: Directory, errors: list[str]) -> AccessFiles:
     """Parse the policy and role files, adding a message to `errors` for each invalid file."""
-    found = AccessFiles()
+    access_files = AccessFiles()
     metas = [file for file in directory.files[POLICIES] if file.name.endswith(META_SUFFIX)]
-    _read_each([file for file in directory.files[POLICIES] if file not in metas], _parse_policy, found.policies, errors)
-    _read_each(directory.files[ROLES], _parse_role, found.roles, errors)
+    _read_each(
+        [file for file in directory.files[POLICIES] if file not in metas], _parse_policy, access_files.policies, errors
+    )
+    _read_each(directory.files[ROLES], _parse_role, access_files.roles, errors)
     for file in metas:
         name = file.name.removesuffix(META_SUFFIX)
         try:
-            if name.lower() not in found.policies:
+            if name.lower() not in access_files.policies:
                 raise ValueError(f"there is no valid file with the rules of the policy {name}")
-            found.policies[name.lower()][1].update(_parse_policy_meta(file))
+            access_files.policies[name.lower()][1].update(_parse_policy_meta(file))
         except PARSE_ERRORS as error:
             errors.append(file.error(error))
-    return found
+    return access_files
 
 
 def _read_each(files: list[File], parse: Callable[[File, str], Document], into: ParsedFiles, errors: list[str]) -> None:
@@ -90,12 +92,12 @@ def _parse_policy(file: File, name: str) -> Document:
 
 def _parse_document(file: File) -> Document:
     """Parse a file into an object. Its keys may be spelled as `ServiceName` or as `service_name`."""
-    doubts: list[str] = []
-    document = documents.read(file.text(), "hcl", doubts)
-    if doubts or not isinstance(document, dict):
-        raise ValueError(doubts[0] if doubts else "the file must contain an object")
-    plain: Document = _without_underscores(document)
-    return plain
+    warnings: list[str] = []
+    document = documents.read(file.text(), "hcl", warnings)
+    if warnings or not isinstance(document, dict):
+        raise ValueError(warnings[0] if warnings else "the file must contain an object")
+    clean_document: Document = _without_underscores(document)
+    return clean_document
 
 
 def _without_underscores(value: Any) -> Any:
@@ -126,9 +128,9 @@ def canonical_role(given: Document) -> Document:
     document = _without_underscores(given)
     if isinstance(links := document.get("policies"), list):
         document["policies"] = [{"name": link} if isinstance(link, str) else link for link in links]
-    role, unused = mapstructure.decode(ACLRole, document)
-    if unused:
-        raise ValueError(f'unknown key "{unused[0]}"')
+    role, unused_keys = mapstructure.decode(ACLRole, document)
+    if unused_keys:
+        raise ValueError(f'unknown key "{unused_keys[0]}"')
     if not all(link.name for link in role.policies or ()):
         raise ValueError('each entry in "Policies" must have a name')
     role = replace(
@@ -137,9 +139,9 @@ def canonical_role(given: Document) -> Document:
         node_identities=identities.node_identities(role.node_identities, "role"),
         templated_policies=identities.templated_policies(role.templated_policies),
     )
-    shown = json.loads(gojson.encode(role))
-    shown["Policies"] = sorted({link.name for link in role.policies or ()}, key=str.lower)
-    return {name: shown[name] for name in ROLE_FIELDS if shown.get(name)}
+    role_document = json.loads(gojson.encode(role))
+    role_document["Policies"] = sorted({link.name for link in role.policies or ()}, key=str.lower)
+    return {name: role_document[name] for name in ROLE_FIELDS if role_document.get(name)}
 
 
 def stored_role(role: Document) -> Document:
@@ -204,45 +206,56 @@ class _Planner:
             self._plan.denials.append(f"Cannot {verb} {change} without -force, because {loss}")
 
     def write_policy(self, file: File, written: Document) -> None:
-        plan, stored = self._plan, self.policies.get(written["Name"].lower())
-        policy = {**policy_meta(stored or {}), **written}
-        if stored is not None and (stored["Name"], _policy_text(stored)) == (policy["Name"], _policy_text(policy)):
+        plan, stored_policy = self._plan, self.policies.get(written["Name"].lower())
+        policy = {**policy_meta(stored_policy or {}), **written}
+        if stored_policy is not None and (stored_policy["Name"], _policy_text(stored_policy)) == (
+            policy["Name"],
+            _policy_text(policy),
+        ):
             plan.unchanged += 1
             return
-        old = b"" if stored is None else _policy_text(stored)
-        change = Change(CREATE if stored is None else UPDATE, "policy", policy["Name"], old, _policy_text(policy))
+        old = b"" if stored_policy is None else _policy_text(stored_policy)
+        change = Change(
+            CREATE if stored_policy is None else UPDATE, "policy", policy["Name"], old, _policy_text(policy)
+        )
         try:
-            if (stored is not None and cluster.is_builtin(stored)) or policy["Name"].lower().startswith("builtin/"):
+            if (stored_policy is not None and cluster.is_builtin(stored_policy)) or policy["Name"].lower().startswith(
+                "builtin/"
+            ):
                 raise RPCError("this policy is built in, and cannot be changed")
             warnings = lint_policy(policy["Rules"])
             plan.notes += map(file.error, warnings)
             if not has_effect(policy["Rules"]):
                 if warnings:
                     raise RPCError("none of the policy's rules has any effect")
-                if stored is not None:
-                    self._require_force_if_used("empty", change, stored)
+                if stored_policy is not None:
+                    self._require_force_if_used("empty", change, stored_policy)
                 if not self._force:
                     raise RPCError("the policy has no rules. If that is intended, pass -force")
         except RPCError as error:
             plan.errors.append(file.error(error))
-        plan.writes.append(Step([change], partial(_apply_change, self._api, change, policy, stored)))
+        plan.writes.append(Step([change], partial(_apply_change, self._api, change, policy, stored_policy)))
 
     def write_role(self, file: File, role: Document, policies: dict[str, str]) -> None:
         """Plan a role. `policies` maps the lowercase names of the policies that will exist to their spelling."""
-        plan, stored = self._plan, self.roles.get(role["Name"].lower())
+        plan, existing_role = self._plan, self.roles.get(role["Name"].lower())
         links = role.get("Policies", ())
         plan.errors += (file.error(f'there is no policy "{name}"') for name in links if name.lower() not in policies)
         if links:
             role = {**role, "Policies": [policies.get(name.lower(), name) for name in links]}
-        if stored is not None and stored_role(stored) == role:
+        if existing_role is not None and stored_role(existing_role) == role:
             plan.unchanged += 1
             return
-        old = b"" if stored is None else encode_json_file(stored_role(stored))
-        change = Change(CREATE if stored is None else UPDATE, "role", role["Name"], old, encode_json_file(role))
-        if stored is not None and any(map(stored.get, ROLE_GRANTS)) and not any(map(role.get, ROLE_GRANTS)):
-            self._require_force_if_used("empty", change, stored)
+        old = b"" if existing_role is None else encode_json_file(stored_role(existing_role))
+        change = Change(CREATE if existing_role is None else UPDATE, "role", role["Name"], old, encode_json_file(role))
+        if (
+            existing_role is not None
+            and any(map(existing_role.get, ROLE_GRANTS))
+            and not any(map(role.get, ROLE_GRANTS))
+        ):
+            self._require_force_if_used("empty", change, existing_role)
         body = {**role, "Policies": [{"Name": name} for name in role.get("Policies", ())]}
-        plan.writes.append(Step([change], partial(_apply_change, self._api, change, body, stored)))
+        plan.writes.append(Step([change], partial(_apply_change, self._api, change, body, existing_role)))
 
     def prune(self, files: AccessFiles, scope: Scope, *, is_stated: bool) -> set[str]:
         """Plan the deletion of the roles and policies without a file, and return the names of those policies."""
@@ -292,8 +305,8 @@ def plan_access(
     planner, steps_before = _Planner(api, plan, policies, force=force), len(plan.steps)
     for file, policy in files.policies.values():
         planner.write_policy(file, policy)
-    pruned = planner.prune(files, scope, is_stated=is_stated) if prune else set()
-    spellings = {name: policy["Name"] for name, policy in planner.policies.items() if name not in pruned}
+    pruned_names = planner.prune(files, scope, is_stated=is_stated) if prune else set()
+    spellings = {name: policy["Name"] for name, policy in planner.policies.items() if name not in pruned_names}
     spellings |= {name: policy["Name"] for name, (_, policy) in files.policies.items()}
     for file, role in files.roles.values():
         planner.write_role(file, role, spellings)
@@ -319,8 +332,8 @@ def _apply_change(api: API, change: Change, body: Document | None, stored: Docum
         if stored is None:
             api.body(command_calls.acl_object("PUT", change.kind, "", body))
             return
-        present = api.json(command_calls.acl_object("GET", change.kind, stored["ID"]), absent=404)
-        if present is None or present["ModifyIndex"] != stored["ModifyIndex"]:
+        current_row = api.json(command_calls.acl_object("GET", change.kind, stored["ID"]), absent=404)
+        if current_row is None or current_row["ModifyIndex"] != stored["ModifyIndex"]:
             raise Conflict(str(change))
         api.body(command_calls.acl_object("DELETE" if body is None else "PUT", change.kind, stored["ID"], body))
     except APIError as error:

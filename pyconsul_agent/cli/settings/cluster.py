@@ -32,17 +32,19 @@ def read_keys(api: API, roots: Sequence[str], scope: Scope) -> dict[str, Documen
 
     A prefix is empty or ends with a slash.
     """
-    found: dict[str, Document] = {}
+    pairs_by_key: dict[str, Document] = {}
     for root in roots:
         is_prefix = root.endswith("/") or not root
         if is_prefix and scope.has_exclusion_under(root):
             names = [name for name in key_names(api, root) if name != root and not scope.excludes(name)]
             if len(names) <= SEPARATE_READS_MAX and not any(name_problem(name.removesuffix("/")) for name in names):
-                found |= read_keys(api, names, scope)
+                pairs_by_key |= read_keys(api, names, scope)
                 continue
         read = call(read_tree, root, {}) if is_prefix else call(read_key, root, {})
-        found |= {pair["Key"]: pair for pair in api.json(read, absent=404) or () if not scope.excludes(pair["Key"])}
-    return found
+        pairs_by_key |= {
+            pair["Key"]: pair for pair in api.json(read, absent=404) or () if not scope.excludes(pair["Key"])
+        }
+    return pairs_by_key
 
 
 def key_names(api: API, prefix: str) -> list[str]:
@@ -60,14 +62,16 @@ def runtime_state_reason(pair: Document, expiring: set[str]) -> str | None:
 
 def read_entries(api: API) -> list[Document]:
     """Return the config entries that the token may read."""
-    found: list[Document] = []
+    entries: list[Document] = []
     for kind in KINDS:
         try:
-            found += ({"Kind": kind, "Name": kind, **entry} for entry in api.json(call(ConfigEntries.all, kind)) or ())
+            entries += (
+                {"Kind": kind, "Name": kind, **entry} for entry in api.json(call(ConfigEntries.all, kind)) or ()
+            )
         except APIError as error:
             if not has_code(error, ErrorCode.UNKNOWN_ENTRY_KIND):  # versions without this kind return this error
                 raise
-    return found
+    return entries
 
 
 def may_read_all_entries(api: API, kind: str) -> bool:

@@ -62,8 +62,8 @@ class Contents:
     def files_out_of_scope(self, scope: Scope) -> list[File]:
         """Return the files that a scope neither owns nor excludes."""
         files = self.directory.paths()
-        excluded = {f"{KV}/{file.name}" for file in self.directory.files[KV] if scope.excludes(file.name)}
-        return [files[path] for path in sorted(self.paths_outside(scope) - excluded)]
+        excluded_paths = {f"{KV}/{file.name}" for file in self.directory.files[KV] if scope.excludes(file.name)}
+        return [files[path] for path in sorted(self.paths_outside(scope) - excluded_paths)]
 
     def exclusion_notes(self, scope: Scope) -> list[str]:
         """Return a note about the files of excluded keys, if there are any."""

@@ -40,8 +40,8 @@ class File:
     def error(self, reason: object) -> str:
         """Return an error message that starts with the relevant file name and line number."""
         text = " ".join(str(reason).split())
-        if place := re.search(r"(?:At (\d+):\d+|\bline (\d+)): ", text):
-            return f"{self.display_path}:{place[1] or place[2]}: {text.replace(place[0], '', 1)}"
+        if line_match := re.search(r"(?:At (\d+):\d+|\bline (\d+)): ", text):
+            return f"{self.display_path}:{line_match[1] or line_match[2]}: {text.replace(line_match[0], '', 1)}"
         return f"{self.display_path}:{self._guess_error_line(text)}: {text}"
 
     def _guess_error_line(self, reason: str) -> int:
@@ -55,12 +55,12 @@ class File:
             return 1
         if "unexpected end" in reason:
             return len(lines)
-        quoted = re.findall(r"""["']([^"']+)["']""", reason)
-        fields = [part.partition("[")[0] for word in quoted for part in reversed(word.split("."))]
-        for word in (*quoted, *fields, *re.findall(r": ([\w-]+)$", reason)):
-            wanted = re.compile(rf"(?<![\w-]){re.escape(word.lower().replace('_', ''))}(?![\w-])")
+        quoted_words = re.findall(r"""["']([^"']+)["']""", reason)
+        fields = [part.partition("[")[0] for word in quoted_words for part in reversed(word.split("."))]
+        for word in (*quoted_words, *fields, *re.findall(r": ([\w-]+)$", reason)):
+            pattern = re.compile(rf"(?<![\w-]){re.escape(word.lower().replace('_', ''))}(?![\w-])")
             for number, line in enumerate(lines, 1):
-                if word and wanted.search(line):
+                if word and pattern.search(line):
                     return number
         return 1
 
@@ -89,17 +89,17 @@ class Directory:
 
 def read_directory(root: Path) -> Directory:
     """Read all files in a settings directory's sections. Raises OSError."""
-    found = Directory(root)
+    directory = Directory(root)
     for entry in _list_directory(root):
         if entry.name in SECTIONS and entry.is_dir(follow_symlinks=False):
-            found.files[entry.name] += _walk_files(found, entry.name, Path(entry.path), "")
+            directory.files[entry.name] += _walk_files(directory, entry.name, Path(entry.path), "")
         elif entry.name in SECTIONS:
-            found.errors.append(f"{_display_path(entry)}: this must be a directory, not a file or a symbolic link")
+            directory.errors.append(f"{_display_path(entry)}: this must be a directory, not a file or a symbolic link")
         elif entry.name == MANIFEST:
-            _read_manifest(found, entry)
+            _read_manifest(directory, entry)
         elif not entry.name.startswith(".") and (entry.is_dir() or entry.name.lower().endswith(DOCUMENT_SUFFIXES)):
-            found.notes.append(f"Ignored {_display_path(entry)}: settings are only read from {', '.join(SECTIONS)}")
-    return found
+            directory.notes.append(f"Ignored {_display_path(entry)}: settings are only read from {', '.join(SECTIONS)}")
+    return directory
 
 
 def _read_manifest(found: Directory, entry: os.DirEntry[str]) -> None:
@@ -126,30 +126,30 @@ def _display_path(entry: os.DirEntry[str]) -> str:
 
 def _walk_files(found: Directory, section: str, path: Path, prefix: str) -> Iterator[File]:
     for entry in _list_directory(path):
-        name, shown = prefix + entry.name, _display_path(entry)
+        name, display_path = prefix + entry.name, _display_path(entry)
         is_document = entry.name.lower().endswith(DOCUMENT_SUFFIXES)
         if is_tool_file(entry.name):
             continue
         if is_backup(entry.name):
-            found.notes.append(f"Ignored {shown}: it is a backup or temporary file")
+            found.notes.append(f"Ignored {display_path}: it is a backup or temporary file")
         elif entry.is_symlink():
-            found.errors.append(f"{shown}: symbolic links are not followed; replace it with a copy")
+            found.errors.append(f"{display_path}: symbolic links are not followed; replace it with a copy")
         elif entry.is_dir() and name.count("/") >= DEPTH_MAX:
-            found.errors.append(f"{shown}: the directories are nested too deeply")
+            found.errors.append(f"{display_path}: the directories are nested too deeply")
         elif entry.is_dir():
-            inside = list(_walk_files(found, section, Path(entry.path), f"{name}/"))
-            if section == KV and _is_key_prefix(found, entry, f"{name}/", inside):
+            child_files = list(_walk_files(found, section, Path(entry.path), f"{name}/"))
+            if section == KV and _is_key_prefix(found, entry, f"{name}/", child_files):
                 found.key_prefixes.append(f"{name}/")
-            yield from inside
+            yield from child_files
         elif not entry.is_file():
-            found.errors.append(f"{shown}: this is not a regular file")
+            found.errors.append(f"{display_path}: this is not a regular file")
         elif section != KV and not is_document:
             if not entry.name.lower().startswith("readme") and not entry.name.lower().endswith(".md"):
-                found.errors.append(f"{shown}: files in {section}/ must end with .hcl or .json")
+                found.errors.append(f"{display_path}: files in {section}/ must end with .hcl or .json")
         elif entry.stat().st_size > FILE_BYTES_MAX:
-            found.errors.append(f"{shown}: the file is larger than {FILE_BYTES_MAX >> 20} MiB")
+            found.errors.append(f"{display_path}: the file is larger than {FILE_BYTES_MAX >> 20} MiB")
         else:
-            yield File(name, shown, Path(entry.path).read_bytes())
+            yield File(name, display_path, Path(entry.path).read_bytes())
 
 
 def _is_key_prefix(found: Directory, entry: os.DirEntry[str], prefix: str, keys: list[File]) -> bool:

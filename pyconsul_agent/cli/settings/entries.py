@@ -84,10 +84,12 @@ def identity(document: Document) -> Identity:
 
 def to_exported_form(document: Document) -> Document:
     """Return an entry without the fields that the servers derive, or that only the older intention API can write."""
-    plain = {name: value for name, value in document.items() if name not in DERIVED_FIELDS}
+    exported_form = {name: value for name, value in document.items() if name not in DERIVED_FIELDS}
     if sources := _intention_sources(document):
-        plain["Sources"] = [{name: source[name] for name in source if name not in LEGACY_FIELDS} for source in sources]
-    return plain
+        exported_form["Sources"] = [
+            {name: source[name] for name in source if name not in LEGACY_FIELDS} for source in sources
+        ]
+    return exported_form
 
 
 def _intention_sources(document: Document) -> list[Document]:
@@ -98,26 +100,26 @@ def _intention_sources(document: Document) -> list[Document]:
 
 def read_files(directory: Directory, errors: list[str]) -> ParsedEntries:
     """Parse the config entry files, adding a message to `errors` for each invalid file."""
-    found: ParsedEntries = {}
+    entries: ParsedEntries = {}
     for file in directory.files[CONFIG]:
-        doubts: list[str] = []
+        warnings: list[str] = []
         try:
-            document = config_entries.parse_entry(file.text(), doubts)
+            document = config_entries.parse_entry(file.text(), warnings)
         except (DecodeError, config_entries.BadEntry) as error:
             errors.append(file.error(error))
             continue
-        errors += map(file.error, doubts)
+        errors += map(file.error, warnings)
         if not document["Name"] and document["Kind"] == "proxy-defaults":
             document["Name"] = "global"
         if not document["Name"] or not isinstance(document["Name"], str):
             errors.append(file.error('the entry needs a "Name"'))
-        elif (other := found.get(identity(document))) is not None:
+        elif (other := entries.get(identity(document))) is not None:
             errors.append(
                 file.error(f'{document["Kind"]} "{document["Name"]}" is also defined in {other[0].display_path}')
             )
         else:
-            found[identity(document)] = file, document
-    return found
+            entries[identity(document)] = file, document
+    return entries
 
 
 def has_hidden_key(stored: Document) -> bool:
@@ -155,14 +157,16 @@ def plan_entries(api: API, written: ParsedEntries, scope: Scope, plan: Plan, *, 
     """
     if not (written or prune) or (is_stated and not scope.kinds):
         return
-    stored = {identity(entry): entry for entry in cluster.read_entries(api)}
+    stored_entries = {identity(entry): entry for entry in cluster.read_entries(api)}
     errors_before = len(plan.errors)
     writes = [
-        write for key, (file, document) in written.items() if (write := _write(file, document, stored.get(key), plan))
+        write
+        for key, (file, document) in written.items()
+        if (write := _write(file, document, stored_entries.get(key), plan))
     ]
     writes.sort(key=lambda write: (*KIND_WRITE_ORDER, write.document["Kind"]).index(write.document["Kind"]))
     if prune:
-        surplus = [document for key, document in stored.items() if key not in written]
+        surplus = [document for key, document in stored_entries.items() if key not in written]
         writes += _plan_deletions(api, scope, surplus, plan)
         if not is_stated:
             plan.record_unpruned(
@@ -170,13 +174,13 @@ def plan_entries(api: API, written: ParsedEntries, scope: Scope, plan: Plan, *, 
             )
     if not writes or len(plan.errors) > errors_before:
         return
-    _check_permissions(api, writes, stored, plan)
-    ordered, refused = _in_valid_order(list(stored.values()), writes)
+    _check_permissions(api, writes, stored_entries, plan)
+    ordered_writes, refusals = _in_valid_order(list(stored_entries.values()), writes)
     # An entry that is hidden from the token can make a write valid. Then only the servers can decide.
-    if refused and cluster.may_read_all_entries(api, "service-defaults"):
-        plan.errors += (write.error(reason) for write, reason in refused)
-    ordered += (write for write, _ in refused)
-    plan.writes += (Step([write.change], partial(_apply_change, api, write)) for write in ordered)
+    if refusals and cluster.may_read_all_entries(api, "service-defaults"):
+        plan.errors += (write.error(reason) for write, reason in refusals)
+    ordered_writes += (write for write, _ in refusals)
+    plan.writes += (Step([write.change], partial(_apply_change, api, write)) for write in ordered_writes)
 
 
 def _write(file: File, document: Document, stored: Document | None, plan: Plan) -> _EntryWrite | None:
@@ -206,11 +210,13 @@ def _plan_deletions(api: API, scope: Scope, surplus: list[Document], plan: Plan)
         if not cluster.may_read_all_entries(api, kind):
             plan.deny(f"Cannot prune {kind}: the token may not read all entries of this kind", blocks_dry_run=True)
     writes = []
-    for stored in surplus:
-        if scope.owns_kind(stored["Kind"]):
-            index = stored["ModifyIndex"]
-            change = Change(DELETE, ENTRY, _entry_label(stored), old=_comparable(stored), replaced_index=index)
-            writes.append(_EntryWrite(change, stored))
+    for stored_entry in surplus:
+        if scope.owns_kind(stored_entry["Kind"]):
+            index = stored_entry["ModifyIndex"]
+            change = Change(
+                DELETE, ENTRY, _entry_label(stored_entry), old=_comparable(stored_entry), replaced_index=index
+            )
+            writes.append(_EntryWrite(change, stored_entry))
     return writes
 
 
@@ -223,17 +229,19 @@ def _check_permissions(api: API, writes: Sequence[_EntryWrite], stored: dict[Ide
     authorizer = cast(Authorizer, AgentAuthorizer(api))
     for write in writes:
         kind, name = write.document["Kind"], write.document["Name"]
-        known = stored.get(identity(write.document))
+        stored_entry = stored.get(identity(write.document))
         entry = write.entry or decode_entry({"Kind": kind, "Name": name})
         method = CONFIG_ENTRY_APPLY if write.entry else CONFIG_ENTRY_DELETE
         try:
             enforce(ACCESS_BY_METHOD[method.name], authorizer, ConfigEntryRequest(entry=entry))
-            authorize_replacement(authorizer, entry, _parse_entry(known) if known else None)
+            authorize_replacement(authorizer, entry, _parse_entry(stored_entry) if stored_entry else None)
         except PermissionDenied as error:
             target = f' on "{error.on!s}"' if error.on else ""
             reason = f"the token lacks {error.lacks}{target} for this entry" if error.lacks else str(error)
             # An entry that the token cannot read may exist, so not even the diff is reliable.
-            plan.deny(write.error(reason), blocks_dry_run=known is None and not _is_readable(authorizer, kind, name))
+            plan.deny(
+                write.error(reason), blocks_dry_run=stored_entry is None and not _is_readable(authorizer, kind, name)
+            )
 
 
 def _is_readable(authorizer: Authorizer, kind: str, name: str) -> bool:
@@ -253,22 +261,22 @@ def _in_valid_order(
     for document in stored:
         with suppress(ValueError), store.begin(1) as txn:  # skip entries from a later version
             config_entry.insert(txn, decode_entry(to_exported_form(document)))
-    ordered: list[_EntryWrite] = []
+    ordered_writes: list[_EntryWrite] = []
     while True:
-        refused = []
+        refusals = []
         for write in writes:
             try:
-                with store.begin(len(ordered) + 2) as txn:
+                with store.begin(len(ordered_writes) + 2) as txn:
                     if write.entry is None:
                         config_entry.delete(txn, write.document["Kind"], write.document["Name"])
                     else:
                         config_entry.put(txn, write.entry)
-                ordered.append(write)
+                ordered_writes.append(write)
             except RPCError as error:
-                refused.append((write, str(error)))
-        if len(refused) == len(writes):
-            return ordered, refused
-        writes = [write for write, _ in refused]
+                refusals.append((write, str(error)))
+        if len(refusals) == len(writes):
+            return ordered_writes, refusals
+        writes = [write for write, _ in refusals]
 
 
 def _apply_change(api: API, write: _EntryWrite) -> None:
@@ -283,8 +291,8 @@ def _apply_change(api: API, write: _EntryWrite) -> None:
     for _ in range(ATTEMPTS_MAX):
         if api.body(request.with_query({"cas": index})).strip() != b"false":
             return
-        present = api.json(call(ConfigEntries.get, kind, name), absent=404)
-        if present is None or _comparable({"Kind": kind, "Name": name, **present}) != write.change.old:
+        current_entry = api.json(call(ConfigEntries.get, kind, name), absent=404)
+        if current_entry is None or _comparable({"Kind": kind, "Name": name, **current_entry}) != write.change.old:
             break
-        index = present["ModifyIndex"]
+        index = current_entry["ModifyIndex"]
     raise Conflict(str(write.change))

@@ -44,13 +44,13 @@ def undo_commands(
 ) -> tuple[list[CommandWords], list[Change]]:
     """Return the commands that undo the changes that were applied after `index`, and the changes that they miss."""
     commands: list[CommandWords] = []
-    covered: set[Change] = set()
+    covered_changes: set[Change] = set()
     keys = {change.name: change for change in changes if change.kind == KEY}
     trees = list(_group_by_prefix(scope, sorted(keys), 0))
     for prefix, names in trees if len(trees) <= ROLLBACKS_MAX else ():
         if command := _verified_rollback(api, prefix, names, index):
             commands.append(command)
-            covered.update(keys[name] for name in names)
+            covered_changes.update(keys[name] for name in names)
     for change in reversed(
         changes
     ):  # each intermediate state was valid on the way here, so it is valid on the way back
@@ -61,16 +61,16 @@ def undo_commands(
                 commands.append(("config", "delete", *flags))
             else:
                 commands.append(("config", "rollback", *flags, str(change.replaced_index)))
-            covered.add(change)
-    return commands, [change for change in changes if change not in covered]
+            covered_changes.add(change)
+    return commands, [change for change in changes if change not in covered_changes]
 
 
 def _group_by_prefix(scope: Scope, keys: list[str], depth: int) -> Iterator[tuple[str, list[str]]]:
     """Group sorted keys under the narrowest prefixes that contain nothing outside the scope."""
-    for _, grouped in groupby(keys, key=lambda key: key.split("/")[: depth + 1]):
-        names = list(grouped)
-        shared = (f"{parent}/" for parent in parents(names[0]) if names[-1].startswith(f"{parent}/"))
-        prefix = max(shared, key=len, default="")
+    for _, group in groupby(keys, key=lambda key: key.split("/")[: depth + 1]):
+        names = list(group)
+        shared_prefixes = (f"{parent}/" for parent in parents(names[0]) if names[-1].startswith(f"{parent}/"))
+        prefix = max(shared_prefixes, key=len, default="")
         if len(names) == 1:
             yield names[0], names
         elif prefix.count("/") > depth and scope.owns_key(prefix) and not scope.has_exclusion_under(prefix):

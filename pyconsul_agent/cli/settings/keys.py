@@ -81,19 +81,21 @@ def plan_keys(api: API, directory: Directory, scope: Scope, plan: Plan, *, prune
     files = {file.name: file for file in directory.files[KV] if not scope.excludes(file.name)}
     if not (files or prune):
         return
-    stored, expiring = _read_stored(api, directory, scope)
-    programs = ProgramStateFilter(api, stored, directory, directory.manifest)
+    stored_keys, expiring = _read_stored(api, directory, scope)
+    programs = ProgramStateFilter(api, stored_keys, directory, directory.manifest)
     files = {key: file for key, file in files.items() if not programs.is_excluded(key)}
     problems = [
-        f"{file.display_path}: not a valid key: {why}" for file in files.values() if (why := name_problem(file.name))
+        f"{file.display_path}: not a valid key: {problem}"
+        for file in files.values()
+        if (problem := name_problem(file.name))
     ]
     plan.errors += problems
     if problems:
         return
-    writes = [change for file in files.values() if (change := _write(file, stored, expiring, plan))]
+    writes = [change for file in files.values() if (change := _write(file, stored_keys, expiring, plan))]
     deletions: list[Change] = []
     if prune:
-        surplus = {key: pair for key, pair in stored.items() if key not in files and not programs.is_excluded(key)}
+        surplus = {key: pair for key, pair in stored_keys.items() if key not in files and not programs.is_excluded(key)}
         _require_readable(api, scope, plan)
         deletions += _plan_deletions(scope, Tree(files), surplus, expiring, plan)
         if directory.manifest is None:
@@ -106,20 +108,20 @@ def plan_keys(api: API, directory: Directory, scope: Scope, plan: Plan, *, prune
     for key, is_readable in zip(
         forbidden, check_permissions(api, [("key", key, "read") for key in forbidden]), strict=True
     ):
-        where = files[key].display_path if key in files else f"key {printable(key)}"
-        lacking = "key:write" if is_readable else "key:write and key:read"
+        location = files[key].display_path if key in files else f"key {printable(key)}"
+        permissions = "key:write" if is_readable else "key:write and key:read"
         # A key that the token cannot read may exist, so not even the diff is reliable.
-        plan.deny(f"{where}: the token lacks {lacking} on this key", blocks_dry_run=not is_readable)
-    plan.writes += (Step(batch, partial(_commit, api, batch, stored)) for batch in _batches(writes))
-    plan.deletions += (Step(batch, partial(_commit, api, batch, stored)) for batch in _batches(deletions))
+        plan.deny(f"{location}: the token lacks {permissions} on this key", blocks_dry_run=not is_readable)
+    plan.writes += (Step(batch, partial(_commit, api, batch, stored_keys)) for batch in _batches(writes))
+    plan.deletions += (Step(batch, partial(_commit, api, batch, stored_keys)) for batch in _batches(deletions))
 
 
 def read_with_expiries(api: API, roots: Sequence[str], scope: Scope) -> tuple[StoredKeys, set[str]]:
     """Return the keys that `cluster.read_keys` finds, and the names of those that expire. Raises APIError."""
     # Read the expiries twice, so that a key that is written or expires in between is not mistaken for a permanent key.
     expiring = expiring_keys(api, roots)
-    stored = cluster.read_keys(api, roots, scope)
-    return stored, expiring | expiring_keys(api, roots)
+    stored_keys = cluster.read_keys(api, roots, scope)
+    return stored_keys, expiring | expiring_keys(api, roots)
 
 
 def _top_level_names(directory: Directory) -> set[str]:
@@ -150,17 +152,17 @@ def _read_stored(api: API, directory: Directory, scope: Scope) -> tuple[StoredKe
 def _keys_outside_scope(api: API, directory: Directory, scope: Scope, surplus: StoredKeys) -> set[str]:
     """Return the keys without a file that are outside an inferred scope, summarized as their outermost directories."""
     names = (*directory.key_prefixes, *(file.name for file in directory.files[KV]))
-    present = {f"{parent}/" for name in names for parent in parents(name)}
-    found = set()
+    file_prefixes = {f"{parent}/" for name in names for parent in parents(name)}
+    prefixes = set()
     for key in surplus:
         if not scope.owns_key(key):
-            found.add(_prefix_at_depth(key, sum(f"{parent}/" in present for parent in parents(key))))
+            prefixes.add(_prefix_at_depth(key, sum(f"{parent}/" in file_prefixes for parent in parents(key))))
     try:
-        return found | (set(cluster.key_names(api, "")) - _top_level_names(directory) - set(AGENT_PREFIXES))
+        return prefixes | (set(cluster.key_names(api, "")) - _top_level_names(directory) - set(AGENT_PREFIXES))
     except APIError as error:
         if error.status != 403:
             raise
-        return found
+        return prefixes
 
 
 def _require_readable(api: API, scope: Scope, plan: Plan) -> None:

@@ -61,23 +61,23 @@ class Scope:
     def union(self, other: Scope) -> Scope:
         """Return a scope that has the items of both."""
         pairs = zip(astuple(self), astuple(other), strict=True)
-        return Scope(*(tuple(sorted({*mine, *theirs})) for mine, theirs in pairs))
+        return Scope(*(tuple(sorted({*own_names, *other_names})) for own_names, other_names in pairs))
 
 
 FULL_SCOPE = Scope(prefixes=("",), kinds=(ALL,), policies=(ALL,), roles=(ALL,))
 
 
 def _matches(name: str, patterns: Iterable[str]) -> bool:
-    return any(fnmatchcase(name.lower(), wanted.lower()) for wanted in patterns)
+    return any(fnmatchcase(name.lower(), glob_pattern.lower()) for glob_pattern in patterns)
 
 
 def outermost_prefixes(prefixes: Iterable[str]) -> list[str]:
     """Return the prefixes that do not start with another one, sorted."""
-    found: list[str] = []
+    roots: list[str] = []
     for prefix in sorted(prefixes):
-        if not found or not prefix.startswith(found[-1]):
-            found.append(prefix)
-    return found
+        if not roots or not prefix.startswith(roots[-1]):
+            roots.append(prefix)
+    return roots
 
 
 def normalize_scope(scope: Scope) -> Scope:
@@ -102,10 +102,10 @@ def normalize_scope(scope: Scope) -> Scope:
 
 def parse_manifest(text: str) -> Scope:
     """Parse a manifest. Raises ValueError or DecodeError."""
-    doubts: list[str] = []
-    document = documents.read(text, "json", doubts)
-    if doubts or not isinstance(document, dict):
-        raise ValueError(doubts[0] if doubts else "the file must contain an object")
+    warnings: list[str] = []
+    document = documents.read(text, "json", warnings)
+    if warnings or not isinstance(document, dict):
+        raise ValueError(warnings[0] if warnings else "the file must contain an object")
     for field, names in document.items():
         if field not in MANIFEST_FIELDS:
             raise ValueError(f'unknown key "{field}"; the keys are {", ".join(MANIFEST_FIELDS)}')

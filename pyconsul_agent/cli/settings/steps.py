@@ -64,9 +64,9 @@ class Plan:
 
     def record_unpruned(self, what: str, names: Iterable[str]) -> None:
         """Record the settings that `-prune` does not reach in a directory without a manifest."""
-        if shown := format_names(sorted(set(names))):
+        if name_list := format_names(sorted(set(names))):
             self.notes.append(
-                f"Not pruning these {what}, because no manifest says that the directory owns them: {shown}"
+                f"Not pruning these {what}, because no manifest says that the directory owns them: {name_list}"
             )
 
     @property
@@ -77,8 +77,8 @@ class Plan:
 
 def format_names(names: Sequence[str]) -> str:
     """Join the first names of a list for a message."""
-    more = f" and {len(names) - NAMES_SHOWN} more" if len(names) > NAMES_SHOWN else ""
-    return ", ".join(names[:NAMES_SHOWN]) + more
+    overflow = f" and {len(names) - NAMES_SHOWN} more" if len(names) > NAMES_SHOWN else ""
+    return ", ".join(names[:NAMES_SHOWN]) + overflow
 
 
 def encode_json_file(document: Any) -> bytes:

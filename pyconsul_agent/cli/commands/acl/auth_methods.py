@@ -93,8 +93,8 @@ def _create(context: Context, arguments: Sequence[str]) -> None:
 
 
 def _read_stored(context: Context, name: str, failed: str) -> Row:
-    absent = f"Auth method not found with name {quote(name)}"
-    return dict(request_json(context, failed, read_request("auth-method", name), absent=absent))
+    not_found_text = f"Auth method not found with name {quote(name)}"
+    return dict(request_json(context, failed, read_request("auth-method", name), absent=not_found_text))
 
 
 def _read(context: Context, arguments: Sequence[str]) -> None:
@@ -110,8 +110,8 @@ def _list(context: Context, arguments: Sequence[str]) -> None:
 
 def _update(context: Context, arguments: Sequence[str]) -> None:
     name = required_flag(context, "name", "Cannot update an auth method without specifying the -name parameter")
-    stored = _read_stored(context, name, "Error when retrieving current auth method")
-    method = _apply_flags(context, {"Type": stored["Type"]} if context.on("no-merge") else stored)
+    stored_method = _read_stored(context, name, "Error when retrieving current auth method")
+    method = _apply_flags(context, {"Type": stored_method["Type"]} if context.on("no-merge") else stored_method)
     DETAIL_LAYOUT.show(
         context,
         request_json(context, f"Error updating auth method {quote(name)}", write_request("auth-method", name, method)),

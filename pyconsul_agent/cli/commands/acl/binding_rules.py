@@ -72,8 +72,8 @@ def _resolve_rule_id(context: Context, missing: str) -> str:
 
 
 def _read_stored(context: Context, rule_id: str, failed: str) -> Row:
-    absent = f"Binding rule not found with ID {quote(rule_id)}"
-    return dict(request_json(context, failed, read_request("binding-rule", rule_id), absent=absent))
+    not_found_text = f"Binding rule not found with ID {quote(rule_id)}"
+    return dict(request_json(context, failed, read_request("binding-rule", rule_id), absent=not_found_text))
 
 
 def _read(context: Context, arguments: Sequence[str]) -> None:
@@ -88,10 +88,12 @@ def _list(context: Context, arguments: Sequence[str]) -> None:
 
 def _update(context: Context, arguments: Sequence[str]) -> None:
     rule_id = _resolve_rule_id(context, "Cannot update a binding rule without specifying the -id parameter")
-    stored = _read_stored(context, rule_id, "Error when retrieving current binding rule")
-    rule = _new_rule(context, stored["AuthMethod"]) if context.on("no-merge") else _apply_flags(context, stored)
-    failed = f"Error updating binding rule {quote(rule_id)}"
-    DETAIL_LAYOUT.show(context, request_json(context, failed, write_request("binding-rule", rule_id, rule)))
+    stored_rule = _read_stored(context, rule_id, "Error when retrieving current binding rule")
+    rule = (
+        _new_rule(context, stored_rule["AuthMethod"]) if context.on("no-merge") else _apply_flags(context, stored_rule)
+    )
+    error_prefix = f"Error updating binding rule {quote(rule_id)}"
+    DETAIL_LAYOUT.show(context, request_json(context, error_prefix, write_request("binding-rule", rule_id, rule)))
 
 
 def _delete(context: Context, arguments: Sequence[str]) -> None:

@@ -57,8 +57,8 @@ def from_flags(context: Context, prefix: str = "") -> Grants:
         return context.flag_values(prefix + flag) if prefix + flag in context.values else []
 
     def links(kind: ACLObjectKind) -> list[Row]:
-        starts = several(f"{kind.noun}-id")
-        ids = [kind.full_id(context, start, f"Error resolving {kind.noun} ID ") for start in starts]
+        id_prefixes = several(f"{kind.noun}-id")
+        ids = [kind.full_id(context, start, f"Error resolving {kind.noun} ID ") for start in id_prefixes]
         return [*({"Name": name} for name in several(f"{kind.noun}-name")), *({"ID": link_id} for link_id in ids)]
 
     grants = {
@@ -98,21 +98,23 @@ def templates_from_flags(context: Context, name_flag: str, file_flag: str) -> li
             raise Failure(f"Malformed -var argument: {quote(bad[0])}, expected the form name:web")
         rows.append(_templated_policy(name, dict(text.split(":", 1) for text in context.flag_values("var"))))
     if path := context.text(file_flag):
-        text, doubts = file_text(path), list[str]()
+        text, warnings = file_text(path), list[str]()
         with fail_on_error(path, DecodeError):
             blocks = [
                 block
-                for key, block in _block_items(read(text, detect_language(text, "hcl"), doubts))
+                for key, block in _block_items(read(text, detect_language(text, "hcl"), warnings))
                 if _is_templated_policy_key(key)
             ]
-            found = [
-                _templated_policy(name, use) for name, uses in _block_items(blocks) for use in _block_objects(uses)
+            file_policies = [
+                _templated_policy(name, use)
+                for name, template_blocks in _block_items(blocks)
+                for use in _block_objects(template_blocks)
             ]
-        if not found:
+        if not file_policies:
             raise Failure(f'{path}: expected a block like TemplatedPolicy "builtin/service" {{ Name = "web" }}')
-        for doubt in doubts:
-            context.print_error(f"{path}: {doubt}")
-        rows += found
+        for warning in warnings:
+            context.print_error(f"{path}: {warning}")
+        rows += file_policies
     return rows
 
 
@@ -151,10 +153,10 @@ def merge_grants(row: Row, more: Grants) -> Row:
     A service identity replaces one for the same service; servers drop other duplicates.
     """
     services = {identity["ServiceName"] for identity in more.get("ServiceIdentities", ())}
-    kept = {
+    kept_grants = {
         field: [grant for grant in row.get(field) or () if grant.get("ServiceName") not in services] for field in more
     }
-    return row | {field: kept[field] + more[field] for field in more}
+    return row | {field: kept_grants[field] + more[field] for field in more}
 
 
 def _format_datacenters(row: Row) -> str:

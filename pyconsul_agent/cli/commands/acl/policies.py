@@ -67,12 +67,12 @@ def _show(context: Context, policy: Row) -> None:
 
 def _create(context: Context, arguments: Sequence[str]) -> None:
     required_flag(context, "name", f"Missing require '-name' flag\n{context.usage}")
-    failed = "Error loading rules: "
+    error_prefix = "Error loading rules: "
     if context.text("from-token") and context.text("rules"):
-        raise Failure(f"{failed}Cannot specify both -rules and -from-token")
-    rules = read_nonempty_input(context, context.text("from-token") or context.text("rules"), failed)
+        raise Failure(f"{error_prefix}Cannot specify both -rules and -from-token")
+    rules = read_nonempty_input(context, context.text("from-token") or context.text("rules"), error_prefix)
     if context.text("from-token"):
-        rules = translate_legacy_rules(rules_of_token(context, rules, failed), failed)
+        rules = translate_legacy_rules(rules_of_token(context, rules, error_prefix), error_prefix)
     policy = fields_from_flags(context, FLAG_BY_FIELD) | {"Rules": rules}
     _show(context, request_json(context, "Failed to create new policy", write_request("policy", None, policy)))
 

@@ -47,8 +47,8 @@ LIST_LAYOUT = Layout(DETAIL_LAYOUT.fields, _format_list_entry)
 
 def _create(context: Context, arguments: Sequence[str]) -> None:
     required_flag(context, "name", f"Missing require '-name' flag\n{context.usage}")
-    granted = grants.from_flags(context)
-    if not granted:
+    new_grants = grants.from_flags(context)
+    if not new_grants:
         raise Failure(
             "Cannot create a role without specifying -policy-name, -policy-id, -service-identity, or -node-identity "
             "at least once"
@@ -58,7 +58,7 @@ def _create(context: Context, arguments: Sequence[str]) -> None:
         request_json(
             context,
             "Failed to create new role",
-            write_request("role", None, fields_from_flags(context, FLAG_BY_FIELD) | granted),
+            write_request("role", None, fields_from_flags(context, FLAG_BY_FIELD) | new_grants),
         ),
     )
 
@@ -66,11 +66,11 @@ def _create(context: Context, arguments: Sequence[str]) -> None:
 def _read(context: Context, arguments: Sequence[str]) -> None:
     if context.text("id"):
         key = ROLE.full_id(context, context.text("id"))
-        read, absent = read_request("role", key), f"Role not found with ID {quote(key)}"
+        read, not_found_text = read_request("role", key), f"Role not found with ID {quote(key)}"
     else:
         key = required_flag(context, "name", "Must specify either the -id or -name parameters")
-        read, absent = read_request("role", key, by_name=True), f"Role not found with name {quote(key)}"
-    DETAIL_LAYOUT.show(context, request_json(context, f"Error reading role {quote(key)}", read, absent=absent))
+        read, not_found_text = read_request("role", key, by_name=True), f"Role not found with name {quote(key)}"
+    DETAIL_LAYOUT.show(context, request_json(context, f"Error reading role {quote(key)}", read, absent=not_found_text))
 
 
 def _list(context: Context, arguments: Sequence[str]) -> None:
@@ -81,12 +81,14 @@ def _update(context: Context, arguments: Sequence[str]) -> None:
     role_id = ROLE.full_id(
         context, required_flag(context, "id", "Cannot update a role without specifying the -id parameter")
     )
-    named, absent = grants.from_flags(context), f"Role not found with ID {quote(role_id)}"
-    stored = request_json(context, "Error when retrieving current role", read_request("role", role_id), absent=absent)
-    role = ({} if context.on("no-merge") else stored) | fields_from_flags(context, FLAG_BY_FIELD)
-    if "TemplatedPolicies" in named:
+    new_grants, not_found_text = grants.from_flags(context), f"Role not found with ID {quote(role_id)}"
+    stored_role = request_json(
+        context, "Error when retrieving current role", read_request("role", role_id), absent=not_found_text
+    )
+    role = ({} if context.on("no-merge") else stored_role) | fields_from_flags(context, FLAG_BY_FIELD)
+    if "TemplatedPolicies" in new_grants:
         role.pop("TemplatedPolicies", None)
-    role = grants.merge_grants(grants.merge_grants(role, named), grants.from_flags(context, "append-"))
+    role = grants.merge_grants(grants.merge_grants(role, new_grants), grants.from_flags(context, "append-"))
     DETAIL_LAYOUT.show(
         context, request_json(context, f"Error updating role {quote(role_id)}", write_request("role", role_id, role))
     )

@@ -134,22 +134,22 @@ class ACLObjectKind(Record):
             return self.builtin.get(start, start)
         failed, noun = failed or f"Error determining {self.noun} ID", self.noun.split()[-1]
         ids = (row[self.id_field] for row in request_json(context, failed, self.listing))
-        found: list[str] = [candidate for candidate in ids if candidate.startswith(start)]
-        if len(found) > 1:
+        matches: list[str] = [candidate for candidate in ids if candidate.startswith(start)]
+        if len(matches) > 1:
             raise Failure(f"{failed}: Partial {noun} ID is not unique")
-        if not found:
+        if not matches:
             raise Failure(f"{failed}: No such {noun} ID with prefix: {start}")
-        return found[0]
+        return matches[0]
 
     def chosen_id(self, context: Context, missing: str) -> str:
         """Return the ID of the object selected by -id or, failing that, -name."""
         if context.text("id"):
             return self.full_id(context, context.text("id"))
-        name, failed = required_flag(context, "name", missing), f"Error determining {self.noun} ID"
-        for row in request_json(context, failed, self.listing):
+        name, error_prefix = required_flag(context, "name", missing), f"Error determining {self.noun} ID"
+        for row in request_json(context, error_prefix, self.listing):
             if row["Name"] == name:
                 return str(row["ID"])
-        raise Failure(f"{failed}: No such {self.noun} with name {name}")
+        raise Failure(f"{error_prefix}: No such {self.noun} with name {name}")
 
     def id_flag(self) -> Flag:
         """Return the -id flag for this kind."""

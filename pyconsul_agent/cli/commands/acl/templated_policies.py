@@ -31,21 +31,25 @@ DETAIL_LAYOUT = Layout("TemplateName Schema Template Description", _format_templ
 
 
 def _list(context: Context, arguments: Sequence[str]) -> None:
-    found = request_json(context, "Failed to retrieve the templated policies list", call(ACL.templates))
-    context.print_line(json_text(found) if context.text("format") == "json" else "\n".join(sorted(found)))
+    templates = request_json(context, "Failed to retrieve the templated policies list", call(ACL.templates))
+    context.print_line(json_text(templates) if context.text("format") == "json" else "\n".join(sorted(templates)))
 
 
 def _read(context: Context, arguments: Sequence[str]) -> None:
     name = required_flag(context, "name", "Must specify the -name parameter")
-    failed = f"Error reading templated policy {quote(name)}"
-    DETAIL_LAYOUT.show(context, request_json(context, failed, read_request("templated-policy", name, by_name=True)))
+    error_prefix = f"Error reading templated policy {quote(name)}"
+    DETAIL_LAYOUT.show(
+        context, request_json(context, error_prefix, read_request("templated-policy", name, by_name=True))
+    )
 
 
 def _preview(context: Context, arguments: Sequence[str]) -> None:
-    found = grants.templates_from_flags(context, "name", "file")
-    if len(found) != 1:
-        raise Failure(f"Must specify exactly one templated policy with -name or -file, got {len(found)}")
-    preview = call(ACL.preview_template, found[0]["TemplateName"]).with_body(found[0]["TemplateVariables"] or {})
+    templates = grants.templates_from_flags(context, "name", "file")
+    if len(templates) != 1:
+        raise Failure(f"Must specify exactly one templated policy with -name or -file, got {len(templates)}")
+    preview = call(ACL.preview_template, templates[0]["TemplateName"]).with_body(
+        templates[0]["TemplateVariables"] or {}
+    )
     policies.DETAIL_LAYOUT.show(
         context, request_json(context, "Failed to generate the templated policy preview", preview)
     )

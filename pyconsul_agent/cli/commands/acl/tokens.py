@@ -97,8 +97,8 @@ def _bootstrap(context: Context, arguments: Sequence[str]) -> None:
 
 
 def _create(context: Context, arguments: Sequence[str]) -> None:
-    granted = grants.from_flags(context)
-    if not granted:
+    new_grants = grants.from_flags(context)
+    if not new_grants:
         raise Failure(
             "Cannot create a token without specifying -policy-name, -policy-id, -role-name, -role-id, "
             "-service-identity, or -node-identity at least once"
@@ -109,7 +109,7 @@ def _create(context: Context, arguments: Sequence[str]) -> None:
     if context.text("expires-ttl"):
         token["ExpirationTTL"] = int(parse_duration(context.text("expires-ttl")))
     DETAIL_LAYOUT.show(
-        context, request_json(context, "Failed to create new token", write_request("token", None, token | granted))
+        context, request_json(context, "Failed to create new token", write_request("token", None, token | new_grants))
     )
 
 
@@ -155,15 +155,17 @@ def _update(context: Context, arguments: Sequence[str]) -> None:
         if not token.get("Rules"):
             raise Failure("Can't use -upgrade-legacy on a non-legacy token")
         token["Rules"] = ""
-    named, appended = grants.from_flags(context), grants.from_flags(context, "append-")
+    new_grants, extra_grants = grants.from_flags(context), grants.from_flags(context, "append-")
     # Consul 1.10 clears the lists that are not given, while current Consul keeps them. The flags or the agent's version
     # decide which applies.
-    keeps = appended or context.text("accessor-id") or "TemplatedPolicies" in named or _is_newer_than_1_10(context)
+    can_keep_grants = (
+        extra_grants or context.text("accessor-id") or "TemplatedPolicies" in new_grants or _is_newer_than_1_10(context)
+    )
     for field in (*MERGE_FLAGS, "TemplatedPolicies"):
         merges = field in MERGE_FLAGS and context.on(MERGE_FLAGS[field])
-        if not merges and (field in named or not keeps):
+        if not merges and (field in new_grants or not can_keep_grants):
             token.pop(field, None)
-    token = grants.merge_grants(grants.merge_grants(token, named), appended) | fields_from_flags(
+    token = grants.merge_grants(grants.merge_grants(token, new_grants), extra_grants) | fields_from_flags(
         context, {"Description": "description"}
     )
     DETAIL_LAYOUT.show(
