@@ -123,16 +123,16 @@ class AutoEncrypt:
             await sleep(ROOTS_PAUSE_S if index else FAILED_PAUSE_S)
             spread_s = RENEWAL_SPREAD_S
             try:
-                found = await roots(replace(request, min_query_index=index))
-                index, failures, outdated = found.index, 0, _signing_key_id(found) != self._signer_key_id
-                if all(root.id != self._root_id for root in found.roots or ()):
+                ca_roots = await roots(replace(request, min_query_index=index))
+                index, failures, is_outdated = ca_roots.index, 0, _signing_key_id(ca_roots) != self._signer_key_id
+                if all(root.id != self._root_id for root in ca_roots.roots or ()):
                     spread_s = ROOTS_PAUSE_S  # after a restore: servers refuse every new connection
             except ConsulError as error:
                 self._log.debug("Cannot watch the CA roots", error=str(error))
                 # TLS 1.3 refuses a certificate after the handshake, so that looks like any lost connection.
                 failures = 0 if isinstance(error, NoServers) else failures + 1
-                index, outdated = 0, failures >= FAILURES_MAX
-            if outdated:
+                index, is_outdated = 0, failures >= FAILURES_MAX
+            if is_outdated:
                 failures = 0
                 await sleep(self._random.uniform(0, spread_s))
                 await self.obtain()
@@ -146,34 +146,38 @@ class AutoEncrypt:
     async def _servers(self) -> AsyncGenerator[str, None]:
         """Yield the servers to ask. For a renewal, live members come first, as the configured ones may be gone."""
         members = self._members() if self._expires_at_s else ()
-        living = [member.address for member in members if member.status is MemberStatus.ALIVE and parse_server(member)]
-        for address in dict.fromkeys(living):
+        alive_addresses = [
+            member.address for member in members if member.status is MemberStatus.ALIVE and parse_server(member)
+        ]
+        for address in dict.fromkeys(alive_addresses):
             yield address
-        named = self._certificate_request.servers
+        configured_servers = self._certificate_request.servers
         try:  # resolve these last, so that a renewal makes no cloud API calls while a live server responds
-            found = await self._resolve_addresses(named) if self._resolve_addresses else named
+            resolved_addresses = (
+                await self._resolve_addresses(configured_servers) if self._resolve_addresses else configured_servers
+            )
         except NetError as error:
             self._log.error("AutoEncrypt.Sign RPC failed", error=str(error))
             return
-        for address in dict.fromkeys(found):
-            if address not in living:
+        for address in dict.fromkeys(resolved_addresses):
+            if address not in alive_addresses:
                 yield address
 
     async def _try_servers(self) -> bool:
-        wanted = self._certificate_request
+        cert_request = self._certificate_request
         # The servers fill in the trust domain.
-        uri = Identity("unknown", wanted.datacenter, wanted.node_name, is_agent=True).uri
+        uri = Identity("unknown", cert_request.datacenter, cert_request.node_name, is_agent=True).uri
         request, key = request_certificate(
-            uri, ["localhost", *wanted.dns_names], ["127.0.0.1", "::1", *wanted.ip_addresses]
+            uri, ["localhost", *cert_request.dns_names], ["127.0.0.1", "::1", *cert_request.ip_addresses]
         )
-        body = msgpack.encode(CASignRequest(datacenter=wanted.datacenter, csr=request, token=self._token()))
+        body = msgpack.encode(CASignRequest(datacenter=cert_request.datacenter, csr=request, token=self._token()))
         async with aclosing(self._servers()) as servers:
             async for text in servers:
                 try:
                     for host in await self._resolver.resolve(parse_join_address(text, 1).host):
-                        signed = await self._request_certificate(host, body)
-                        if signed is not None:
-                            self._install_certificate(signed, key)
+                        response = await self._request_certificate(host, body)
+                        if response is not None:
+                            self._install_certificate(response, key)
                             return True
                 except (NetError, ValueError) as error:
                     self._log.error("AutoEncrypt.Sign RPC failed", addr=text, error=str(error))
@@ -214,16 +218,16 @@ class AutoEncrypt:
             for root in signed.connect_ca_roots.roots or ()
             for pem in (root.root_cert, *(root.intermediate_certs or ()))
         ]
-        issued = IssuedCertificate(
+        certificate = IssuedCertificate(
             chain=certificates(signed.issued_cert.cert_pem),
             key=key,
             authorities=certificates("\n".join(signed.manual_ca_roots or ())),
             mesh_authorities=certificates("\n".join(roots)),
             verify_server_hostname=signed.verify_server_hostname,
         )
-        if not issued.chain:
+        if not certificate.chain:
             raise ValueError("the response has no certificate")
-        self._on_certificate(issued)
+        self._on_certificate(certificate)
         self._signer_key_id = _signing_key_id(signed.connect_ca_roots)
         self._root_id = signed.connect_ca_roots.active_root_id
         self._renewed.set()

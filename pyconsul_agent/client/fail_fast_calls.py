@@ -28,20 +28,20 @@ class FailFastCalls:
 
     async def call(self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
         """Call a server. Raises RPCError."""
-        router, failed, exceeded = self._router, True, False
+        router, has_failed, was_rate_limited = self._router, True, False
         try:
             if router.lacks_leader and self._needs_leader(request):
                 await self._require_leader()
             reply = await router.call(method, request, holds=False)
             if isinstance(reply, QueryMeta) and not reply.known_leader:
                 router.lacks_leader = True
-            failed = False
+            has_failed = False
             return reply
         except RPCRateExceeded:
-            exceeded = True
+            was_rate_limited = True
             raise
         finally:
-            self._meter.own_call(failed=failed, exceeded=exceeded)
+            self._meter.own_call(failed=has_failed, exceeded=was_rate_limited)
 
     def _needs_leader(self, request: object) -> bool:
         is_here = getattr(request, "datacenter", "") in ("", self._datacenter)

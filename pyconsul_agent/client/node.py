@@ -95,8 +95,8 @@ class ClientNode(LanMember):
             release=VERSION,
             acls=(ACLS_OFF if config.acl is None else ACLS_ON) if config.has_acls_tag else "",
         )
-        shown = client_tags(tags, reconnect_timeout=_reconnect_timeout_tag(config.reconnect_timeout_s))
-        lan = lan_pool(config, env, log, meters.gossip, shown)
+        serf_tags = client_tags(tags, reconnect_timeout=_reconnect_timeout_tag(config.reconnect_timeout_s))
+        lan = lan_pool(config, env, log, meters.gossip, serf_tags)
         super().__init__(config, lan, env, log, lambda: bool(self._router.servers))
         self._bucket = TokenBucket(config.rpc_rate, config.rpc_burst, env.clock.monotonic())
         self._router = Router(
@@ -209,16 +209,16 @@ class ClientNode(LanMember):
 
     async def call(self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
         """Call a server."""
-        failed, exceeded = True, False
+        has_failed, was_rate_limited = True, False
         try:
             reply: ReplyT = await self._blocking_queries.call(method, request)
-            failed = False
+            has_failed = False
             return reply
         except RPCRateExceeded:
-            exceeded = True
+            was_rate_limited = True
             raise
         finally:
-            self._meter.own_call(failed=failed, exceeded=exceeded)
+            self._meter.own_call(failed=has_failed, exceeded=was_rate_limited)
 
     async def transfer_leader(self, request: TransferLeaderRequest) -> None:
         by_rpc = self.call(OPERATOR_RAFT_TRANSFER_LEADER, request)
@@ -264,7 +264,7 @@ class ClientNode(LanMember):
 
     def diagnosis(self, *, brief: bool = False) -> Diagnosis:
         """Return the servers that this client knows. Only the servers themselves know why they have no leader."""
-        found = [info for member in self._lan.members() if (info := parse_server(member)) is not None]
+        server_infos = [info for member in self._lan.members() if (info := parse_server(member)) is not None]
         servers = tuple(
             DiagnosedServer(
                 name=info.name,
@@ -273,7 +273,7 @@ class ClientNode(LanMember):
                 gossip=info.status.label,
                 expect=info.expect,
             )
-            for info in found
+            for info in server_infos
             if info.datacenter == self._config.datacenter
         )
         reason = "" if self._router.servers else "No known Consul servers"
@@ -289,11 +289,11 @@ class ClientNode(LanMember):
 
     def servers_in_use(self) -> Sequence[ServerAddress]:
         """Return the servers that receive new calls, and those with pending calls or subscriptions."""
-        chosen = (self._router.first(), self._router.hinted_leader)
+        preferred_servers = (self._router.first(), self._router.hinted_leader)
         return [
             server
             for server in self._router.servers
-            if server in chosen or self._pool.has_calls(server) or self._streaming_client.has_calls(server)
+            if server in preferred_servers or self._pool.has_calls(server) or self._streaming_client.has_calls(server)
         ]
 
     def unreachable_servers(self) -> Sequence[ServerAddress]:

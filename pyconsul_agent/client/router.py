@@ -138,10 +138,10 @@ class Router:
 
     def server_joined(self, server: ServerAddress) -> None:
         """Add a server that gossip reports as alive, or update its address."""
-        for known in self._list.servers:
-            if known.name == server.name and known != server:
-                self._leader_hint.drop(known)
-                self._pool.forget(known)
+        for known_server in self._list.servers:
+            if known_server.name == server.name and known_server != server:
+                self._leader_hint.drop(known_server)
+                self._pool.forget(known_server)
         self._list.add(server)
 
     def server_left(self, name: str) -> None:
@@ -159,10 +159,10 @@ class Router:
         is_read = isinstance(request, QueryOptions)
         choose = self.probable_leader if _goes_to_leader(method, request) else self.first
         first_attempt = self._clock.monotonic()
-        unreached: tuple[ServerAddress, ...] = ()
-        lacking: tuple[ServerAddress, ...] = ()
+        unreached_servers: tuple[ServerAddress, ...] = ()
+        skipped_servers: tuple[ServerAddress, ...] = ()
         while True:
-            server = (self._first_server_except(lacking) if lacking else None) or choose()
+            server = (self._first_server_except(skipped_servers) if skipped_servers else None) or choose()
             if server is None:
                 raise NoServers
             self._count_call()
@@ -174,21 +174,21 @@ class Router:
             except RPCError as error:
                 self._log.debug("RPC failed", method=method.name, server=str(server), error=str(error))
                 held_s = self._clock.monotonic() - first_attempt
-                again = self.should_retry(server, error, held_s, is_read=is_read)
+                can_retry = self.should_retry(server, error, held_s, is_read=is_read)
                 if method.is_ours and isinstance(error, UnknownMethod):
-                    lacking += (server,)
-                    if self._first_server_except(lacking):
+                    skipped_servers += (server,)
+                    if self._first_server_except(skipped_servers):
                         continue
-                if not holds and (isinstance(error, NoLeader) or (lacking and isinstance(error, Unsent))):
-                    lacking += (server,)
-                    if self._first_server_except(lacking) and held_s < self._hold_timeout_s:
+                if not holds and (isinstance(error, NoLeader) or (skipped_servers and isinstance(error, Unsent))):
+                    skipped_servers += (server,)
+                    if self._first_server_except(skipped_servers) and held_s < self._hold_timeout_s:
                         continue
                     raise
                 if isinstance(error, Unsent) and held_s < self._hold_timeout_s:
-                    unreached += (server,)
-                    if self._list.first not in (None, *unreached):
+                    unreached_servers += (server,)
+                    if self._list.first not in (None, *unreached_servers):
                         continue  # compat: Consul fails a call to a stopped server, even if others would respond
-                if not again:
+                if not can_retry:
                     raise
             await sleep(self._random.uniform(0.0, self._hold_timeout_s / JITTER_FRACTION))
 

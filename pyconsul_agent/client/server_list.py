@@ -63,8 +63,8 @@ class ServerList:
 
     def add(self, server: ServerAddress) -> None:
         """Add a server. If one with that name is known, update its address and keep its position."""
-        for position, known in enumerate(self._servers):
-            if known.name == server.name:
+        for position, known_server in enumerate(self._servers):
+            if known_server.name == server.name:
                 self._servers = (*self._servers[:position], server, *self._servers[position + 1 :])
                 return
         self._servers = (*self._servers, server)
@@ -94,11 +94,11 @@ class ServerList:
     def set_order(self, order: list[ServerAddress]) -> bool:
         """Adopt an order whose first server has responded. Returns False, with no change, if that server is gone."""
         # Servers may have joined or left while the first one was pinged. Adopting the order as it is would undo that.
-        known = set(self._servers)
-        if not order or order[0] not in known:
+        known_servers = set(self._servers)
+        if not order or order[0] not in known_servers:
             return False
-        kept = [server for server in order if server in known]
-        self._servers = (*kept, *(server for server in self._servers if server not in set(kept)))
+        ordered_servers = [server for server in order if server in known_servers]
+        self._servers = (*ordered_servers, *(server for server in self._servers if server not in set(ordered_servers)))
         self._keep_unreachable_last()
         return True
 

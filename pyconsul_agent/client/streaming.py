@@ -44,14 +44,14 @@ class StreamingClient:
     async def subscribe(self, request: SubscribeRequest) -> AsyncGenerator[bytes, None]:
         """Yield the messages of a subscription. Raises NoServers, NotOffered, or GRPCError with the final status."""
         failure: RPCError | None = None
-        told = False
+        has_received = False
         if not self._servers():
             raise NoServers
         for server in self._candidate_servers():
             try:
                 async with aclosing(self._subscribe_at(server, request)) as messages:
                     async for message in messages:
-                        told = True
+                        has_received = True
                         yield message
                 return
             except NotOffered as error:
@@ -60,7 +60,7 @@ class StreamingClient:
                     "server does not support gRPC, falling back to RPC", server=str(server), reason=str(error)
                 )
             except GRPCError as error:
-                if told or error.status != Status.UNAVAILABLE:
+                if has_received or error.status != Status.UNAVAILABLE:
                     raise  # the caller resubscribes from the last index that it received
                 failure = error
                 self._log.debug("subscription lost", server=str(server), error=str(error))
@@ -98,7 +98,9 @@ class StreamingClient:
     def _candidate_servers(self) -> list[ServerAddress]:
         now = self._clock.monotonic()
         self._servers_without_grpc = {
-            server: at for server, at in self._servers_without_grpc.items() if now - at < NO_GRPC_RETRY_S
+            server: marked_at
+            for server, marked_at in self._servers_without_grpc.items()
+            if now - marked_at < NO_GRPC_RETRY_S
         }
         return [server for server in self._servers() if server not in self._servers_without_grpc]
 
