@@ -62,19 +62,19 @@ def private_ipv4(addresses: Sequence[InterfaceAddress], warn: Callable[[str], No
     If there are several, use the address on the default route's interface, provided that it has exactly one. (Consul
     0.5 used the first address, and 1.10 fails.) A host with only a loopback interface gets 127.0.0.1.
     """
-    outside = [address for address in addresses if not address.is_loopback]
-    if not outside:
+    non_loopback = [address for address in addresses if not address.is_loopback]
+    if not non_loopback:
         return LOOPBACK
-    private = [address for address in outside if is_private(address.ip)]
+    private = [address for address in non_loopback if is_private(address.ip)]
     if not private:
         raise ConfigError("No private IPv4 address found. Choose an address with -bind")
-    found = [address for address in private if not is_container_bridge(address)]
-    if not found:
-        return _choose_among_bridges(outside, private, warn)
-    on_route = [address for address in found if address.is_default_route]
-    if len(found) > 1 and len(on_route) != 1:
-        raise ConfigError(_ambiguity_error("private IPv4", [address.ip for address in found]))
-    return (on_route or found)[0].ip
+    candidates = [address for address in private if not is_container_bridge(address)]
+    if not candidates:
+        return _choose_among_bridges(non_loopback, private, warn)
+    on_route = [address for address in candidates if address.is_default_route]
+    if len(candidates) > 1 and len(on_route) != 1:
+        raise ConfigError(_ambiguity_error("private IPv4", [address.ip for address in candidates]))
+    return (on_route or candidates)[0].ip
 
 
 def _choose_among_bridges(
@@ -102,13 +102,13 @@ def _ambiguity_error(kind: str, ips: Sequence[str]) -> str:
 
 def public_ipv6(addresses: Sequence[InterfaceAddress]) -> str:
     """Return the host's only public IPv6 address. Raises ConfigError with Consul's messages."""
-    found = [
+    candidates = [
         address.ip
         for address in addresses
         if isinstance(ip := parse_ip(address.ip), IPv6Address) and not any(ip in network for network in _NOT_PUBLIC_V6)
     ]
-    if not found:
+    if not candidates:
         raise ConfigError("No public IPv6 address found. Choose an address with -bind")
-    if len(found) > 1:
-        raise ConfigError(_ambiguity_error("public IPv6", found))
-    return found[0]
+    if len(candidates) > 1:
+        raise ConfigError(_ambiguity_error("public IPv6", candidates))
+    return candidates[0]

@@ -32,12 +32,12 @@ def banner(options: Options, *, node_id: str, encrypted: bool) -> str:
 
 def ui_address(options: Options) -> str:
     """Return the URL of the web interface, or "" if the interface or HTTP is disabled."""
-    wanted = options.ui_config
+    ui_config = options.ui_config
     hosts = [host for host in options.resolved.http if not host.startswith("unix:")]
-    if not (wanted.enabled or wanted.dir) or options.ports.http <= 0 or not hosts:
+    if not (ui_config.enabled or ui_config.dir) or options.ports.http <= 0 or not hosts:
         return ""
     host = options.resolved.advertise if hosts[0] in ("0.0.0.0", "::") else hosts[0]  # noqa: S104
-    path = wanted.content_path.strip("/")
+    path = ui_config.content_path.strip("/")
     return f"http://{endpoint(host, options.ports.http)}/{path}{'/' if path else ''}"
 
 

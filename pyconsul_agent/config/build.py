@@ -156,15 +156,15 @@ def check(raw: Raw) -> tuple[dict[str, Any], list[str]]:
     warnings: list[str] = []
     _move_deprecated_keys(source, warnings)
     outcome = DecodeResult()
-    unknown, wrong = outcome.unused, outcome.errors
-    defined = _extract_definitions(source, outcome, warnings)
-    kept = _check_section(source, _schema(Options), "", unknown, wrong, warnings) | defined
+    unknown, errors = outcome.unused, outcome.errors
+    definition_values = _extract_definitions(source, outcome, warnings)
+    valid_values = _check_section(source, _schema(Options), "", unknown, errors, warnings) | definition_values
     if unknown:
         raise ConfigError(multi_error([f"invalid config key {path}" for path in unknown]))
-    if wrong:
-        lines = "".join(f"* {line}\n" for line in wrong)
-        raise ConfigError(f"{len(wrong)} error(s) decoding:\n\n{lines}".rstrip("\n"))
-    return kept, warnings
+    if errors:
+        lines = "".join(f"* {line}\n" for line in errors)
+        raise ConfigError(f"{len(errors)} error(s) decoding:\n\n{lines}".rstrip("\n"))
+    return valid_values, warnings
 
 
 def _lowercase_keys(raw: Raw) -> dict[str, Any]:
@@ -198,9 +198,13 @@ def _rename_tokens(source: dict[str, Any]) -> None:
     acl = _unwrap_block(source.get("acl"))
     tokens = _unwrap_block(acl.get("tokens")) if isinstance(acl, Mapping) else None
     if isinstance(tokens, Mapping):
-        given = {key.lower(): value for key, value in tokens.items()}
-        renamed = {RENAMED_KEYS[key]: value for key, value in given.items() if key in RENAMED_KEYS}
-        source["acl"] = {**acl, "tokens": renamed | {key: given[key] for key in given if key not in RENAMED_KEYS}}
+        lowercase_tokens = {key.lower(): value for key, value in tokens.items()}
+        renamed_tokens = {RENAMED_KEYS[key]: value for key, value in lowercase_tokens.items() if key in RENAMED_KEYS}
+        source["acl"] = {
+            **acl,
+            "tokens": renamed_tokens
+            | {key: lowercase_tokens[key] for key in lowercase_tokens if key not in RENAMED_KEYS},
+        }
 
 
 def _set_default(source: dict[str, Any], path: str, value: Any) -> None:
@@ -226,16 +230,16 @@ def _schema(section: type[Any]) -> dict[str, Field]:
 def _extract_definitions(source: dict[str, Any], outcome: DecodeResult, warnings: list[str]) -> dict[str, Any]:
     """Remove the services and checks from `source`, and return them as lists of structs."""
     forms = {name: field.metadata["form"] for name, field in _schema(Options).items() if "form" in field.metadata}
-    defined: dict[str, list[Any]] = {}
+    lists_by_key: dict[str, list[Any]] = {}
     old_scripts: list[str] = []
     for key in (*forms, *SINGULAR_KEYS):  # in each file single blocks come after the list
         if (value := source.pop(key, None)) is not None:
-            many = SINGULAR_KEYS.get(key, key)
-            defined.setdefault(many, []).extend(read(forms[many], key, value, outcome, old_scripts))
+            plural_key = SINGULAR_KEYS.get(key, key)
+            lists_by_key.setdefault(plural_key, []).extend(read(forms[plural_key], key, value, outcome, old_scripts))
     if old_scripts:
-        defined[LEGACY_SCRIPTS_KEY] = old_scripts
+        lists_by_key[LEGACY_SCRIPTS_KEY] = old_scripts
         warnings += [f'"{path}" is deprecated, use "args"' for path in old_scripts]
-    return defined
+    return lists_by_key
 
 
 def _check_section(
@@ -246,7 +250,7 @@ def _check_section(
     wrong: list[str],
     warnings: list[str],
 ) -> dict[str, Any]:
-    kept: dict[str, Any] = {}
+    valid_values: dict[str, Any] = {}
     for key, value in source.items():
         path = prefix + key
         option = schema.get(key)
@@ -261,34 +265,34 @@ def _check_section(
                 wrong.append(f"'{path}' expected a map, got '{_go_kind(value)}'")
                 continue
             inner = _schema(type(option.default))
-            kept[key] = _check_section(_lowercase_keys(block), inner, f"{path}.", unknown, wrong, warnings)
+            valid_values[key] = _check_section(_lowercase_keys(block), inner, f"{path}.", unknown, wrong, warnings)
         elif "element" in option.metadata:
-            kept[key] = [
+            valid_values[key] = [
                 _check_element(block, option.metadata["element"], f"{path}[{index}].", unknown, wrong, warnings)
                 for index, block in enumerate(_check_blocks(path, value, wrong))
             ]
         else:
-            kept[key] = _TYPE_CHECKERS[option.metadata["kind"]](path, value, wrong)
+            valid_values[key] = _TYPE_CHECKERS[option.metadata["kind"]](path, value, wrong)
             if VALUES_WITHOUT_EFFECT.get(path) is value:
                 warnings.append(f'"{path}" has no effect in this agent')
-    return kept
+    return valid_values
 
 
 def _check_element(
     block: Raw, element: type[Any], prefix: str, unknown: list[str], wrong: list[str], warnings: list[str]
 ) -> dict[str, Any]:
     """Check one block of a list. A key that is not a word is not shown, because it may be a misplaced secret URL."""
-    named = {key if key.replace("-", "_").isidentifier() else "(hidden)": value for key, value in block.items()}
-    return _check_section(_lowercase_keys(named), _schema(element), prefix, unknown, wrong, warnings)
+    masked_block = {key if key.replace("-", "_").isidentifier() else "(hidden)": value for key, value in block.items()}
+    return _check_section(_lowercase_keys(masked_block), _schema(element), prefix, unknown, wrong, warnings)
 
 
 def _reject_unsupported(path: str, value: Any) -> None:
     """Raise ConfigError if this key, or a key in its block, is listed in `REJECTED_KEYS` and set."""
-    given = [(path, value)]
+    settings = [(path, value)]
     for block in value if isinstance(value, list) else [value]:
         if isinstance(block, Mapping):
-            given += [(f"{path}.{key.lower()}", inner) for key, inner in block.items()]
-    for key, inner in given:
+            settings += [(f"{path}.{key.lower()}", inner) for key, inner in block.items()]
+    for key, inner in settings:
         if inner and key in REJECTED_KEYS:
             raise ConfigError(f"{key} is set, but {REJECTED_KEYS[key]}")
 
@@ -316,9 +320,9 @@ def _go_kind(value: object) -> str:
 def _type_checker(go_type: str, accepts: Callable[[Any], bool]) -> Callable[[str, Any, list[str]], Any]:
     def checked(path: str, value: Any, wrong: list[str]) -> Any:
         if not accepts(value):
-            shown = f"'{path}' expected type '{go_type}', got unconvertible type '{_go_kind(value)}'"
+            message = f"'{path}' expected type '{go_type}', got unconvertible type '{_go_kind(value)}'"
             scalar = isinstance(value, str | int | float)
-            wrong.append(f"{shown}, value: '{_go_text(value)}'" if scalar else shown)
+            wrong.append(f"{message}, value: '{_go_text(value)}'" if scalar else message)
         return value
 
     return checked
@@ -399,10 +403,10 @@ _TYPE_CHECKERS: dict[str, Callable[[str, Any, list[str]], Any]] = {
 
 def build(raw: Raw, *, warnings: tuple[str, ...] = (), dev_mode: bool = False) -> Options:
     """Build the options from a merged, checked block. Raises ConfigError for an invalid duration."""
-    wrong: list[str] = []
-    values = _section_values(raw, Options, "", wrong)
-    if wrong:
-        raise ConfigError(multi_error(wrong))
+    errors: list[str] = []
+    values = _section_values(raw, Options, "", errors)
+    if errors:
+        raise ConfigError(multi_error(errors))
     return Options(**values, old_scripts=tuple(raw.get(LEGACY_SCRIPTS_KEY, ())), warnings=warnings, dev_mode=dev_mode)
 
 

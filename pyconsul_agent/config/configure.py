@@ -26,13 +26,15 @@ def configure(sources: Sources, *, files: Files, interfaces: Sequence[InterfaceA
         )
     try:
         with add_error_locations(options.origins):
-            validated = validate(options, interfaces, hostname)
-            if validated.enrolled is not None:
+            valid_options = validate(options, interfaces, hostname)
+            if valid_options.enrolled is not None:
                 from pyconsul_agent.config.enrolled import check_names_unchanged
 
-                check_names_unchanged(validated, files)
-            return validated
+                check_names_unchanged(valid_options, files)
+            return valid_options
     except ConfigError as error:
         # The missing setting may be in a file that was skipped.
-        skipped = [text for text in options.warnings if text.startswith(SKIPPED_FILE_MESSAGE)]
-        raise ConfigError("\n".join([str(error).rstrip("\n"), *skipped]) if skipped else str(error)) from None
+        skip_warnings = [text for text in options.warnings if text.startswith(SKIPPED_FILE_MESSAGE)]
+        raise ConfigError(
+            "\n".join([str(error).rstrip("\n"), *skip_warnings]) if skip_warnings else str(error)
+        ) from None

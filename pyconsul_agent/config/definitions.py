@@ -80,11 +80,13 @@ def _checks_with_args(key: str, value: Any, path: str, old_scripts: list[str]) -
     """Return the value of a service's key, converting `script` to `args` if the key holds checks."""
     if key.lower() not in ("check", "checks"):
         return value
-    where = f"{path}.{key.lower()}"
+    key_path = f"{path}.{key.lower()}"
     value = unwrap_single(value) if key.lower() == "check" else value
     if not isinstance(value, list):
-        return _script_to_args(value, where, old_scripts)
-    return [_script_to_args(definition, f"{where}[{number}]", old_scripts) for number, definition in enumerate(value)]
+        return _script_to_args(value, key_path, old_scripts)
+    return [
+        _script_to_args(definition, f"{key_path}[{number}]", old_scripts) for number, definition in enumerate(value)
+    ]
 
 
 def _script_to_args(check: Any, path: str, old_scripts: list[str]) -> Any:
@@ -132,11 +134,11 @@ def _sidecars(services: Sequence[ServiceDefinition]) -> list[ServiceDefinition]:
 
 def port_problem(services: Sequence[ServiceDefinition], ports: tuple[int, int]) -> str | None:
     """Return why a sidecar cannot be assigned any of these ports, even on an agent with no other services."""
-    taken = {to_node_service(service).port for service in (*services, *_sidecars(services))}
+    used_ports = {to_node_service(service).port for service in (*services, *_sidecars(services))}
     for number, service in enumerate(services):
         if not all(sidecar.port for sidecar in _sidecars([service])):
             try:
-                taken.add(free_port(to_node_service(service), taken, ports))
+                used_ports.add(free_port(to_node_service(service), used_ports, ports))
             except NoSidecarPort as error:
                 return f"services[{number}]: {error}"
     return None
@@ -146,13 +148,13 @@ def startup_warnings(
     services: Sequence[ServiceDefinition], checks: Sequence[CheckDefinition], *, scripts: bool
 ) -> Iterator[str]:
     """Yield problems that may prevent startup, unless flags or existing registrations resolve them."""
-    known = {identity for service in services for identity in service_ids(service)}
+    known_ids = {identity for service in services for identity in service_ids(service)}
     for check in checks:
-        if check.service_id and check.service_id not in known:
+        if check.service_id and check.service_id not in known_ids:
             yield f"check '{check.check_id or check.name}': no file defines the service \"{check.service_id}\""
-    defined = [
+    all_checks = [
         *checks,
         *(check for service in (*services, *_sidecars(services)) for check in definition_checks(service)),
     ]
-    if not scripts and any(map(runs_code, defined)):
+    if not scripts and any(map(runs_code, all_checks)):
         yield LOCAL_SCRIPTS_OFF

@@ -59,12 +59,16 @@ def remembered_names(files: Files, data_dir: str) -> Mapping[str, str]:
 
 def check_names_unchanged(options: Options, files: Files) -> None:
     """Raise ConfigError if the node name, datacenter or domain differs from the one that the machine enrolled with."""
-    configured = {"node_name": options.node_name, "datacenter": options.datacenter, "domain": options.domain.strip(".")}
-    for key, remembered in remembered_names(files, options.data_dir).items():
-        if configured[key] != remembered:
+    configured_names = {
+        "node_name": options.node_name,
+        "datacenter": options.datacenter,
+        "domain": options.domain.strip("."),
+    }
+    for key, enrolled_name in remembered_names(files, options.data_dir).items():
+        if configured_names[key] != enrolled_name:
             flag = "node" if key == "node_name" else key
             raise ConfigError(
-                f'{key} is "{configured[key]}", but this machine is enrolled with -{flag}={remembered}: '
+                f'{key} is "{configured_names[key]}", but this machine is enrolled with -{flag}={enrolled_name}: '
                 "remove the setting, or enroll the machine again"
             )
 
@@ -121,16 +125,16 @@ def load_enrollment(
             )
         if trial and not identity.is_trial:
             raise ConfigError(f"-trial: {data_dir} belongs to an enrolled machine: use an empty data directory")
-        found = Enrolled(
+        enrollment = Enrolled(
             role=identity.grant.role,
             is_trial=identity.is_trial,
             address=stored_address(files, data_dir),
             servers=identity.servers,
             unused_token=_unused_token(files, environ, token, token_file),
         )
-        if found.role == CLIENT and role_of_token(found.unused_token) == SERVER:  # a promotion
-            return replace(found, role=SERVER, join_token=found.unused_token or "", unused_token=None)
-        return found
+        if enrollment.role == CLIENT and role_of_token(enrollment.unused_token) == SERVER:  # a promotion
+            return replace(enrollment, role=SERVER, join_token=enrollment.unused_token or "", unused_token=None)
+        return enrollment
     is_unfinished = files.exists(f"{data_dir}/{RESTORE_FILE}") and not files.exists(f"{data_dir}/serf")
     if not is_unfinished and any(files.exists(f"{data_dir}/{name}") for name in AGENT_DATA_ENTRIES):
         flag = "-init" if init else "-join-token"
@@ -200,7 +204,7 @@ def refuse_conflicts(options: Options, role: str) -> None:
             "backup.path cannot be the data directory, which contains the backup key: choose another directory"
         )
     rpc = (options, options.tls.defaults, options.tls.internal_rpc)
-    taken = {
+    conflicts = {
         "-dev": options.dev_mode,
         "bootstrap": options.bootstrap,
         "bootstrap_expect": options.bootstrap_expect,
@@ -212,6 +216,6 @@ def refuse_conflicts(options: Options, role: str) -> None:
         "a second datacenter": options.ports.serf_wan > 0
         or options.primary_datacenter.lower() not in ("", options.datacenter.lower()),
     }
-    for what, is_set in taken.items():
+    for setting, is_set in conflicts.items():
         if is_set:
-            raise ConfigError(f"{what} cannot be combined with enrollment (-init, -join-token): remove it")
+            raise ConfigError(f"{setting} cannot be combined with enrollment (-init, -join-token): remove it")

@@ -41,8 +41,8 @@ def text(default: str = "", **more: Unpack[FieldOptions]) -> str:
 
 def secret(**more: Unpack[FieldOptions]) -> str:
     """Declare a secret string, which is omitted from `repr`."""
-    declared: str = field(default="", metadata={"kind": "text", "key": "", **more}, repr=False)
-    return declared
+    declaration: str = field(default="", metadata={"kind": "text", "key": "", **more}, repr=False)
+    return declaration
 
 
 def flag(default: bool = False, **more: Unpack[FieldOptions]) -> bool:
@@ -93,8 +93,8 @@ def text_map(**more: Unpack[FieldOptions]) -> Mapping[str, str]:
 def secret_map(**more: Unpack[FieldOptions]) -> Mapping[str, str]:
     """Declare a map of secret strings, which is omitted from `repr`."""
     metadata = {"kind": "text_map", "key": "", **more}
-    declared: Mapping[str, str] = field(default_factory=lambda: EMPTY, metadata=metadata, repr=False)
-    return declared
+    declaration: Mapping[str, str] = field(default_factory=lambda: EMPTY, metadata=metadata, repr=False)
+    return declaration
 
 
 def duration_map(**more: Unpack[FieldOptions]) -> Mapping[str, float]:
@@ -109,8 +109,8 @@ def blocks(**more: Unpack[FieldOptions]) -> tuple[Raw, ...]:
 
 def definitions(form: type[T], **more: Unpack[FieldOptions]) -> tuple[T, ...]:
     """Declare a list of blocks that are decoded as `form`."""
-    declared: tuple[T, ...] = field(default=(), metadata={"kind": "blocks", "key": "", "form": form, **more})
-    return declared
+    declaration: tuple[T, ...] = field(default=(), metadata={"kind": "blocks", "key": "", "form": form, **more})
+    return declaration
 
 
 def block(**more: Unpack[FieldOptions]) -> Raw:
@@ -130,5 +130,5 @@ def section(default: Any, **more: Unpack[FieldOptions]) -> Any:
 
 def sections(element: type[T], **more: Unpack[FieldOptions]) -> tuple[T, ...]:
     """Declare a list of blocks that each have the keys of `element`."""
-    declared: tuple[T, ...] = field(default=(), metadata={"kind": "blocks", "key": "", "element": element, **more})
-    return declared
+    declaration: tuple[T, ...] = field(default=(), metadata={"kind": "blocks", "key": "", "element": element, **more})
+    return declaration

@@ -47,13 +47,13 @@ def similar_keys(name: str) -> list[str]:
     names = dict.fromkeys(
         key_name for key in all_keys() for key_name in (key.name.rpartition(".")[0], key.name) if key_name
     )
-    if found := get_close_matches(name, names, cutoff=0.8):
-        return found
+    if matches := get_close_matches(name, names, cutoff=0.8):
+        return matches
     by_end: dict[str, list[str]] = {}
     for key_name in names:
         by_end.setdefault(key_name.rpartition(".")[2], []).append(key_name)
-    ends = get_close_matches(name.rpartition(".")[2], by_end, 1, cutoff=0.75)
-    return by_end[ends[0]][:3] if ends else get_close_matches(name, names)
+    close_suffixes = get_close_matches(name.rpartition(".")[2], by_end, 1, cutoff=0.75)
+    return by_end[close_suffixes[0]][:3] if close_suffixes else get_close_matches(name, names)
 
 
 def keys_needing_restart(running: Options, fresh: Options) -> list[str]:

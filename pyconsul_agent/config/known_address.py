@@ -23,22 +23,22 @@ def stored_address(files: Files, data_dir: str) -> KnownAddress | None:
     """Read the stored address, or return None if the file is missing or damaged. The next start replaces the file."""
     try:
         data = files.read(f"{data_dir}/{ADDRESS_FILE}", bytes_max=FILE_BYTES_MAX)
-        known = msgspec.json.decode(data, type=KnownAddress)
-        ip_network((known.ip, known.prefix_length), strict=False)
+        address = msgspec.json.decode(data, type=KnownAddress)
+        ip_network((address.ip, address.prefix_length), strict=False)
     except (OSError, ValueError, msgspec.DecodeError):
         return None
-    return known
+    return address
 
 
 def store_address(files: Files, options: Options, interfaces: Sequence[InterfaceAddress]) -> None:
     """Store the address in use, or forget the earlier one if this address is not worth remembering. Raises OSError."""
     path = f"{options.data_dir}/{ADDRESS_FILE}"
-    known = _to_known_address(options, interfaces)
-    if known is None:
+    address = _to_known_address(options, interfaces)
+    if address is None:
         if files.exists(path):
             files.remove(path)
-    elif known != stored_address(files, options.data_dir):
-        files.write_atomic(path, msgspec.json.encode(known) + b"\n")
+    elif address != stored_address(files, options.data_dir):
+        files.write_atomic(path, msgspec.json.encode(address) + b"\n")
 
 
 def _to_known_address(options: Options, interfaces: Sequence[InterfaceAddress]) -> KnownAddress | None:
@@ -50,19 +50,19 @@ def _to_known_address(options: Options, interfaces: Sequence[InterfaceAddress]) 
     is_bound = options.resolved.bind == ip
     if _is_loopback(ip):
         return KnownAddress(ip=ip, is_bound=True) if is_bound else None
-    for own in interfaces:
-        if own.ip == ip:
-            others = {
+    for own_address in interfaces:
+        if own_address.ip == ip:
+            interface_names = {
                 candidate.interface
                 for candidate in _usable_addresses(interfaces, ip)
                 if not is_container_bridge(candidate)
             }
             return KnownAddress(
                 ip=ip,
-                interface=own.interface,
-                prefix_length=own.prefix_length,
+                interface=own_address.interface,
+                prefix_length=own_address.prefix_length,
                 is_bound=is_bound,
-                other_interfaces=tuple(sorted(others - {own.interface})),
+                other_interfaces=tuple(sorted(interface_names - {own_address.interface})),
             )
     return None
 
@@ -75,16 +75,16 @@ def address_on_known_network(known: KnownAddress, interfaces: Sequence[Interface
     machine had before and did not use is never chosen, because a host's public network may be up long before its
     private one.
     """
-    usable = _usable_addresses(interfaces, known.ip)
-    if any(candidate.ip == known.ip for candidate in usable):
+    candidates = _usable_addresses(interfaces, known.ip)
+    if any(candidate.ip == known.ip for candidate in candidates):
         return known.ip
-    usable = [candidate for candidate in usable if not is_container_bridge(candidate)]
+    candidates = [candidate for candidate in candidates if not is_container_bridge(candidate)]
     subnet = ip_network((known.ip, known.prefix_length), strict=False)
-    in_subnet = [candidate for candidate in usable if known.prefix_length and ip_address(candidate.ip) in subnet]
-    on_interface = [candidate for candidate in usable if candidate.interface == known.interface]
+    in_subnet = [candidate for candidate in candidates if known.prefix_length and ip_address(candidate.ip) in subnet]
+    on_interface = [candidate for candidate in candidates if candidate.interface == known.interface]
     on_new_route = [
         candidate
-        for candidate in usable
+        for candidate in candidates
         if candidate.is_default_route and candidate.interface not in known.other_interfaces
     ]
     for candidate in (*in_subnet, *on_interface, *on_new_route):
@@ -99,20 +99,21 @@ def choose_for_enrolled(options: Options, interfaces: Sequence[InterfaceAddress]
     The address is "" if the usual rule applies. `any_address` is the bind address, which determines the family.
     """
     assert options.enrolled is not None
-    known = options.enrolled.address
-    if known is not None and not _is_loopback(known.ip):
-        if (":" in known.ip) != (":" in any_address) and not known.is_bound:
+    known_address = options.enrolled.address
+    if known_address is not None and not _is_loopback(known_address.ip):
+        if (":" in known_address.ip) != (":" in any_address) and not known_address.is_bound:
             return "", ""
-        if found := address_on_known_network(known, interfaces):
-            return found, ""
+        if address := address_on_known_network(known_address, interfaces):
+            return address, ""
         return (
-            known.ip,
-            f"this machine last used the address {known.ip} on {known.interface}, but that network is not up",
+            known_address.ip,
+            f"this machine last used the address {known_address.ip} on {known_address.interface}, "
+            "but that network is not up",
         )
     if any(not is_container_bridge(candidate) for candidate in _usable_addresses(interfaces, any_address)):
         return "", ""
-    if known is not None:
-        return known.ip, ""
+    if known_address is not None:
+        return known_address.ip, ""
     peers = (*options.enrolled.servers, *options.retry_join, *options.start_join)
     if any(not _is_loopback(split(peer, 0)[0]) for peer in peers):
         return LOOPBACK, "this machine has no address at which its cluster can reach it"
@@ -121,7 +122,7 @@ def choose_for_enrolled(options: Options, interfaces: Sequence[InterfaceAddress]
 
 def _usable_addresses(interfaces: Sequence[InterfaceAddress], like: str) -> list[InterfaceAddress]:
     """Return the addresses in the same family as `like`, excluding those that exist even without a network."""
-    usable = []
+    addresses = []
     for interface in interfaces:
         ip = parse_ip(interface.ip)
         is_same_family = (":" in interface.ip) == (":" in like)
@@ -130,8 +131,8 @@ def _usable_addresses(interfaces: Sequence[InterfaceAddress], like: str) -> list
             and is_same_family
             and (interface.ip == like or not (interface.is_loopback or ip.is_link_local))
         ):
-            usable.append(interface)
-    return usable
+            addresses.append(interface)
+    return addresses
 
 
 def _is_loopback(host: str) -> bool:

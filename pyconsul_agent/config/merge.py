@@ -25,10 +25,10 @@ def merge(sources: Iterable[Raw]) -> dict[str, Any]:
 def _fold_singular_keys(source: Raw) -> dict[str, Any]:
     """Return `source` with `service` and `check` appended to `services` and `checks`."""
     plural = {key: value for key, value in source.items() if key not in _PLURAL_BY_SINGULAR}
-    for singular, many in _PLURAL_BY_SINGULAR.items():
+    for singular, plural_key in _PLURAL_BY_SINGULAR.items():
         if singular in source:
             value = source[singular]
-            plural[many] = [*_as_list(plural.get(many, [])), *_as_list(value)]
+            plural[plural_key] = [*_as_list(plural.get(plural_key, [])), *_as_list(value)]
     return plural
 
 

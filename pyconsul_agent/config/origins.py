@@ -61,8 +61,8 @@ class Origins(Record):
         """Return the error message with the locations of the keys it mentions added to each line."""
         if not self.files or text.startswith("failed to parse "):
             return text
-        found = [(name, _key_lines(content)) for name, content in self.files]
-        return "\n".join(_with_location(line, found) for line in text.split("\n"))
+        key_lines_by_file = [(name, _key_lines(content)) for name, content in self.files]
+        return "\n".join(_with_location(line, key_lines_by_file) for line in text.split("\n"))
 
 
 @contextmanager
@@ -75,16 +75,16 @@ def add_error_locations(origins: Origins) -> Iterator[None]:
 
 
 def _with_location(line: str, found: Sequence[tuple[str, Mapping[str, list[int]]]]) -> str:
-    places = [place for key in _mentioned_keys(line) if (place := _last_location(key, found))]
+    places = [location for key in _mentioned_keys(line) if (location := _last_location(key, found))]
     for name, number in _LIST_ELEMENT_PATTERN.findall(line):
         places += _element_location(name, int(number), found)
-    shown = ", ".join(list(dict.fromkeys(places))[:LOCATIONS_MAX])
-    return f"{line} ({shown})" if shown else line
+    location_text = ", ".join(list(dict.fromkeys(places))[:LOCATIONS_MAX])
+    return f"{line} ({location_text})" if location_text else line
 
 
 def _mentioned_keys(line: str) -> list[str]:
-    spoken = [key for words, keys in MESSAGE_KEYS if words in line for key in keys]
-    return [*spoken, *_KEY_PATTERN.findall(line)]
+    implied_keys = [key for words, keys in MESSAGE_KEYS if words in line for key in keys]
+    return [*implied_keys, *_KEY_PATTERN.findall(line)]
 
 
 def _last_location(key: str, found: Sequence[tuple[str, Mapping[str, list[int]]]]) -> str:

@@ -98,23 +98,23 @@ def load(sources: Sources, files: Files) -> Options:
     read = []
     for name, text, kind in _read_files(sources, files, warnings):
         read.append((name, text))
-        checked, more = parse_file(name, text, kind)
-        parts.append(checked)
-        warnings += more
+        file_values, file_warnings = parse_file(name, text, kind)
+        parts.append(file_values)
+        warnings += file_warnings
     parts.append({key: sources.environ[name] for name, key in ENV_VARS.items() if sources.environ.get(name)})
     parts.append(sources.flags)
     for index, fragment in enumerate(sources.fragments):
-        checked, more = parse_file(f"flags.hcl.{index}" if index else "flags.hcl", fragment, "hcl")
-        parts.append(checked)
-        warnings += more
+        file_values, file_warnings = parse_file(f"flags.hcl.{index}" if index else "flags.hcl", fragment, "hcl")
+        parts.append(file_values)
+        warnings += file_warnings
     origins = Origins(tuple(read), tuple(sources.paths), sources.config_format)
     with add_error_locations(origins):
         options = build(_merge_sources(parts, sources.dev_mode), warnings=tuple(warnings), dev_mode=sources.dev_mode)
         if _uses_enrollment(sources, options.data_dir, files):
             options = _with_enrolled_defaults(options, parts, sources, files)
         elif options.backup != BackupOptions():
-            unused = "`backup` has no effect without enrollment (-init, -join-token): use `snapshot agent`"
-            options = replace(options, warnings=(*options.warnings, unused))
+            backup_warning = "`backup` has no effect without enrollment (-init, -join-token): use `snapshot agent`"
+            options = replace(options, warnings=(*options.warnings, backup_warning))
     return replace(options, origins=origins)
 
 
@@ -125,13 +125,13 @@ def current_files(origins: Origins, files: Files) -> tuple[tuple[str, str], ...]
 
 
 def _uses_enrollment(sources: Sources, data_dir: str, files: Files) -> bool:
-    for flag, path, needed, is_given in (
+    for flag, path, required_flag, is_given in (
         ("-init-file", sources.init_file, "-init", sources.init),
         ("-restore", sources.restore, "-init without -init-file", sources.init and sources.init_file is None),
         ("-backup-key-file", sources.backup_key_file, "-restore", sources.restore),
     ):
         if path is not None and not (is_given and path):
-            raise ConfigError(f"{flag} requires a file name, and can only be used with {needed}")
+            raise ConfigError(f"{flag} requires a file name, and can only be used with {required_flag}")
     if sources.trial and not (sources.restore or files.exists(f"{data_dir}/{IDENTITY_FILE}")):
         raise ConfigError("-trial needs -init and -restore")
     if sources.init or sources.join_token is not None or sources.join_token_file is not None:
@@ -148,7 +148,7 @@ def _with_enrolled_defaults(
     from pyconsul_agent.config.enrolled import defaults, load_enrollment, refuse_conflicts, remembered_names
     from pyconsul_agent.config.trial import restrict_to_loopback
 
-    found = load_enrollment(
+    enrollment = load_enrollment(
         plain.data_dir,
         files,
         sources.environ,
@@ -158,34 +158,34 @@ def _with_enrolled_defaults(
         restore=sources.restore,
         trial=sources.trial,
     )
-    merged = merge([defaults(found.role), remembered_names(files, plain.data_dir), *parts])
-    options = build(merged, warnings=plain.warnings, dev_mode=plain.dev_mode)
-    if found.address is not None and "bind_addr" in merged:
-        found = replace(found, address=replace(found.address, is_bound=False))
-    refuse_conflicts(options, found.role)
-    found = replace(found, init_file=sources.init_file or "", backup_key_file=sources.backup_key_file or "")
-    return replace(restrict_to_loopback(options) if found.is_trial else options, enrolled=found)
+    merged_values = merge([defaults(enrollment.role), remembered_names(files, plain.data_dir), *parts])
+    options = build(merged_values, warnings=plain.warnings, dev_mode=plain.dev_mode)
+    if enrollment.address is not None and "bind_addr" in merged_values:
+        enrollment = replace(enrollment, address=replace(enrollment.address, is_bound=False))
+    refuse_conflicts(options, enrollment.role)
+    enrollment = replace(enrollment, init_file=sources.init_file or "", backup_key_file=sources.backup_key_file or "")
+    return replace(restrict_to_loopback(options) if enrollment.is_trial else options, enrolled=enrollment)
 
 
 def _merge_sources(parts: Sequence[Mapping[str, Any]], dev_mode: bool) -> dict[str, Any]:
-    merged = merge(parts)
-    if dev_mode and isinstance(history := merged["history"], dict):
+    merged_values = merge(parts)
+    if dev_mode and isinstance(history := merged_values["history"], dict):
         # Not in DEV_DEFAULTS, because a file could then only append to the list.
         history.setdefault("kv_prefixes", [""])
-    return merged
+    return merged_values
 
 
 def parse_file(name: str, text: str, format: str) -> tuple[dict[str, Any], list[str]]:
     """Decode and check one source. Raises ConfigError naming it."""
-    doubts: list[str] = []
+    parse_warnings: list[str] = []
     try:
-        raw = read(text, format, doubts)
+        raw = read(text, format, parse_warnings)
         if not isinstance(raw, dict | None):
             raise type_mismatch_error(raw, "", "map[string]interface {}")
-        kept, warnings = check(raw or {})
+        values, warnings = check(raw or {})
     except (ConfigError, DecodeError, ValueError) as error:
         raise ConfigError(f"failed to parse {name}: {error}") from error
-    return kept, [f"{name}: {doubt}" for doubt in doubts] + warnings
+    return values, [f"{name}: {warning}" for warning in parse_warnings] + warnings
 
 
 def _read_files(sources: Sources, files: Files, warnings: list[str]) -> Iterable[tuple[str, str, str]]:
@@ -197,15 +197,17 @@ def _read_files(sources: Sources, files: Files, warnings: list[str]) -> Iterable
                 raise ConfigError(f"config: more than {FILES_MAX} files in {path}")
             paths = [f"{path.rstrip('/')}/{name}" for name in names]
             # A missing directory is an error. Entries that are not files are ignored.
-            chosen = [inner for inner in paths if not files.is_dir(inner)]
-            for odd in [inner for inner in chosen if files.exists(inner) and not files.is_file(inner)]:
-                warnings.append(f"{SKIPPED_FILE_MESSAGE} {odd}, it is not a regular file")  # reading a pipe would block
-                chosen.remove(odd)
+            file_paths = [inner for inner in paths if not files.is_dir(inner)]
+            for special_file in [inner for inner in file_paths if files.exists(inner) and not files.is_file(inner)]:
+                warnings.append(
+                    f"{SKIPPED_FILE_MESSAGE} {special_file}, it is not a regular file"
+                )  # reading a pipe would block
+                file_paths.remove(special_file)
         else:
             if not files.exists(path):  # a typo in the path must not start an agent without its configuration
                 raise ConfigError(_missing_file_error(path))
-            chosen = [path]
-        for name in chosen:
+            file_paths = [path]
+        for name in file_paths:
             kind = sources.config_format or _format_of(name)
             if not kind:
                 warnings.append(
@@ -218,7 +220,7 @@ def _read_files(sources: Sources, files: Files, warnings: list[str]) -> Iterable
 
 
 def _format_of(name: str) -> str:
-    return next((ending for ending in ("json", "hcl") if name.lower().endswith(f".{ending}")), "")
+    return next((extension for extension in ("json", "hcl") if name.lower().endswith(f".{extension}")), "")
 
 
 def _missing_file_error(name: str) -> str:
@@ -226,17 +228,17 @@ def _missing_file_error(name: str) -> str:
 
 
 def _read(name: str, files: Files, warnings: list[str]) -> str:
-    doubts: list[str] = []
+    decode_warnings: list[str] = []
     try:
         data = files.read(name, bytes_max=FILE_BYTES_MAX + 1)  # a pipe's size is not known in advance
         if len(data) > FILE_BYTES_MAX:
             raise ConfigError(f"config: {name} is larger than {FILE_BYTES_MAX} bytes")
-        text = decode_text(data, doubts)
+        text = decode_text(data, decode_warnings)
     except FileNotFoundError:
         raise ConfigError(_missing_file_error(name)) from None
     except OSError as error:
         raise ConfigError(f"config: Open failed on {name}. open {name}: {(error.strerror or '').lower()}") from None
     except DecodeError as error:
         raise ConfigError(f"failed to parse {name}: {error}") from None
-    warnings += [f"{name}: {doubt}" for doubt in doubts]
+    warnings += [f"{name}: {warning}" for warning in decode_warnings]
     return text

@@ -81,9 +81,9 @@ def expand(text: str, addresses: Sequence[InterfaceAddress]) -> str:
             raise Refused("unexpected unclosed action in command")
         return _TEMPLATE_PATTERN.sub(lambda match: _evaluate(match.group(1).strip(), _by_interface(addresses)), text)
     except Refused as reason:
-        shown = quote(text)
+        quoted_text = quote(text)
         raise ConfigError(
-            f"error parsing {shown}: unable to parse template {shown}: template: sockaddr.Parse:1: {reason}"
+            f"error parsing {quoted_text}: unable to parse template {quoted_text}: template: sockaddr.Parse:1: {reason}"
         ) from None
 
 
@@ -114,17 +114,17 @@ def _evaluate(expression: str, addresses: list[Candidate]) -> str:
 
 def _pipeline(expression: str) -> list[list[str]]:
     steps: list[list[str]] = [[]]
-    at = 0
-    while at < len(expression):
-        match = _WORD_PATTERN.match(expression, at)
+    offset = 0
+    while offset < len(expression):
+        match = _WORD_PATTERN.match(expression, offset)
         if match is None:
-            raise Refused(f"unexpected {quote(expression[at:].strip()[:20])} in command")
-        quoted, raw, word, digits, pipe = match.groups()
+            raise Refused(f"unexpected {quote(expression[offset:].strip()[:20])} in command")
+        quoted_text, raw, word, digits, pipe = match.groups()
         if pipe:
             steps.append([])
         else:
-            steps[-1].append(next(part for part in (quoted, raw, word, digits) if part is not None))
-        at = match.end()
+            steps[-1].append(next(part for part in (quoted_text, raw, word, digits) if part is not None))
+        offset = match.end()
     if not all(steps):
         raise Refused("missing value for command")
     return steps
@@ -248,8 +248,8 @@ def _sort(addresses: list[Candidate], selectors: str) -> list[Candidate]:
         name = selector.strip().lstrip("+-").lower()
         if name not in _SORT_KEYS:
             raise Refused(f"unsupported sort clause {quote(selector)}")
-        ordered = sorted(result, key=_SORT_KEYS[name], reverse=selector.strip().startswith("-"))
-        result = _keep_family_positions(result, ordered) if name == "size" else ordered
+        sorted_addresses = sorted(result, key=_SORT_KEYS[name], reverse=selector.strip().startswith("-"))
+        result = _keep_family_positions(result, sorted_addresses) if name == "size" else sorted_addresses
     return result
 
 

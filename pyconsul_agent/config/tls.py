@@ -36,12 +36,12 @@ def resolve_tls_options(options: Options) -> Options:
         verify_outgoing=options.verify_outgoing,
         verify_server_hostname=options.verify_server_hostname,
     )
-    given = options.tls
-    defaults = _with_defaults(given.defaults, top)
-    rpc, https = _with_defaults(given.internal_rpc, defaults), _with_defaults(given.https, defaults)
-    if options.verify_incoming_rpc and given.internal_rpc.verify_incoming is None:
+    tls_options = options.tls
+    defaults = _with_defaults(tls_options.defaults, top)
+    rpc, https = _with_defaults(tls_options.internal_rpc, defaults), _with_defaults(tls_options.https, defaults)
+    if options.verify_incoming_rpc and tls_options.internal_rpc.verify_incoming is None:
         rpc = replace(rpc, verify_incoming=True)
-    if options.verify_incoming_https and given.https.verify_incoming is None:
+    if options.verify_incoming_https and tls_options.https.verify_incoming is None:
         https = replace(https, verify_incoming=True)
     if rpc.verify_server_hostname:
         rpc = replace(rpc, verify_outgoing=True)
@@ -87,10 +87,10 @@ def _grpc(options: Options, defaults: PortTLS, https: PortTLS) -> GRPCTLS:
 
     Only the `tls` block, not top-level `verify_incoming`, can require proxy certificates.
     """
-    given, follows = options.tls, grpc_follows_https(options)
-    general = replace(https if follows else defaults, verify_incoming=given.defaults.verify_incoming)
-    port = _with_defaults(given.grpc, general)
-    port = replace(port, verify_outgoing=None, use_auto_cert=port.use_auto_cert or follows)
+    tls_options, is_like_https = options.tls, grpc_follows_https(options)
+    general = replace(https if is_like_https else defaults, verify_incoming=tls_options.defaults.verify_incoming)
+    port = _with_defaults(tls_options.grpc, general)
+    port = replace(port, verify_outgoing=None, use_auto_cert=port.use_auto_cert or is_like_https)
     if options.ports.grpc_tls > 0:
         _validate_authorities(port)
     return _validate_port(port)
@@ -98,19 +98,19 @@ def _grpc(options: Options, defaults: PortTLS, https: PortTLS) -> GRPCTLS:
 
 def _with_defaults(port: Port, more_general: PortTLS) -> Port:
     """Return `port` with its unset values filled in from the more general settings."""
-    taken = {}
+    inherited_fields = {}
     for field in fields(port):
         names = next((pair for pair in KEY_GROUPS if field.name in pair), (field.name,))
         if all(getattr(port, name) in ("", None) for name in names):
-            taken[field.name] = getattr(more_general, field.name)
-    return replace(port, **taken)
+            inherited_fields[field.name] = getattr(more_general, field.name)
+    return replace(port, **inherited_fields)
 
 
 def _validate_port(port: Port) -> Port:
     version = TLS_VERSION_ALIASES.get(port.tls_min_version, port.tls_min_version)
     if version not in VERSIONS:
-        known = ", ".join(TLS_VERSION_ALIASES if version.lower().startswith("tlsv") else VERSIONS)
-        raise ConfigError(f"TLSMinVersion: value {version} not supported, please specify one of [{known}]")
+        valid_versions = ", ".join(TLS_VERSION_ALIASES if version.lower().startswith("tlsv") else VERSIONS)
+        raise ConfigError(f"TLSMinVersion: value {version} not supported, please specify one of [{valid_versions}]")
     for suite in cipher_suite_names(port):
         if suite not in SUITES:
             raise ConfigError(
@@ -148,9 +148,9 @@ def cipher_suite_names(port: PortTLS) -> tuple[str, ...]:
 def _security_warnings(tls: TLS, options: Options) -> list[str]:
     """Return a warning for the most serious setting that protects less than it appears to, if any."""
     rpc, https = tls.internal_rpc, tls.https
-    for given, missing in (("cert_file", "key_file"), ("key_file", "cert_file")):
-        if any(getattr(port, given) and not getattr(port, missing) for port in (rpc, https)):
-            return [f"{given} is set without {missing}: there is no certificate to present"]
+    for set_key, missing in (("cert_file", "key_file"), ("key_file", "cert_file")):
+        if any(getattr(port, set_key) and not getattr(port, missing) for port in (rpc, https)):
+            return [f"{set_key} is set without {missing}: there is no certificate to present"]
     if not (rpc.verify_outgoing or options.auto_encrypt.tls):
         has_any = rpc.ca_file or rpc.ca_path or rpc.cert_file
         return ["TLS is configured, but calls to servers are not encrypted: set verify_outgoing"] if has_any else []

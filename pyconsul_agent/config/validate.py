@@ -104,9 +104,9 @@ def _validate_identity(options: Options, hostname: str) -> Options:
         raise ConfigError("data_dir cannot be empty")
     datacenter = options.datacenter.lower()
     if not re.fullmatch(r"[a-z0-9_-]+", datacenter):
-        shown = f'"{datacenter}"'
+        quoted_name = f'"{datacenter}"'
         raise ConfigError(
-            f"datacenter can only contain lowercase alphanumeric, - or _ characters. received: {shown}"
+            f"datacenter can only contain lowercase alphanumeric, - or _ characters. received: {quoted_name}"
             if datacenter
             else "datacenter cannot be empty"
         )
@@ -115,9 +115,9 @@ def _validate_identity(options: Options, hostname: str) -> Options:
         raise ConfigError("node_name cannot be empty")
     domain = options.domain.strip(".").lower() + "."
     alt_domain = f"{options.alt_domain.strip('.').lower()}." if options.alt_domain.strip(".") else ""
-    reserved = ("service", "connect", "node", "query", "addr", datacenter)
-    if alt_domain and alt_domain.split(".")[0] in reserved:
-        raise ConfigError(f"alt_domain cannot start with {{{','.join(reserved)}}}")
+    reserved_labels = ("service", "connect", "node", "query", "addr", datacenter)
+    if alt_domain and alt_domain.split(".")[0] in reserved_labels:
+        raise ConfigError(f"alt_domain cannot start with {{{','.join(reserved_labels)}}}")
     options = replace(
         options,
         node_name=name,
@@ -156,8 +156,8 @@ def _validate_definitions(options: Options) -> None:
     for number, service in enumerate(options.services):
         if problem := unsupported_field_error(service, VersionGate(options.presented)):
             raise ConfigError(f"services[{number}]: {problem}")
-    if found := list(problems(options.services, options.checks)):
-        raise ConfigError(multi_error(found).rstrip("\n") if len(found) > 1 else found[0])
+    if errors := list(problems(options.services, options.checks)):
+        raise ConfigError(multi_error(errors).rstrip("\n") if len(errors) > 1 else errors[0])
 
 
 # --- addresses -----------------------------------------------------------------------------------------------------
@@ -184,37 +184,37 @@ class _AddressExpander:
 
     def listeners(self, key: str, text: str, fallback: tuple[str, ...], *, unix: bool = True) -> tuple[str, ...]:
         """Return the addresses and socket paths to listen on."""
-        found = tuple(part if part.startswith("unix://") else part.strip("[]") for part in self.texts(key, text))
-        for part in found:
+        addresses = tuple(part if part.startswith("unix://") else part.strip("[]") for part in self.texts(key, text))
+        for part in addresses:
             if part.startswith("unix://"):
                 if not unix:
                     raise ConfigError("DNS address cannot be a unix socket")
             elif parse_ip(part) is None:
                 raise ConfigError(multi_error([f"{key}: invalid ip address: {part}"]))
-        return found or fallback
+        return addresses or fallback
 
     def single_address(self, key: str, text: str, fallback: str) -> str:
         """Return a single address, or `fallback` if none is given or found."""
-        found = self.listeners(key, text, (), unix=True)
-        if len(found) > 1:
-            raise ConfigError(multi_error([f"{key}: multiple addresses found: {' '.join(found)}"]))
-        if found and found[0].startswith("unix://"):
+        addresses = self.listeners(key, text, (), unix=True)
+        if len(addresses) > 1:
+            raise ConfigError(multi_error([f"{key}: multiple addresses found: {' '.join(addresses)}"]))
+        if addresses and addresses[0].startswith("unix://"):
             raise ConfigError(f"{key} cannot be a unix socket")
-        if text.strip() and not found:
-            used = "the default" if fallback in ANY_ADDRESSES else fallback
-            self.warnings.append(f"{key}: {text} matches no address, so {used} is used")
-        return found[0] if found else fallback
+        if text.strip() and not addresses:
+            fallback_text = "the default" if fallback in ANY_ADDRESSES else fallback
+            self.warnings.append(f"{key}: {text} matches no address, so {fallback_text} is used")
+        return addresses[0] if addresses else fallback
 
     def bind(self, text: str) -> str:
         """Return the required `bind_addr`. An invalid address is reported as empty, as recorded from Consul."""
-        found = [part.strip("[]") for part in self.texts("bind_addr", text)]
-        if "{{" in text and not found:
+        addresses = [part.strip("[]") for part in self.texts("bind_addr", text)]
+        if "{{" in text and not addresses:
             raise ConfigError(f"bind_addr cannot be empty: {text} matches no address")
-        if len(found) > 1:
+        if len(addresses) > 1:
             raise ConfigError("bind_addr cannot contain multiple addresses. Use 'addresses.{dns,http,https}' instead.")
-        if not found or parse_ip(found[0]) is None:
+        if not addresses or parse_ip(addresses[0]) is None:
             raise ConfigError("bind_addr cannot be empty")
-        return found[0]
+        return addresses[0]
 
 
 def _choose_default_address(
@@ -226,8 +226,8 @@ def _choose_default_address(
 
         address, missing_network = choose_for_enrolled(options, interfaces, bind)
         if address:
-            known = options.enrolled.address
-            return address if known is not None and known.is_bound else bind, address, missing_network
+            known_address = options.enrolled.address
+            return address if known_address is not None and known_address.is_bound else bind, address, missing_network
     if ":" in bind:
         return bind, public_ipv6(interfaces), ""
     return bind, private_ipv4(interfaces, warn), ""
@@ -235,40 +235,42 @@ def _choose_default_address(
 
 def _resolve_addresses(options: Options, interfaces: Sequence[InterfaceAddress]) -> Options:
     expander = _AddressExpander(interfaces)
-    single, listeners = expander.single_address, expander.listeners
+    single_address, listeners = expander.single_address, expander.listeners
     bind = expander.bind(options.bind_addr)
     family = "ipv6" if ":" in bind else "ipv4"
     own_lan = options.advertise_addr_ipv6 if family == "ipv6" else options.advertise_addr_ipv4
     own_wan = options.advertise_addr_wan_ipv6 if family == "ipv6" else options.advertise_addr_wan_ipv4
-    advertise = single("advertise_addr", options.advertise_addr, single(f"advertise_addr_{family}", own_lan, bind))
+    advertise = single_address(
+        "advertise_addr", options.advertise_addr, single_address(f"advertise_addr_{family}", own_lan, bind)
+    )
     missing_network = ""
     if advertise in ANY_ADDRESSES:
         if expander.texts("advertise_addr", options.advertise_addr):
             raise ConfigError("Advertise address cannot be 0.0.0.0, :: or [::]")
         bind, advertise, missing_network = _choose_default_address(options, bind, interfaces, expander.warnings.append)
-    advertise_wan = single(
+    advertise_wan = single_address(
         "advertise_addr_wan",
         options.advertise_addr_wan,
-        single(f"advertise_addr_wan_{family}", own_wan, advertise),
+        single_address(f"advertise_addr_wan_{family}", own_wan, advertise),
     )
     if advertise_wan in ANY_ADDRESSES:
         raise ConfigError("Advertise WAN address cannot be 0.0.0.0, :: or [::]")
     client = listeners("client_addr", options.client_addr, ("127.0.0.1",))
-    given = options.addresses
-    resolved = Resolved(
+    address_options = options.addresses
+    resolved_addresses = Resolved(
         bind=bind,
         advertise=advertise,
         missing_network=missing_network,
         advertise_wan=advertise_wan,
-        serf_lan_bind=single("serf_lan", options.serf_lan, bind),
-        serf_wan_bind=single("serf_wan", options.serf_wan, bind),
+        serf_lan_bind=single_address("serf_lan", options.serf_lan, bind),
+        serf_wan_bind=single_address("serf_wan", options.serf_wan, bind),
         client=client,
-        dns=listeners("addresses.dns", given.dns, client, unix=False),
-        http=listeners("addresses.http", given.http, client),
-        https=listeners("addresses.https", given.https, client),
-        grpc=listeners("addresses.grpc", given.grpc, client),
-        grpc_tls=listeners("addresses.grpc_tls", given.grpc_tls, client),
-        rpc=listeners("addresses.rpc", given.rpc, client),
+        dns=listeners("addresses.dns", address_options.dns, client, unix=False),
+        http=listeners("addresses.http", address_options.http, client),
+        https=listeners("addresses.https", address_options.https, client),
+        grpc=listeners("addresses.grpc", address_options.grpc, client),
+        grpc_tls=listeners("addresses.grpc_tls", address_options.grpc_tls, client),
+        rpc=listeners("addresses.rpc", address_options.rpc, client),
     )
     recursors = expander.expand_each("recursors", options.recursors)
     for address in recursors:
@@ -276,7 +278,7 @@ def _resolve_addresses(options: Options, interfaces: Sequence[InterfaceAddress])
             raise ConfigError("DNS recursor address cannot be 0.0.0.0, :: or [::]")
     return replace(
         options,
-        resolved=resolved,
+        resolved=resolved_addresses,
         recursors=tuple(dict.fromkeys(recursors)),
         start_join=expander.expand_each("start_join", options.start_join),
         start_join_wan=expander.expand_each("start_join_wan", options.start_join_wan),
@@ -288,25 +290,25 @@ def _resolve_addresses(options: Options, interfaces: Sequence[InterfaceAddress])
 
 def _validate_unique_addresses(options: Options) -> None:
     """Raise ConfigError if two listeners share a TCP address."""
-    taken: dict[str, str] = {}
-    resolved, ports = options.resolved, options.ports
+    name_by_address: dict[str, str] = {}
+    addresses, ports = options.resolved, options.ports
 
     def take(name: str, ips: Sequence[str], port: int) -> None:
         if port <= 0:
             return
         for ip in ips:
             address = ip if ip.startswith("unix://") else endpoint(ip, port)
-            if address in taken:
-                raise ConfigError(f"{name} address {address} already configured for {taken[address]}")
-            taken[address] = name
+            if address in name_by_address:
+                raise ConfigError(f"{name} address {address} already configured for {name_by_address[address]}")
+            name_by_address[address] = name
 
-    take("DNS", resolved.dns, ports.dns)
-    take("HTTP", resolved.http, ports.http)
-    take("HTTPS", resolved.https, ports.https)
-    take("RPC", resolved.rpc, ports.rpc)
-    take("RPC Advertise", (resolved.advertise,), ports.server)
-    take("Serf Advertise LAN", (resolved.advertise,), ports.serf_lan)
-    take("Serf Advertise WAN", (resolved.advertise_wan,), ports.serf_wan)
+    take("DNS", addresses.dns, ports.dns)
+    take("HTTP", addresses.http, ports.http)
+    take("HTTPS", addresses.https, ports.https)
+    take("RPC", addresses.rpc, ports.rpc)
+    take("RPC Advertise", (addresses.advertise,), ports.server)
+    take("Serf Advertise LAN", (addresses.advertise,), ports.serf_lan)
+    take("Serf Advertise WAN", (addresses.advertise_wan,), ports.serf_wan)
 
 
 # --- the rest ------------------------------------------------------------------------------------------------------
@@ -358,8 +360,8 @@ def _validate_numbers(options: Options) -> None:
             "check_output_max_size must be positive, to discard check output use the discard_check_output flag"
         )
     for name in ("entry_fetch_max_burst", "entry_fetch_rate"):
-        if not (given := getattr(options.cache, name)) > 0:
-            raise ConfigError(f"cache.{name} must be strictly positive, was: {given:g}")
+        if not (value := getattr(options.cache, name)) > 0:
+            raise ConfigError(f"cache.{name} must be strictly positive, was: {value:g}")
     if options.history.max_age < 1:
         raise ConfigError("history.max_age must be at least 1s; history.enabled = false disables the journal")
     if options.history.max_value_bytes and options.history.max_value_bytes < 65536:
@@ -394,14 +396,14 @@ def _validate_numbers(options: Options) -> None:
 def _validate_gossip(options: Options) -> None:
     """Reject gossip settings under which a pool would never probe, or would probe constantly."""
     for pool in ("gossip_lan", "gossip_wan"):
-        given = getattr(options, pool)
+        pool_options = getattr(options, pool)
         for name in ("gossip_interval", "probe_interval", "probe_timeout"):
-            if getattr(given, name) < GOSSIP_S_MIN:
-                raise ConfigError(f"{pool}.{name} must be at least 1ms, was: {getattr(given, name):g}s")
+            if getattr(pool_options, name) < GOSSIP_S_MIN:
+                raise ConfigError(f"{pool}.{name} must be at least 1ms, was: {getattr(pool_options, name):g}s")
         for name in ("gossip_nodes", "retransmit_mult", "suspicion_mult"):
-            if getattr(given, name) < 1:
-                raise ConfigError(f"{pool}.{name} must be strictly positive, was: {getattr(given, name)}")
-        if given.probe_timeout > given.probe_interval:
+            if getattr(pool_options, name) < 1:
+                raise ConfigError(f"{pool}.{name} must be strictly positive, was: {getattr(pool_options, name)}")
+        if pool_options.probe_timeout > pool_options.probe_interval:
             raise ConfigError(f"{pool}.probe_timeout must not be greater than {pool}.probe_interval")
 
 
@@ -479,11 +481,11 @@ def _scaled_performance(options: Options) -> Performance:
 def check_choices(options: Options) -> None:
     """Validate the keys that take one of a fixed set of values, and the minimums of timeouts. Raises ConfigError."""
     for key, words in CHOICES.items():
-        if (given := attrgetter(key)(options)) not in words:
-            raise ConfigError(f"{key} cannot be {given!r}. Must be one of {', '.join(filter(None, words))}")
+        if (value := attrgetter(key)(options)) not in words:
+            raise ConfigError(f"{key} cannot be {value!r}. Must be one of {', '.join(filter(None, words))}")
     for key, least_s in TIMEOUTS_S_MIN.items():
-        if 0 < (given := attrgetter(key)(options)) < least_s:
-            raise ConfigError(f"{key} must be at least {least_s}s, was: {given:g}s")
+        if 0 < (value := attrgetter(key)(options)) < least_s:
+            raise ConfigError(f"{key} must be at least {least_s}s, was: {value:g}s")
 
 
 def _validate_notifications(options: Options) -> None:
@@ -492,9 +494,9 @@ def _validate_notifications(options: Options) -> None:
     for number, receiver in enumerate(options.notifications):
         key = f"notifications[{number}]"
         _check_secret_url(f"{key}: url", receiver.url)
-        for name, allowed in (("format", FORMATS), ("severity", SEVERITIES)):
-            if getattr(receiver, name) not in allowed:
-                raise ConfigError(f"{key}: {name} must be one of {', '.join(allowed)}")
+        for name, choices in (("format", FORMATS), ("severity", SEVERITIES)):
+            if getattr(receiver, name) not in choices:
+                raise ConfigError(f"{key}: {name} must be one of {', '.join(choices)}")
         if not 0 <= receiver.after <= DAY_S:
             raise ConfigError(f'{key}: after must be a duration from "0s" to "24h", such as "30s"')
         if not all(receiver.services):
