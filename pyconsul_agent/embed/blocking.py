@@ -56,9 +56,9 @@ class _Forwarded(Generic[T]):
         self._name = name
 
     def __get__(self, of: _BlockingWrapper[Any] | None, owner: type) -> T:
-        told: Any = self if of is None else getattr(of.awaited, self._name)
-        found: T = told
-        return found
+        value: Any = self if of is None else getattr(of.awaited, self._name)
+        typed_value: T = value
+        return typed_value
 
 
 class Service(_BlockingWrapper[services.Service]):
@@ -209,7 +209,7 @@ class Cluster(_BlockingWrapper[cluster.Cluster]):
     def start(self) -> None:
         """Start all agents and wait until they are in the catalog. If startup fails, clean up and raise ConsulError."""
         run_blocking(self.awaited.start())
-        self.agents = [Agent.of(twin) for twin in self.awaited.agents]
+        self.agents = [Agent.of(async_agent) for async_agent in self.awaited.agents]
 
     def until_leader(self) -> Agent:
         """Wait until the cluster has a leader, and return it. See `pyconsul_agent.Cluster.until_leader`."""
@@ -223,12 +223,12 @@ class Cluster(_BlockingWrapper[cluster.Cluster]):
     @property
     def servers(self) -> list[Agent]:
         """The server agents in numerical order, including any that are stopped."""
-        return [self._blocking_agent(twin) for twin in self.awaited.servers]
+        return [self._blocking_agent(async_agent) for async_agent in self.awaited.servers]
 
     @property
     def clients(self) -> list[Agent]:
         """The client agents in numerical order, including any that are stopped."""
-        return [self._blocking_agent(twin) for twin in self.awaited.clients]
+        return [self._blocking_agent(async_agent) for async_agent in self.awaited.clients]
 
     def _async_agent(self, one: Agent) -> agent.Agent:
         if one not in self.agents:

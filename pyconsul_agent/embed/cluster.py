@@ -68,8 +68,8 @@ class Cluster:
         """Create a cluster without starting it. Keyword arguments are configuration keys that apply to every agent."""
         if servers < 1 or clients < 0:
             raise ValueError(f"a cluster needs at least one server: servers={servers}, clients={clients}")
-        if given := sorted(OWN_KEYS & config.keys()):
-            raise ConfigError(f"the cluster sets these options for each of its agents: {', '.join(given)}")
+        if reserved_keys := sorted(OWN_KEYS & config.keys()):
+            raise ConfigError(f"the cluster sets these options for each of its agents: {', '.join(reserved_keys)}")
         self._faults = Faults(seed)
         names = [("server", number) for number in range(1, servers + 1)]
         names += [("client", number) for number in range(1, clients + 1)]
@@ -169,16 +169,16 @@ class Cluster:
 
         They can still reach each other, and programs can still reach every agent.
         """
-        inside = self._agent_names(agents)
-        outside = [member.name for member in self._members if member.name not in inside]
-        if not inside or not outside:
+        isolated_names = self._agent_names(agents)
+        other_names = [member.name for member in self._members if member.name not in isolated_names]
+        if not isolated_names or not other_names:
             raise ValueError("a partition needs agents on both sides")
 
         def cut() -> None:
-            for pair in product(inside, outside):
+            for pair in product(isolated_names, other_names):
                 self._faults.network.link(*pair).cut()
 
-        await self._inject(f"partition {', '.join(inside)} from {', '.join(outside)}", cut)
+        await self._inject(f"partition {', '.join(isolated_names)} from {', '.join(other_names)}", cut)
 
     async def slow_link(self, one: Agent, other: Agent, delay: Duration, *, loss: float = 0.0) -> None:
         """Add `delay` to each round trip between two agents, until `heal` is called.
@@ -232,9 +232,9 @@ class Cluster:
         try:
             return await self._members[0].quickly(self._poll_leader())
         except TimeoutError:
-            living = sum(agent.is_running for agent in self.agents)
+            running_count = sum(agent.is_running for agent in self.agents)
             raise ConsulError(
-                f"no leader within {READY_TIMEOUT_S:g} s; {living} of {len(self.agents)} agents are running"
+                f"no leader within {READY_TIMEOUT_S:g} s; {running_count} of {len(self.agents)} agents are running"
             ) from None
 
     async def _poll_leader(self) -> Agent:
@@ -267,12 +267,12 @@ class Cluster:
         return 2 * _count_servers(self._reachable_members(member)) > _count_servers(self._members)
 
     async def _stop_members(self) -> None:
-        ends = await asyncio.gather(
+        outcomes = await asyncio.gather(
             *(member.end("has been stopped") for member in self._members), return_exceptions=True
         )
         for link in self._faults.network.links.values():
             link.reset()
-        for end in ends:
+        for end in outcomes:
             if end is not None:
                 raise end
 

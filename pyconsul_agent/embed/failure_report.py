@@ -22,8 +22,8 @@ async def catalog(client: Client) -> list[str]:
             lines.append(f"node     {node.name} {node.address} {status}")
         for name in await client.catalog.services(**options):
             lines += [
-                f"service  {name} {found.id} {found.address}:{found.port} {found.status}"
-                for found in await client.instances(name, passing=False, **options)
+                f"service  {name} {instance.id} {instance.address}:{instance.port} {instance.status}"
+                for instance in await client.instances(name, passing=False, **options)
             ]
         lines += [f"key      {key}" for key in await client.kv.keys(**options)]
     except ConsulError as error:

@@ -94,20 +94,20 @@ class _LockTrackingFiles(RealFiles):
         self.locks = ExitStack()
 
     def lock(self, path: str) -> Callable[[], None]:
-        held = self.locks.enter_context(ExitStack())
-        held.callback(super().lock(path))
-        return held.close
+        lock_stack = self.locks.enter_context(ExitStack())
+        lock_stack.callback(super().lock(path))
+        return lock_stack.close
 
 
 def build_options(config: Mapping[str, Any], env: Env) -> Options:
     """Build agent options from configuration keys. Raises ConfigError."""
     try:
-        kept, warnings = check(config)
+        values, warnings = check(config)
     except ConfigError as error:
         raise ConfigError(
             re.sub(r"(?<=invalid config key )[\w.]+$", _with_suggestion, str(error), flags=re.M)
         ) from None
-    sources = Sources(flags=merge([DEFAULTS, kept]), dev_mode=not kept.get("data_dir"), warnings=warnings)
+    sources = Sources(flags=merge([DEFAULTS, values]), dev_mode=not values.get("data_dir"), warnings=warnings)
     return configure(sources, files=env.files, interfaces=env.interfaces.addresses(), hostname=env.hostname)
 
 
@@ -115,8 +115,8 @@ def _with_suggestion(key: re.Match[str]) -> str:
     from pyconsul_agent.config.keys import similar_keys
 
     # Service and check fields are not configuration keys.
-    alike = [] if key[0].startswith(("service.", "check.")) else similar_keys(key[0])
-    return f"{key[0]}; did you mean {alike[0]}?" if alike else key[0]
+    suggestions = [] if key[0].startswith(("service.", "check.")) else similar_keys(key[0])
+    return f"{key[0]}; did you mean {suggestions[0]}?" if suggestions else key[0]
 
 
 class Instance:
@@ -195,8 +195,8 @@ class Instance:
         await asyncio.shield(self._stop_task)
 
     async def _stop(self) -> None:
-        for asked in self._pending_requests:
-            asked.cancel()
+        for request_task in self._pending_requests:
+            request_task.cancel()
         try:
             await self._agent.stop(silently=True)
         finally:
@@ -212,17 +212,17 @@ class Instance:
 
     async def ask(self, method: str, target: str, body: bytes, token: str) -> WatchResponse:
         """Send a request to the HTTP API in-process. Raises ConsulError if the agent stops before responding."""
-        asked = asyncio.ensure_future(self._agent.ask(method, target, body=body, token=token))
-        self._pending_requests.add(asked)
+        request_task = asyncio.ensure_future(self._agent.ask(method, target, body=body, token=token))
+        self._pending_requests.add(request_task)
         try:
-            await asyncio.wait({asked})
+            await asyncio.wait({request_task})
         finally:
-            self._pending_requests.discard(asked)
-            asked.cancel()
-        if asked.cancelled():
+            self._pending_requests.discard(request_task)
+            request_task.cancel()
+        if request_task.cancelled():
             reason = f": {self.failure}" if self.failure else ""
             raise ConsulError(f"{self.options.node_name} stopped before it responded to {method} {target}{reason}")
-        return asked.result()
+        return request_task.result()
 
     @property
     def node_id(self) -> str:

@@ -71,8 +71,8 @@ class Member:
     def settle(self) -> str:
         """Choose an address and ports if needed, and return the gossip address. Raises ConfigError or OSError."""
         self.place = self.place or pick_free_address(PORTS, os.environ)
-        given = self.config.get("ports")
-        ports = {**self.place.ports, **(given if isinstance(given, dict) else {})}
+        configured_ports = self.config.get("ports")
+        ports = {**self.place.ports, **(configured_ports if isinstance(configured_ports, dict) else {})}
         return f"{self.place.address}:{ports['serf_lan']}"
 
     @property
@@ -116,8 +116,8 @@ class Member:
 
     def _network_defaults(self, place: AgentAddress) -> Mapping[str, Any]:
         """Return the default network settings, which the user's configuration can override."""
-        where = {"bind_addr": place.address, "client_addr": place.address, "ports": place.ports}
-        return {**where, "retry_join": self.mates} if self.mates else where
+        address_config = {"bind_addr": place.address, "client_addr": place.address, "ports": place.ports}
+        return {**address_config, "retry_join": self.mates} if self.mates else address_config
 
     async def ready(self, token: str) -> None:
         """Wait until the agent is in the leader's catalog. Raises ConsulError if no leader is found."""

@@ -65,12 +65,12 @@ class AgentProperties:
     @property
     def env(self) -> dict[str, str]:
         """The environment variables that point other programs at this agent."""
-        found = {"CONSUL_HTTP_ADDR": str(self.http)}
+        variables = {"CONSUL_HTTP_ADDR": str(self.http)}
         if self._is_https:
-            found["CONSUL_HTTP_SSL"] = "true"
+            variables["CONSUL_HTTP_SSL"] = "true"
         if self.token:
-            found["CONSUL_HTTP_TOKEN"] = self.token
-        return found
+            variables["CONSUL_HTTP_TOKEN"] = self.token
+        return variables
 
     @property
     def log(self) -> list[str]:

@@ -53,12 +53,12 @@ class RunningAgent(Agent):
         """Check that the external agent responds. Raises ConsulError."""
         self._thread = LoopThread(f"requests to {self.url}")
         try:
-            own = (await self._caller.get("/v1/agent/self")).json()
+            agent_info = (await self._caller.get("/v1/agent/self")).json()
         except BaseException:
             self._close()
             raise
-        self._name = own["Config"]["NodeName"]
-        self._dns_port = own.get("DebugConfig", {}).get("DNSPort", DNS_PORT)
+        self._name = agent_info["Config"]["NodeName"]
+        self._dns_port = agent_info.get("DebugConfig", {}).get("DNSPort", DNS_PORT)
 
     async def stop(self) -> None:
         """Remove the keys and services created through this object.
@@ -87,9 +87,9 @@ class RunningAgent(Agent):
                     await self._note_if_new(KV + quote(operation["Key"], safe=""))
         elif method == "PUT" and path == REGISTER:
             document = json.loads(body)
-            made = document.get("ID") or document.get("Name")
-            if made and made not in (await self._caller.get("/v1/agent/services")).json():
-                self._cleanup_requests.append(("PUT", f"/v1/agent/service/deregister/{quote_name(made)}"))
+            service_id = document.get("ID") or document.get("Name")
+            if service_id and service_id not in (await self._caller.get("/v1/agent/services")).json():
+                self._cleanup_requests.append(("PUT", f"/v1/agent/service/deregister/{quote_name(service_id)}"))
         return await self._send_request(method, target, body, timeout, validate_token(token))
 
     async def _note_if_new(self, path: str) -> None:

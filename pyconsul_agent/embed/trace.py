@@ -41,6 +41,6 @@ class Trace:
     def record(self, request: Request) -> Callable[[int], None]:
         """Record a request, and return a callback that records its response status."""
         query = {name: "<hidden>" if name == "token" else value for name, value in request.query.pairs}
-        recorded = RecordedRequest(request.method, request.path, query, request.body[:BODY_BYTES_MAX])
-        self.requests.append(recorded)
-        return partial(setattr, recorded, "status")
+        entry = RecordedRequest(request.method, request.path, query, request.body[:BODY_BYTES_MAX])
+        self.requests.append(entry)
+        return partial(setattr, entry, "status")
