@@ -21,10 +21,10 @@ def write(environ: Mapping[str, str], url: str) -> None:
     path = environ.get(ENV_VAR)
     if not path:
         return
-    fresh = f"{path}.{os.getpid()}"
-    with open(fresh, "w", encoding="utf-8") as file:
+    temp_path = f"{path}.{os.getpid()}"
+    with open(temp_path, "w", encoding="utf-8") as file:
         file.write(url or NO_HTTP)
-    os.replace(fresh, path)
+    os.replace(temp_path, path)
 
 
 def read(environ: Mapping[str, str]) -> str:
@@ -38,5 +38,5 @@ def read(environ: Mapping[str, str]) -> str:
 
 def url(environ: Mapping[str, str]) -> str:
     """Return the URL in the address file, or "" if there is none."""
-    told = read(environ)
-    return "" if told == NO_HTTP else told
+    stored_url = read(environ)
+    return "" if stored_url == NO_HTTP else stored_url

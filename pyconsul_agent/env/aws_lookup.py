@@ -84,13 +84,17 @@ def instance_addresses(client: Any, settings: Settings) -> Iterator[str]:
 
 def task_addresses(client: Any, settings: Settings) -> Iterator[str]:
     """Yield the private addresses of the running tasks that have the tag."""
-    named, family = settings.get("ecs_cluster"), settings.get("ecs_family")
+    cluster_name, family = settings.get("ecs_cluster"), settings.get("ecs_family")
     tag = {"key": settings["tag_key"], "value": settings.get("tag_value", "")}
-    for cluster in [named] if named else _list_all_pages(client, "list_clusters", "clusterArns"):
-        only = {"family": family} if family else {}
-        names = _list_all_pages(client, "list_tasks", "taskArns", cluster=cluster, desiredStatus="RUNNING", **only)
-        for at in range(0, len(names), TASKS_PER_CALL):
-            answer = client.describe_tasks(cluster=cluster, tasks=names[at : at + TASKS_PER_CALL], include=["TAGS"])
+    for cluster in [cluster_name] if cluster_name else _list_all_pages(client, "list_clusters", "clusterArns"):
+        family_filter = {"family": family} if family else {}
+        names = _list_all_pages(
+            client, "list_tasks", "taskArns", cluster=cluster, desiredStatus="RUNNING", **family_filter
+        )
+        for start in range(0, len(names), TASKS_PER_CALL):
+            answer = client.describe_tasks(
+                cluster=cluster, tasks=names[start : start + TASKS_PER_CALL], include=["TAGS"]
+            )
             for task in answer["tasks"]:
                 if tag in task.get("tags", ()) and task.get("desiredStatus") == "RUNNING":
                     details = [

@@ -45,26 +45,26 @@ def read_certificate(der: bytes) -> Certificate:
     from cryptography import x509
     from cryptography.x509.oid import ExtendedKeyUsageOID
 
-    found = x509.load_der_x509_certificate(der)
+    certificate = x509.load_der_x509_certificate(der)
     try:
-        names = found.extensions.get_extension_for_class(x509.SubjectAlternativeName).value.get_values_for_type(
+        names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value.get_values_for_type(
             x509.DNSName
         )
     except x509.ExtensionNotFound:
         names = []
     try:
-        usages = set(found.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value)
+        usages = set(certificate.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value)
     except x509.ExtensionNotFound:
         usages = {ExtendedKeyUsageOID.ANY_EXTENDED_KEY_USAGE}  # the certificate's usage is unrestricted
     any_usage = ExtendedKeyUsageOID.ANY_EXTENDED_KEY_USAGE in usages
     return Certificate(
-        subject=found.subject.rfc4514_string(),
+        subject=certificate.subject.rfc4514_string(),
         names=tuple(names),
-        begins=found.not_valid_before_utc.timestamp(),
-        ends=found.not_valid_after_utc.timestamp(),
+        begins=certificate.not_valid_before_utc.timestamp(),
+        ends=certificate.not_valid_after_utc.timestamp(),
         for_servers=any_usage or ExtendedKeyUsageOID.SERVER_AUTH in usages,
         for_clients=any_usage or ExtendedKeyUsageOID.CLIENT_AUTH in usages,
-        issuer=found.issuer.rfc4514_string(),
+        issuer=certificate.issuer.rfc4514_string(),
     )
 
 
@@ -77,20 +77,25 @@ def forbidden_names(der: bytes, authorities: Sequence[bytes]) -> list[str]:
 
     from pyconsul_agent.env.issuing import find_extension
 
-    signed = x509.load_der_x509_certificate(der)
-    names = list(find_extension(signed, x509.SubjectAlternativeName) or ())
+    child_cert = x509.load_der_x509_certificate(der)
+    names = list(find_extension(child_cert, x509.SubjectAlternativeName) or ())
     forbidden: list[str] = []
-    left = list(map(x509.load_der_x509_certificate, authorities))
-    while signer := next((certificate for certificate in left if certificate.subject == signed.issuer), None):
-        left, signed = [certificate for certificate in left if certificate.subject != signer.subject], signer
+    remaining_cas = list(map(x509.load_der_x509_certificate, authorities))
+    while signer := next(
+        (certificate for certificate in remaining_cas if certificate.subject == child_cert.issuer), None
+    ):
+        remaining_cas, child_cert = (
+            [certificate for certificate in remaining_cas if certificate.subject != signer.subject],
+            signer,
+        )
         if (rules := find_extension(signer, x509.NameConstraints)) is None:
             continue
         for name in (name for name in names if isinstance(name, x509.DNSName | x509.IPAddress)):
-            permitted, excluded = (
+            permitted_matches, excluded_matches = (
                 [_matches_constraint(name.value, tree.value) for tree in trees or () if type(tree) is type(name)]
                 for trees in (rules.permitted_subtrees, rules.excluded_subtrees)
             )
-            if (permitted and not any(permitted)) or any(excluded):
+            if (permitted_matches and not any(permitted_matches)) or any(excluded_matches):
                 forbidden.append(str(name.value))
     return list(dict.fromkeys(forbidden))
 

@@ -58,21 +58,21 @@ class Deadlines:
         if when_s - asyncio.get_running_loop().time() > DISTANT_DEADLINE_S:
             instant += -instant % DISTANT_SPACING
         instant = max(instant, self._last_fired + 1)
-        waiting = self._instants.get(instant)
-        if waiting is None:
-            waiting = self._instants[instant] = {}
+        waiters = self._instants.get(instant)
+        if waiters is None:
+            waiters = self._instants[instant] = {}
             heappush(self._order, instant)
-        self._count += item not in waiting
-        waiting[item] = None
+        self._count += item not in waiters
+        waiters[item] = None
         if self._timer is None or instant < self._armed_instant:
             self._arm()
         return instant
 
     def remove(self, item: DeadlineWaiter, instant: int) -> None:
         """Cancel the item's deadline. Do nothing if it has already fired."""
-        waiting = self._instants.get(instant)
-        if waiting is not None and item in waiting:
-            del waiting[item]
+        waiters = self._instants.get(instant)
+        if waiters is not None and item in waiters:
+            del waiters[item]
             self._count -= 1
             if not self._count:
                 self._instants.clear()
@@ -96,10 +96,10 @@ class Deadlines:
         try:
             while self._order and self._order[0] * RESOLUTION_S <= now:
                 self._last_fired = self._order[0]
-                waiting = self._instants[self._last_fired]
-                for item in list(waiting):
-                    if item in waiting:
-                        del waiting[item]
+                waiters = self._instants[self._last_fired]
+                for item in list(waiters):
+                    if item in waiters:
+                        del waiters[item]
                         self._count -= 1
                         item.on_deadline()
                 if self._order and self._order[0] == self._last_fired:  # otherwise all deadlines were removed

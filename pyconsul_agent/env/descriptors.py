@@ -29,12 +29,12 @@ FREE_FRACTION_TO_OPEN = 0.125
 def raise_limit() -> None:
     """Raise the soft descriptor limit to `WANTED_LIMIT`, as far as the system allows. Many systems default to 1024."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    wanted = WANTED_LIMIT if hard == resource.RLIM_INFINITY else min(WANTED_LIMIT, hard)
-    if soft != resource.RLIM_INFINITY and soft < wanted:
+    new_limit = WANTED_LIMIT if hard == resource.RLIM_INFINITY else min(WANTED_LIMIT, hard)
+    if soft != resource.RLIM_INFINITY and soft < new_limit:
         try:
-            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+            resource.setrlimit(resource.RLIMIT_NOFILE, (new_limit, hard))
         except ValueError:
-            resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, min(wanted, OPEN_MAX)), hard))
+            resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, min(new_limit, OPEN_MAX)), hard))
 
 
 def has_plenty() -> bool:

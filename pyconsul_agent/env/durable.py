@@ -14,9 +14,9 @@ def fsync(descriptor: int) -> None:
 
     On macOS `os.fsync` stops at the drive's cache. `F_FULLFSYNC` does not, but network file systems refuse it.
     """
-    if (full := getattr(fcntl, "F_FULLFSYNC", None)) is not None:
+    if (full_fsync := getattr(fcntl, "F_FULLFSYNC", None)) is not None:
         try:
-            fcntl.fcntl(descriptor, full)
+            fcntl.fcntl(descriptor, full_fsync)
         except OSError as error:
             if error.errno not in UNSUPPORTED_ERRNOS:
                 raise

@@ -29,12 +29,12 @@ def track_external_work(env: Env, loop: FastForwardLoop) -> Env:
 
 
 async def _hold_clock_during(loop: FastForwardLoop, work: Awaitable[T]) -> T:
-    over = False
-    loop.wait_for(lambda: over)
+    is_done = False
+    loop.wait_for(lambda: is_done)
     try:
         return await work
     finally:
-        over = True
+        is_done = True
 
 
 class _TrackedWorker:

@@ -44,10 +44,10 @@ def _before_fork() -> None:
 
 def _after_fork_in_parent() -> None:
     if _fork_state.pair is not None:
-        with _fork_state.pair[0] as own, suppress(OSError):  # a slow or dead child must not block the fork
+        with _fork_state.pair[0] as parent_socket, suppress(OSError):  # a slow or dead child must not block the fork
             _fork_state.pair[1].close()
-            own.settimeout(CHILD_WAIT_S)
-            own.recv(1)
+            parent_socket.settimeout(CHILD_WAIT_S)
+            parent_socket.recv(1)
 
 
 def _after_fork_in_child() -> None:
@@ -57,8 +57,8 @@ def _after_fork_in_child() -> None:
     finally:
         _selectors.clear()
         if _fork_state.pair is not None:
-            with _fork_state.pair[0], _fork_state.pair[1] as own:
-                own.send(b".")
+            with _fork_state.pair[0], _fork_state.pair[1] as child_socket:
+                child_socket.send(b".")
 
 
 def _detach_sockets() -> None:
@@ -66,19 +66,21 @@ def _detach_sockets() -> None:
 
     Closing them is unsafe: their objects would later close a reused number.
     """
-    watched = {key.fd for selector in _selectors for key in selector.get_map().values()}
-    ports = {port for descriptor in watched if (port := _port(descriptor, is_connected=False))}
+    watched_fds = {key.fd for selector in _selectors for key in selector.get_map().values()}
+    ports = {port for descriptor in watched_fds if (port := _port(descriptor, is_connected=False))}
     # A connection that has just been accepted, or is not being read, is in no selector.
-    accepted = {descriptor for descriptor in _open() if _is_among_ports(_port(descriptor, is_connected=True), ports)}
+    accepted_fds = {
+        descriptor for descriptor in _open() if _is_among_ports(_port(descriptor, is_connected=True), ports)
+    }
     for selector in _selectors:
         with suppress(AttributeError, ValueError):  # poll has no descriptor, and kqueue's is not inherited
-            watched.add(selector.fileno())  # type: ignore[attr-defined]
-    nothing = os.open(os.devnull, os.O_RDWR)
-    for descriptor in watched | accepted:
-        if descriptor != nothing:
-            os.dup2(nothing, descriptor, inheritable=False)
-    if nothing not in watched:
-        os.close(nothing)
+            watched_fds.add(selector.fileno())  # type: ignore[attr-defined]
+    null_fd = os.open(os.devnull, os.O_RDWR)
+    for descriptor in watched_fds | accepted_fds:
+        if descriptor != null_fd:
+            os.dup2(null_fd, descriptor, inheritable=False)
+    if null_fd not in watched_fds:
+        os.close(null_fd)
 
 
 def _open() -> list[int]:

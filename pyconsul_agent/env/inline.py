@@ -76,15 +76,15 @@ class Job(asyncio.Future[None]):
     def resume(self) -> None:
         """Run the job until it next waits: immediately, or in the next loop iteration if an asyncio task is running."""
         self.awaited, loop = None, self._loop
-        running: Any = current_task(loop)
-        if running is None:
+        running_task: Any = current_task(loop)
+        if running_task is None:
             self._context.run(self._step)
-        elif type(running) is Job:
-            _leave_task(loop, running)  # type: ignore[arg-type]
+        elif type(running_task) is Job:
+            _leave_task(loop, running_task)  # type: ignore[arg-type]
             try:
                 self._context.run(self._step)
             finally:
-                _enter_task(loop, running)  # type: ignore[arg-type]
+                _enter_task(loop, running_task)  # type: ignore[arg-type]
         else:
             loop.call_soon(self._step, context=self._context)
 
@@ -95,9 +95,9 @@ class Job(asyncio.Future[None]):
         try:
             if self._must_cancel:
                 self._must_cancel = False
-                awaited = self._work.throw(CancelledError())
+                future = self._work.throw(CancelledError())
             else:
-                awaited = self._work.send(None)
+                future = self._work.send(None)
         except StopIteration:
             self.set_result(None)
         except CancelledError:
@@ -106,10 +106,10 @@ class Job(asyncio.Future[None]):
             self.set_exception(error)
             loop.call_exception_handler({"message": "Request failed", "exception": self.exception()})
         else:
-            if type(awaited) is PendingResult and not self._must_cancel:
-                self.awaited = awaited
+            if type(future) is PendingResult and not self._must_cancel:
+                self.awaited = future
             else:
-                self._wait_for(awaited)
+                self._wait_for(future)
         finally:
             _leave_task(loop, task)
 
@@ -131,11 +131,11 @@ class Job(asyncio.Future[None]):
         if self.done():
             return False
         self._cancellations += 1
-        awaited = self.awaited
-        if isinstance(awaited, PendingResult):
+        future = self.awaited
+        if isinstance(future, PendingResult):
             self.awaited = None
             self._loop.call_soon(self._step, context=self._context)
-        elif awaited is not None and awaited.cancel(msg):
+        elif future is not None and future.cancel(msg):
             return True
         self._must_cancel = True
         return True

@@ -155,11 +155,11 @@ def load_certificate(text: str) -> x509.Certificate:
     """Parse the first certificate in PEM text."""
     data = pem_bytes(text)
     try:
-        found = x509.load_pem_x509_certificate(data)
-        _ = found.extensions, found.subject, found.public_key()  # the library parses this lazily
+        certificate = x509.load_pem_x509_certificate(data)
+        _ = certificate.extensions, certificate.subject, certificate.public_key()  # the library parses this lazily
     except PARSE_ERRORS:
         raise ValueError("the certificate is malformed") from None
-    return found
+    return certificate
 
 
 def common_name(text: str) -> x509.Name:
@@ -174,18 +174,18 @@ def find_extension(of: x509.Certificate | x509.CertificateSigningRequest, kind: 
 
 def key_id(certificate: x509.Certificate) -> bytes:
     """Return the ID by which certificates signed by this CA refer to its key."""
-    stated = find_extension(certificate, x509.SubjectKeyIdentifier)
-    return stated.digest if stated else _public_key_digest(certificate.public_key())
+    extension = find_extension(certificate, x509.SubjectKeyIdentifier)
+    return extension.digest if extension else _public_key_digest(certificate.public_key())
 
 
 def authority_key_id(text: str) -> bytes:
     """Return the ID of the key that signed a certificate, or empty bytes if it is not stated."""
     data = pem_bytes(text)
     try:
-        stated = find_extension(x509.load_pem_x509_certificate(data), x509.AuthorityKeyIdentifier)
+        extension = find_extension(x509.load_pem_x509_certificate(data), x509.AuthorityKeyIdentifier)
     except PARSE_ERRORS:
         raise ValueError("the certificate is malformed") from None
-    return (stated.key_identifier if stated else None) or b""
+    return (extension.key_identifier if extension else None) or b""
 
 
 def _public_key_digest(public_key: PublicKey) -> bytes:

@@ -88,9 +88,9 @@ class _OneWayQueue:
         if self._timer is not None:
             self._timer.cancel()
         while self._held and not self._link.is_cut:
-            sent, size, arrive = self._held[0]
-            if (due := sent + self._link.delay_s) > self._loop.time():
-                self._timer = self._loop.call_at(due, self.deliver)
+            sent_at, size, arrive = self._held[0]
+            if (due_at := sent_at + self._link.delay_s) > self._loop.time():
+                self._timer = self._loop.call_at(due_at, self.deliver)
                 return
             self._held.popleft()
             self.held_bytes -= size
@@ -258,10 +258,10 @@ class PartyNet:
                 await link.handshake()
         except TimeoutError as error:
             raise dial_failure("tcp", endpoint(host, port), error) from None
-        _, made = await self._net.connect(
+        _, proxy = await self._net.connect(
             lambda: _ConnectionProxy(link, factory()), host, port, timeout_s=timeout_s, **options
         )
-        return made, made.get_protocol()
+        return proxy, proxy.get_protocol()
 
     async def datagrams(
         self, receive: Callable[[bytes, Address], None], host: str, port: int, **options: Any

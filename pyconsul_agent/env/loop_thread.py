@@ -60,8 +60,8 @@ class _SkippingSelector(selectors.DefaultSelector):
         return _real_monotonic() + self.ahead_s
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
-        left = max(self.targets, default=0.0) - self.now()
-        if left <= 0:
+        remaining_s = max(self.targets, default=0.0) - self.now()
+        if remaining_s <= 0:
             return super().select(timeout)
         events = super().select(0)
         if events or timeout == 0:
@@ -69,7 +69,7 @@ class _SkippingSelector(selectors.DefaultSelector):
         self.forget()
         if self.external_waits:
             return super().select(POLL_INTERVAL_S if timeout is None else min(timeout, POLL_INTERVAL_S))
-        self.ahead_s += min(left, STEP_S_MAX if timeout is None else timeout, STEP_S_MAX)
+        self.ahead_s += min(remaining_s, STEP_S_MAX if timeout is None else timeout, STEP_S_MAX)
         return events
 
     def forget(self) -> None:
@@ -105,23 +105,23 @@ class FastForwardLoop(asyncio.SelectorEventLoop):
 
     async def fast_forward(self, seconds: float) -> None:
         """Fast-forward the clock by `seconds`, and return when everything that became due has run."""
-        until = self.time() + seconds
-        self._skipping_selector.targets.append(until)
+        target_time = self.time() + seconds
+        self._skipping_selector.targets.append(target_time)
         try:
-            while (left := until - self.time()) > 0:
-                await sleep(left)
+            while (remaining_s := target_time - self.time()) > 0:
+                await sleep(remaining_s)
         finally:
-            self._skipping_selector.targets.remove(until)
+            self._skipping_selector.targets.remove(target_time)
 
     async def fast_forward_during(self, work: Coroutine[Any, Any, T], seconds_max: float) -> T:
         """Fast-forward the clock while `work` runs, so that it never waits for a timer. Raises TimeoutError."""
-        until = self.time() + seconds_max
-        self._skipping_selector.targets.append(until)
+        target_time = self.time() + seconds_max
+        self._skipping_selector.targets.append(target_time)
         try:
             async with timeout(seconds_max):
                 return await work
         finally:
-            self._skipping_selector.targets.remove(until)
+            self._skipping_selector.targets.remove(target_time)
 
 
 class FastForwardClock:
@@ -209,25 +209,25 @@ class LoopThread:
             return self.run(work)
         self._require_usable(work)
         outcome: concurrent.futures.Future[T] = concurrent.futures.Future()
-        begun: list[asyncio.Task[T]] = []
+        started_tasks: list[asyncio.Task[T]] = []
 
         def begin() -> None:
-            begun.append(self.loop.create_task(work))
-            begun[0].add_done_callback(lambda task: _copy_outcome(task, outcome))
+            started_tasks.append(self.loop.create_task(work))
+            started_tasks[0].add_done_callback(lambda task: _copy_outcome(task, outcome))
 
         def cancel() -> None:
-            self.loop.call_soon_threadsafe(lambda: begun[0].cancel())
+            self.loop.call_soon_threadsafe(lambda: started_tasks[0].cancel())
 
         self.loop.call_soon_threadsafe(begin)
         if _is_in_trio():
             return await _awaited_in_trio(outcome, cancel)
-        waiting = asyncio.wrap_future(outcome)
+        future = asyncio.wrap_future(outcome)
         try:
-            return await asyncio.shield(waiting)
+            return await asyncio.shield(future)
         except asyncio.CancelledError:
-            if not waiting.done():
+            if not future.done():
                 cancel()
-                await asyncio.wait([waiting])
+                await asyncio.wait([future])
             raise
 
     def _submit(self, work: Coroutine[Any, Any, T]) -> concurrent.futures.Future[T]:
@@ -308,13 +308,13 @@ def prepare_certificates() -> None:
 
 @functools.cache
 def _show_real_classes() -> None:
-    present = {name: getattr(datetime, name) for name in ("date", "datetime")}
-    for name, kind in present.items():
+    current_classes = {name: getattr(datetime, name) for name in ("date", "datetime")}
+    for name, kind in current_classes.items():
         setattr(datetime, name, next(base for base in kind.__mro__ if base.__module__ == "datetime"))
     try:
         _make_a_certificate()
     finally:
-        vars(datetime).update(present)
+        vars(datetime).update(current_classes)
 
 
 def _make_a_certificate() -> None:

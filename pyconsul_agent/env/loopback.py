@@ -47,10 +47,10 @@ def pick_free_address(ports: Mapping[str, int], environ: Mapping[str, str]) -> A
     address = text = environ.get(ENV_VAR) or NETWORK
     if text != SHARED_ADDRESS:
         network = _parse_network(text)
-        drawn = str(network[1 + secrets.randbelow(network.num_addresses - 2)])
-        address = drawn if can_listen_on(drawn) else SHARED_ADDRESS
-    with contextlib.ExitStack() as opened:
-        return AgentAddress(address, {name: _free_port(opened, address, port) for name, port in ports.items()})
+        random_address = str(network[1 + secrets.randbelow(network.num_addresses - 2)])
+        address = random_address if can_listen_on(random_address) else SHARED_ADDRESS
+    with contextlib.ExitStack() as stack:
+        return AgentAddress(address, {name: _free_port(stack, address, port) for name, port in ports.items()})
 
 
 def can_listen_on(address: str) -> bool:

@@ -71,8 +71,8 @@ def tls_reason(error: Exception) -> str:
         text = error.verify_message.removeprefix("Hostname mismatch, ").removeprefix("IP address mismatch, ")
         return f"x509: {text.rstrip('.').replace(chr(39), '')}"
     if isinstance(error, ssl.SSLError) and error.reason:
-        if (known := TLS_REASONS.get(error.reason)) is not None:
-            return known
+        if (known_reason := TLS_REASONS.get(error.reason)) is not None:
+            return known_reason
         alert = re.fullmatch(r"(?:SSLV3|TLSV1|TLSV13)_ALERT_(\w+)", error.reason)
         if alert is not None:
             return f"remote error: tls: {alert[1].lower().replace('_', ' ')}"

@@ -20,11 +20,11 @@ class PeerQuotas:
 
     def is_full(self, address: str) -> bool:
         """Return whether `try_acquire` would refuse this address."""
-        held, free = self._held.get(address, 0), self.total_max - self.total
+        held_slots, free_slots = self._held.get(address, 0), self.total_max - self.total
         return (
-            free <= 0
-            or 0 < self.each_max <= held
-            or (held >= FEW_SLOTS and free <= self.total_max // RESERVED_SLOTS_DIVISOR)
+            free_slots <= 0
+            or 0 < self.each_max <= held_slots
+            or (held_slots >= FEW_SLOTS and free_slots <= self.total_max // RESERVED_SLOTS_DIVISOR)
         )
 
     def try_acquire(self, address: str) -> bool:
@@ -38,5 +38,5 @@ class PeerQuotas:
     def release(self, address: str) -> None:
         """Release a slot acquired with `try_acquire`."""
         self.total -= 1
-        if held := self._held.pop(address) - 1:
-            self._held[address] = held
+        if held_slots := self._held.pop(address) - 1:
+            self._held[address] = held_slots

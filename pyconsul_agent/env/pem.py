@@ -59,9 +59,9 @@ def read_pem(path: str, read: FileReader) -> str:
 
 def certificates(text: str) -> list[bytes]:
     """Return the certificates in PEM text as DER. Raises ValueError if one is damaged."""
-    found = [body for kind, body in BLOCK_PATTERN.findall(text) if kind in CERTIFICATE_LABELS]
+    bodies = [body for kind, body in BLOCK_PATTERN.findall(text) if kind in CERTIFICATE_LABELS]
     try:
-        return [_decode_body(body) for body in found]
+        return [_decode_body(body) for body in bodies]
     except binascii.Error as error:
         raise ValueError(f"a certificate is damaged: {str(error).lower()}") from None
 
@@ -81,7 +81,7 @@ def private_keys(text: str) -> list[str]:
     for match in BLOCK_PATTERN.finditer(text):
         kind, body = match[1], _strip_line_breaks(match[2])
         if kind.endswith(PRIVATE_KEY_LABEL):
-            lines = [body[at : at + LINE_CHARS] for at in range(0, len(body), LINE_CHARS)]
+            lines = [body[start : start + LINE_CHARS] for start in range(0, len(body), LINE_CHARS)]
             tidy = "\n".join([f"{BEGIN}{kind}-----", *lines, f"-----END {kind}-----"])
             keys.append((match[0] if is_encrypted(match[0]) else tidy) + "\n")
     return keys
@@ -116,14 +116,14 @@ def read_ca_certificates(path: str, read: FileReader) -> list[bytes]:
     if private_keys(text):
         raise ValueError(f"{path} contains a private key; a CA file must contain only certificates")
     try:
-        found = certificates(text)
-        if found:
-            ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=b"".join(found))
+        ca_certificates = certificates(text)
+        if ca_certificates:
+            ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=b"".join(ca_certificates))
     except (ValueError, ssl.SSLError):
         raise ValueError(f"{path} contains a damaged certificate") from None
-    if not found:
+    if not ca_certificates:
         raise _missing_block_error(path, "certificate", text)
-    return found
+    return ca_certificates
 
 
 def read_client_cas(file: str, folder: str) -> list[bytes]:
@@ -136,10 +136,10 @@ def read_client_cas(file: str, folder: str) -> list[bytes]:
     paths = [path for path in sorted(_files_below(folder)) if os.access(path, os.R_OK)]
     # The directory may contain other files too.
     paths = [path for path in paths if _has_certificate(read_pem(path, read_file))]
-    found = [der for path in paths for der in read_ca_certificates(path, read_file)]
-    if not found:
+    ca_certificates = [der for path in paths for der in read_ca_certificates(path, read_file)]
+    if not ca_certificates:
         raise ValueError("no CAs found")
-    return found
+    return ca_certificates
 
 
 def _has_certificate(text: str) -> bool:
@@ -150,8 +150,8 @@ def _files_below(folder: str) -> Iterator[str]:
     def fail(error: OSError) -> None:
         raise UnreadableFile(f"open {error.filename}: {(error.strerror or '').lower()}")
 
-    for inside, _, names in os.walk(folder, onerror=fail):
-        yield from (os.path.join(inside, name) for name in names)
+    for directory, _, names in os.walk(folder, onerror=fail):
+        yield from (os.path.join(directory, name) for name in names)
 
 
 def read_key_pair(certificate_path: str, key_path: str, read: FileReader) -> tuple[list[bytes], str]:

@@ -71,24 +71,24 @@ class ReadCache(Generic[KeyT, ValueT]):
 
     def is_repeated(self, key: KeyT) -> bool:
         """Record a request for a missing key, and return whether it was requested before."""
-        fingerprint, known = hash(key), self._is_repeated
+        fingerprint, repeats_by_hash = hash(key), self._is_repeated
         just_seen, self._last_new_hash = self._last_new_hash, None
-        if fingerprint not in known:
-            if len(known) * ENTRY_OVERHEAD_BYTES >= self._bytes_max:
-                known.clear()
-            known[fingerprint], self._last_new_hash = False, fingerprint
+        if fingerprint not in repeats_by_hash:
+            if len(repeats_by_hash) * ENTRY_OVERHEAD_BYTES >= self._bytes_max:
+                repeats_by_hash.clear()
+            repeats_by_hash[fingerprint], self._last_new_hash = False, fingerprint
             self._new_keys_since_repeat += 1
         elif not (self._may_restart and fingerprint == just_seen):
-            known[fingerprint] = True
+            repeats_by_hash[fingerprint] = True
             self._new_keys_since_repeat = 0
-        return known[fingerprint]
+        return repeats_by_hash[fingerprint]
 
     def admits(self, key: KeyT) -> bool:
         """Record a request for a missing key, and return whether it is worth preparing an entry for it."""
         if self.is_repeated(key):
             return True
-        room = min(self._trial_bytes_left, self._bytes_max - self.size)
-        return room >= TRIAL_ENTRY_BYTES_MAX and self._new_keys_since_repeat <= UNIQUE_KEYS_MAX
+        free_bytes = min(self._trial_bytes_left, self._bytes_max - self.size)
+        return free_bytes >= TRIAL_ENTRY_BYTES_MAX and self._new_keys_since_repeat <= UNIQUE_KEYS_MAX
 
     def put(self, key: KeyT, value: ValueT, size: int) -> None:
         """Add or replace an entry of about `size` bytes. One that would displace most other entries is not kept."""

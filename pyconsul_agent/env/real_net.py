@@ -234,16 +234,16 @@ class RealNet:
         server_name: str | None = None,
     ) -> tuple[asyncio.Transport, ProtocolT]:
         loop = asyncio.get_running_loop()
-        where = endpoint(host, port)
+        dial_target = endpoint(host, port)
         if local_host:
-            where = f"{endpoint(local_host, 0)}->{where}"
+            dial_target = f"{endpoint(local_host, 0)}->{dial_target}"
         step = "socket"
         sock: socket.socket | None = None
         try:
             async with timeout(timeout_s):
                 if self._for_users:
                     check_room()
-                family, to = numeric_address(host, port)
+                family, socket_address = numeric_address(host, port)
                 sock = socket.socket(family, socket.SOCK_STREAM)
                 sock.setblocking(False)
                 set_stream_options(sock)
@@ -251,20 +251,20 @@ class RealNet:
                     step = "bind"
                     sock.bind((local_host, 0))
                 step = "connect"
-                await connect_socket(sock, to)
+                await connect_socket(sock, socket_address)
                 step = "tls handshake"
                 name = (server_name or host) if tls is not None else None
                 transport, protocol = await loop.create_connection(factory, sock=sock, ssl=tls, server_hostname=name)
                 sock = None  # the transport now owns the socket
                 return transport, protocol
         except ssl.SSLError as error:
-            raise DialError(f"dial tcp {where}: {tls_reason(error)}") from error
+            raise DialError(f"dial tcp {dial_target}: {tls_reason(error)}") from error
         except socket.gaierror as error:
-            raise DialError(f"dial tcp {where}: {host} is not an IP address") from error
+            raise DialError(f"dial tcp {dial_target}: {host} is not an IP address") from error
         except OSError as error:  # includes TimeoutError
-            raise dial_failure("tcp", where, error, step=step) from error
+            raise dial_failure("tcp", dial_target, error, step=step) from error
         except OverflowError as error:
-            raise DialError(f"dial tcp {where}: invalid port") from error
+            raise DialError(f"dial tcp {dial_target}: invalid port") from error
         finally:
             if sock is not None:
                 sock.close()
@@ -282,7 +282,7 @@ class RealNet:
         sock = bind_socket(socket.SOCK_DGRAM, "udp", host, port)
         if connected is None:
             return RealDatagrams(asyncio.get_running_loop(), sock, receive)
-        peer, failed = connected
+        peer, on_error = connected
         try:
             sock.connect(peer)
         except (OSError, OverflowError) as error:
@@ -290,7 +290,7 @@ class RealNet:
             if isinstance(error, OverflowError):
                 raise DialError(f"dial udp {endpoint(*peer)}: invalid port") from error
             raise dial_failure("udp", endpoint(*peer), error, step="connect") from error
-        return RealDatagrams(asyncio.get_running_loop(), sock, receive, failed)
+        return RealDatagrams(asyncio.get_running_loop(), sock, receive, on_error)
 
     async def group(self, receive: Callable[[bytes, Address], None], group: Address, host: str) -> Datagrams:
         sock = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)

@@ -219,23 +219,23 @@ class RealProcess:
         stderr: int = subprocess.STDOUT,
     ) -> ProcessResult:
         # Create the pipe here: in Python 3.11.2, `Popen` leaks the descriptors it has opened if it runs out of them.
-        out, theirs = os.pipe()
+        read_fd, write_fd = os.pipe()
         try:
             popen = subprocess.Popen(  # noqa: S603 - the caller vets the command; returns once it has started
                 list(arguments),
                 stdin=subprocess.DEVNULL if stdin is None else subprocess.PIPE,
-                stdout=theirs,
+                stdout=write_fd,
                 stderr=stderr,
                 env=environment,
                 start_new_session=True,
                 bufsize=0,
             )
         except BaseException:
-            os.close(out)
+            os.close(read_fd)
             raise
         finally:
-            os.close(theirs)
-        child = _Child(popen, out, stdin or b"", output_bytes_max, on_output)
+            os.close(write_fd)
+        child = _Child(popen, read_fd, stdin or b"", output_bytes_max, on_output)
         timed_out = False
         try:
             async with timeout(timeout_s):

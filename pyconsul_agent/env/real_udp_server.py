@@ -82,19 +82,19 @@ class RealUDPServer:
             self.dropped += 1
 
     def _drain(self) -> None:
-        quick, left = self._try_fast_reply, DATAGRAMS_PER_WAKE_MAX
-        while left > 0 and not self._closed:
+        try_fast_reply, budget = self._try_fast_reply, DATAGRAMS_PER_WAKE_MAX
+        while budget > 0 and not self._closed:
             batch = self._read()
-            left = left - BATCH_MAX if len(batch) == BATCH_MAX else 0
+            budget = budget - BATCH_MAX if len(batch) == BATCH_MAX else 0
             answers = []
             for data, from_, ancillary in batch:
-                if (answer := quick(data)) is not None:
+                if (answer := try_fast_reply(data)) is not None:
                     answers.append((answer, from_, ancillary))
                 elif not self._closed:
                     self._deliver(data, from_, ancillary)
-                    left -= SLOW_PATH_WEIGHT - 1
-            for answer, to, ancillary in answers:
-                self._send(answer, to, ancillary)
+                    budget -= SLOW_PATH_WEIGHT - 1
+            for answer, destination, ancillary in answers:
+                self._send(answer, destination, ancillary)
 
     def _read(self) -> list[tuple[bytes, Any, Any]]:
         """Read a batch of pending datagrams, each with its sender and the ancillary data for the response."""

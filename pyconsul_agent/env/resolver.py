@@ -62,8 +62,8 @@ class RealResolver:
 def look_up(host: str) -> tuple[list[str], str]:
     """Resolve `host` and return (addresses with IPv4 first, error text). This call blocks."""
     try:
-        found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
+        address_infos = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
     except (OSError, UnicodeError) as error:
-        absent = isinstance(error, socket.gaierror) and error.errno in (socket.EAI_NONAME, socket.EAI_NODATA)
-        return [], "no such host" if absent else str(getattr(error, "strerror", None) or error)
-    return sorted(dict.fromkeys(str(entry[4][0]) for entry in found), key=lambda ip: ":" in ip), ""
+        is_unknown_host = isinstance(error, socket.gaierror) and error.errno in (socket.EAI_NONAME, socket.EAI_NODATA)
+        return [], "no such host" if is_unknown_host else str(getattr(error, "strerror", None) or error)
+    return sorted(dict.fromkeys(str(entry[4][0]) for entry in address_infos), key=lambda ip: ":" in ip), ""

@@ -95,14 +95,16 @@ class Bucket:
 
         The result is limited to the last `LISTED_MAX` objects and those that were explicitly requested.
         """
-        found = {}
+        size_by_name = {}
         paginator = self._client.get_paginator("list_objects_v2")
         for page in paginator.paginate(Bucket=self._name, Prefix=self._prefix, Delimiter="/"):
-            for listed in page.get("Contents", ()):
-                name = listed["Key"].removeprefix(self._prefix)
+            for entry in page.get("Contents", ()):
+                name = entry["Key"].removeprefix(self._prefix)
                 if containing in name:
-                    found[name] = listed["Size"]
-        return {name: found[name] for name in (*sorted(found)[-LISTED_MAX:], *wanted) if name in found}
+                    size_by_name[name] = entry["Size"]
+        return {
+            name: size_by_name[name] for name in (*sorted(size_by_name)[-LISTED_MAX:], *wanted) if name in size_by_name
+        }
 
     def copy(self, path: str, exists: bool) -> None:
         """Upload a file and verify it by reading it back. Skip the upload if the object `exists` and is identical."""
@@ -126,8 +128,8 @@ class Bucket:
     def _sha256_of(self, key: str) -> bytes:
         digest = hashlib.sha256()
         with closing(self._client.get_object(Bucket=self._name, Key=key)["Body"]) as body:
-            for piece in body.iter_chunks(PIECE_BYTES):
-                digest.update(piece)
+            for chunk in body.iter_chunks(PIECE_BYTES):
+                digest.update(chunk)
         return digest.digest()
 
 

@@ -63,11 +63,11 @@ class ShortLivedCache(Generic[KeyT, ValueT]):
             return value
         done = self._keys_in_progress[key] = asyncio.Event()
         try:
-            made = await make()
+            new_value = await make()
         finally:
             del self._keys_in_progress[key]
             done.set()
-        return self.put(key, made, size(made))
+        return self.put(key, new_value, size(new_value))
 
     def clear(self) -> None:
         """Remove all entries and cancel the timer."""

@@ -77,14 +77,14 @@ class SyslogSink:
             self._socket = self._open_socket(socket.SOCK_STREAM)
 
     def _open_socket(self, kind: socket.SocketKind) -> socket.socket:
-        made = socket.socket(socket.AF_UNIX, kind)
-        made.setblocking(False)
+        sock = socket.socket(socket.AF_UNIX, kind)
+        sock.setblocking(False)
         try:
-            made.connect(self._path)
+            sock.connect(self._path)
         except OSError:
-            made.close()
+            sock.close()
             raise
-        return made
+        return sock
 
     def _send(self, data: bytes) -> None:
         """Send a record, reconnecting at most once in case syslog has restarted."""

@@ -58,8 +58,8 @@ async def run_until_first_done(*works: Coroutine[Any, Any, object]) -> None:
     finally:
         for task in tasks:
             task.cancel()
-        ends = await asyncio.gather(*tasks, return_exceptions=True)
-    for task, end in zip(tasks, ends, strict=True):
+        outcomes = await asyncio.gather(*tasks, return_exceptions=True)
+    for task, end in zip(tasks, outcomes, strict=True):
         if task in done and isinstance(end, BaseException):
             raise end
 

@@ -113,8 +113,8 @@ class TLSMaterial(Record):
         settings = self.settings
         # Offer only P-256, which all peers support: OpenSSL 3.0 spends seven eighths of a handshake on its default
         # seven curves. Up to TLS 1.2, however, the same list also restricts the keys in peer certificates.
-        known = b"".join([*self.chain, *self.authorities])
-        if not any_curve and not any(curve in known for curve in LARGER_CURVES):
+        all_der = b"".join([*self.chain, *self.authorities])
+        if not any_curve and not any(curve in all_der for curve in LARGER_CURVES):
             context.set_ecdh_curve("prime256v1")
         suites = [SUITES[name] for name in settings.cipher_suites]
         old = settings.min_version in OLD_VERSIONS
@@ -165,10 +165,12 @@ class CheckTLS:
         """Return the context for a check. `protocol` is the ALPN name, or empty for none."""
         if self._load_material is None:
             return system_trust_context(protocol, verify=verify)
-        if (made := self._contexts.get((protocol, verify))) is None:
-            made = self._contexts[protocol, verify] = self._load_material.client(check_hostname=verify, any_curve=True)
-            configure_context(made, protocol, verify=verify)
-        return made
+        if (context := self._contexts.get((protocol, verify))) is None:
+            context = self._contexts[protocol, verify] = self._load_material.client(
+                check_hostname=verify, any_curve=True
+            )
+            configure_context(context, protocol, verify=verify)
+        return context
 
     def name(self, given: str, host: str) -> str:
         """Return the name to verify: the check's own, or else the agent's setting, or else the host."""
@@ -227,14 +229,15 @@ class AgentTLS:
 
     def rpc_listener(self) -> ssl.SSLContext | None:
         """Return `now.rpc`, extended with the CAs from `admit`."""
-        own, roots = self.now.rpc_material, self._ca_roots()
-        if not roots or not own.settings.verify_incoming:
+        material, roots = self.now.rpc_material, self._ca_roots()
+        if not roots or not material.settings.verify_incoming:
             return self.now.rpc
-        wanted = replace(
-            own, authorities=[*own.authorities, *(first for root in roots for first in certificates(root)[:1])]
+        admission_material = replace(
+            material,
+            authorities=[*material.authorities, *(first for root in roots for first in certificates(root)[:1])],
         )
-        if self._admission_context is None or self._admission_context[0] != wanted:
-            self._admission_context = wanted, wanted.server(verify=True)
+        if self._admission_context is None or self._admission_context[0] != admission_material:
+            self._admission_context = admission_material, admission_material.server(verify=True)
         return self._admission_context[1]
 
     def server_name(self, datacenter: str) -> str:
@@ -259,9 +262,9 @@ def load_contexts(
     """
     for_rpc, for_https = _load_material(files, rpc), _load_material(files, https)
     if issued is not None:
-        trusted = [*for_rpc.authorities, *issued.authorities]
+        authorities = [*for_rpc.authorities, *issued.authorities]
         rpc = replace(rpc, verify_server_hostname=rpc.verify_server_hostname or issued.verify_server_hostname)
-        for_rpc = TLSMaterial(rpc, trusted, issued.chain, issued.key)
+        for_rpc = TLSMaterial(rpc, authorities, issued.chain, issued.key)
         if not for_https.chain:
             for_https = issued.apply_to(for_https)
     for settings, material in ((rpc, for_rpc), (https, for_https)):
@@ -298,13 +301,13 @@ def _grpc_context(material: TLSMaterial, issued: IssuedCertificate | None) -> ss
 
 def file_contents(files: Files, *settings: TLSSettings) -> list[tuple[str, bytes]]:
     """Return the current contents of the files, to detect whether `load_contexts` would build different contexts."""
-    found = []
+    contents = []
     for path in sorted({path for port_settings in settings for path in _tls_file_paths(files, port_settings)}):
         try:
-            found.append((path, bounded_reader(files)(path)))
+            contents.append((path, bounded_reader(files)(path)))
         except OSError as error:
-            found.append((path, str(error).encode()))
-    return found
+            contents.append((path, str(error).encode()))
+    return contents
 
 
 def unreadable_files(files: Files, *settings: TLSSettings) -> list[str]:
@@ -323,8 +326,8 @@ def unreadable_files(files: Files, *settings: TLSSettings) -> list[str]:
 
 
 def _tls_file_paths(files: Files, settings: TLSSettings) -> list[str]:
-    given = [path for path in (settings.ca_file, settings.cert_file, settings.key_file) if path]
-    return given + (_files_below(files, settings.ca_path) if files.is_dir(settings.ca_path) else [])
+    paths = [path for path in (settings.ca_file, settings.cert_file, settings.key_file) if path]
+    return paths + (_files_below(files, settings.ca_path) if files.is_dir(settings.ca_path) else [])
 
 
 def _load_material(files: Files, settings: TLSSettings) -> TLSMaterial:
@@ -332,8 +335,8 @@ def _load_material(files: Files, settings: TLSSettings) -> TLSMaterial:
     try:
         return validate_material(material)
     except ValueError as error:
-        where = f"{settings.cert_file}, {settings.key_file}"
-        raise ConfigError(f"Failed to load cert/key pair: {error} ({where})") from None
+        file_names = f"{settings.cert_file}, {settings.key_file}"
+        raise ConfigError(f"Failed to load cert/key pair: {error} ({file_names})") from None
 
 
 def validate_material(material: TLSMaterial) -> TLSMaterial:
@@ -362,18 +365,18 @@ def _load_authorities(files: Files, settings: TLSSettings) -> list[bytes]:
     except OSError as error:
         reason = (error.strerror or str(error)).lower()
         raise ConfigError(f"Error loading from CAPath: open {settings.ca_path}: {reason}") from None
-    found = [der for path in paths for der in _read_ca_file(files, path)]
-    if not found:
+    authorities = [der for path in paths for der in _read_ca_file(files, path)]
+    if not authorities:
         raise ConfigError("Error loading from CAPath: no CAs found")
-    return found
+    return authorities
 
 
 def _read_ca_file(files: Files, path: str) -> list[bytes]:
     try:
         return read_ca_certificates(path, bounded_reader(files))
     except ValueError as error:
-        about = f"Error loading from {path}" if isinstance(error, UnreadableFile) else "failed to parse PEM"
-        raise ConfigError(f"{about}: {error}") from None
+        error_prefix = f"Error loading from {path}" if isinstance(error, UnreadableFile) else "failed to parse PEM"
+        raise ConfigError(f"{error_prefix}: {error}") from None
 
 
 def bounded_reader(files: Files) -> FileReader:
@@ -391,11 +394,11 @@ def bounded_reader(files: Files) -> FileReader:
 
 
 def _files_below(files: Files, folder: str) -> list[str]:
-    found: list[str] = []
+    paths: list[str] = []
     for name in files.list_dir(folder):
         path = f"{folder}/{name}"
-        found += _files_below(files, path) if files.is_dir(path) else [path]
-    return found
+        paths += _files_below(files, path) if files.is_dir(path) else [path]
+    return paths
 
 
 # --- the world outside --------------------------------------------------------------------------------------------

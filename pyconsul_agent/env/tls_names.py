@@ -33,8 +33,8 @@ def dns_name_matches(pattern: str, name: str) -> bool:
     pattern, name = pattern.lower(), name.lower()
     if not (_HOSTNAME_PATTERN.fullmatch(name) and _WILDCARD_NAME_PATTERN.fullmatch(pattern)):
         return pattern == name and name not in ("", ".")
-    wanted, given = pattern.split("."), name.removesuffix(".").split(".")
-    return wanted[0] in ("*", given[0]) and wanted[1:] == given[1:]
+    pattern_labels, name_labels = pattern.split("."), name.removesuffix(".").split(".")
+    return pattern_labels[0] in ("*", name_labels[0]) and pattern_labels[1:] == name_labels[1:]
 
 
 def alternative_names(certificate: Mapping[str, Any] | None, kind: str) -> list[str]:
@@ -62,10 +62,10 @@ def verify_name(certificate: Mapping[str, Any] | None, host: str) -> None:
 
 def _parse_ip(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
     try:
-        found = ipaddress.ip_address(text[1:-1] if text.startswith("[") and text.endswith("]") else text)
+        address = ipaddress.ip_address(text[1:-1] if text.startswith("[") and text.endswith("]") else text)
     except ValueError:
         return None
-    return getattr(found, "ipv4_mapped", None) or found
+    return getattr(address, "ipv4_mapped", None) or address
 
 
 class CheckedSSLObject(ssl.SSLObject):
@@ -141,10 +141,10 @@ class ClientContext(ssl.SSLContext):
         server_hostname: str | bytes | None = None,
         session: ssl.SSLSession | None = None,
     ) -> ssl.SSLObject:
-        sent, check = self._sni_and_verifier(server_hostname)
-        made: Any = super().wrap_bio(incoming, outgoing, server_side, sent, session)
-        made.check = check
-        connection: ssl.SSLObject = made
+        sni, check = self._sni_and_verifier(server_hostname)
+        ssl_object: Any = super().wrap_bio(incoming, outgoing, server_side, sni, session)
+        ssl_object.check = check
+        connection: ssl.SSLObject = ssl_object
         return connection
 
     def wrap_socket(
@@ -156,10 +156,10 @@ class ClientContext(ssl.SSLContext):
         server_hostname: str | bytes | None = None,
         session: ssl.SSLSession | None = None,
     ) -> ssl.SSLSocket:
-        sent, check = self._sni_and_verifier(server_hostname)
-        made: Any = super().wrap_socket(sock, server_side, False, suppress_ragged_eofs, sent, session)
-        made.check, made.do_handshake_on_connect = check, do_handshake_on_connect
-        connection: ssl.SSLSocket = made
+        sni, check = self._sni_and_verifier(server_hostname)
+        ssl_socket: Any = super().wrap_socket(sock, server_side, False, suppress_ragged_eofs, sni, session)
+        ssl_socket.check, ssl_socket.do_handshake_on_connect = check, do_handshake_on_connect
+        connection: ssl.SSLSocket = ssl_socket
         if do_handshake_on_connect:
             handshake_if_connected(connection)
         return connection
@@ -174,8 +174,8 @@ class ClientContext(ssl.SSLContext):
             error = ssl.SSLError(ssl.SSL_ERROR_SSL, f"invalid server name {name!r}")
             error.library, error.reason = "SSL", "INVALID_SERVER_NAME"
             raise error
-        sent = host.rstrip(".").strip("[]") or None
-        return sent, (lambda peer: verify_name(peer.getpeercert(), host)) if self.check_hostname else None
+        sni = host.rstrip(".").strip("[]") or None
+        return sni, (lambda peer: verify_name(peer.getpeercert(), host)) if self.check_hostname else None
 
 
 def handshake_if_connected(connection: ssl.SSLSocket) -> None:

@@ -168,9 +168,9 @@ class TLSLayer(asyncio.Protocol, asyncio.Transport):
             self._lower_transport.write(data)
 
     def _end_handshake(self, error: Exception | None) -> None:
-        finished, self._on_handshake = self._on_handshake, None
-        if finished is not None:
-            finished(self, error)
+        on_handshake, self._on_handshake = self._on_handshake, None
+        if on_handshake is not None:
+            on_handshake(self, error)
 
     def _flush(self) -> None:
         if self._out.pending and self._lower_transport is not None:
@@ -237,9 +237,9 @@ class TLSLayer(asyncio.Protocol, asyncio.Transport):
     def write(self, data: bytes | bytearray | memoryview) -> None:
         if not data or self._closing or not self._open or self._lower_transport is None:
             return
-        written = self.tls.write(data)
-        if written < len(data):
-            rest = memoryview(data)[written:]
+        written_bytes = self.tls.write(data)
+        if written_bytes < len(data):
+            rest = memoryview(data)[written_bytes:]
             while rest:
                 rest = rest[self.tls.write(rest) :]
         self._lower_transport.write(self._out.read())
@@ -319,7 +319,7 @@ async def upgrade_to_tls(
     loop = asyncio.get_running_loop()
     transport = streams[1].transport
     inner = asyncio.StreamReader(limit=STREAM_BUFFER_BYTES, loop=loop) if reader is None else reader
-    above = kind(inner, loop=loop)
+    app_protocol = kind(inner, loop=loop)
     done: asyncio.Future[None] = loop.create_future()
 
     def finished(_: TLSLayer, error: Exception | None) -> None:
@@ -329,7 +329,7 @@ async def upgrade_to_tls(
             else:
                 done.set_exception(error)
 
-    layer = TLSLayer(above, context, finished, server_side=server_side, server_name=server_name)
+    layer = TLSLayer(app_protocol, context, finished, server_side=server_side, server_name=server_name)
     before = transport.get_protocol()
     transport.set_protocol(layer)
     layer.connection_made(transport)
@@ -345,4 +345,4 @@ async def upgrade_to_tls(
         else:
             transport.set_protocol(before)
         raise
-    return inner, Writer(layer, above, inner, loop, stands_for=streams[1])
+    return inner, Writer(layer, app_protocol, inner, loop, stands_for=streams[1])
