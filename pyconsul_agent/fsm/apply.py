@@ -136,8 +136,8 @@ def _apply_session(txn: Txn, body: bytes) -> str | None:
         registration.session_changed(txn, sessions.create(txn, request.session))
         return request.session.id
     if request.op == "destroy":
-        if ended := sessions.destroy(txn, request.session.id):
-            registration.session_changed(txn, ended)
+        if ended_session := sessions.destroy(txn, request.session.id):
+            registration.session_changed(txn, ended_session)
         return None
     raise RPCError(f"Invalid Session operation '{request.op}'")
 

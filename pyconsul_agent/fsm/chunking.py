@@ -41,21 +41,21 @@ class ChunkAssembler:
             self._term = term
         if info.num_chunks == 1 and not self._chunks_by_operation:
             return data
-        pieces = self._chunks_by_operation.setdefault(info.op_num, {})
-        if any(piece.info.num_chunks != info.num_chunks for piece in pieces.values()):
+        chunks = self._chunks_by_operation.setdefault(info.op_num, {})
+        if any(chunk.info.num_chunks != info.num_chunks for chunk in chunks.values()):
             raise DecodeError("chunks of one operation disagree about the total number of chunks")
-        pieces[info.sequence_num] = Chunk(info, term, data)
-        if len(pieces) < info.num_chunks:
+        chunks[info.sequence_num] = Chunk(info, term, data)
+        if len(chunks) < info.num_chunks:
             return None
         del self._chunks_by_operation[info.op_num]
-        return b"".join(pieces[place].data for place in range(info.num_chunks))
+        return b"".join(chunks[sequence_num].data for sequence_num in range(info.num_chunks))
 
     def to_snapshot_record(self) -> dict[str, Any]:
         """Return the pending chunks as a snapshot record: {"ChunkMap": {op: [chunk or nil]}}."""
         chunk_map: dict[int, list[Any]] = {}
-        for op_num, pieces in sorted(self._chunks_by_operation.items()):
-            count = next(iter(pieces.values())).info.num_chunks
-            chunk_map[op_num] = [_chunk_to_dict(pieces.get(place)) for place in range(count)]
+        for op_num, chunks in sorted(self._chunks_by_operation.items()):
+            count = next(iter(chunks.values())).info.num_chunks
+            chunk_map[op_num] = [_chunk_to_dict(chunks.get(sequence_num)) for sequence_num in range(count)]
         return {"ChunkMap": chunk_map}
 
     def restore(self, record: Any) -> None:
@@ -63,25 +63,25 @@ class ChunkAssembler:
         self._chunks_by_operation.clear()
         self._term = 0
         chunk_map = record.get(b"ChunkMap") if isinstance(record, Mapping) else None
-        for op_num, pieces in (chunk_map or {}).items():
-            if type(op_num) is not int or not isinstance(pieces, list):
+        for op_num, chunks in (chunk_map or {}).items():
+            if type(op_num) is not int or not isinstance(chunks, list):
                 raise DecodeError("malformed chunk record")
-            for piece in pieces:
-                if piece is not None:
-                    self._restore_chunk(op_num, piece)
+            for chunk in chunks:
+                if chunk is not None:
+                    self._restore_chunk(op_num, chunk)
 
     def _restore_chunk(self, op_num: int, piece: Any) -> None:
         if not isinstance(piece, Mapping):
             raise DecodeError("malformed chunk record")
-        place, count, term = (piece.get(name, 0) for name in (b"SequenceNum", b"NumChunks", b"Term"))
+        sequence_num, count, term = (piece.get(name, 0) for name in (b"SequenceNum", b"NumChunks", b"Term"))
         data = piece.get(b"Data") or b""
-        if not all(type(number) is int for number in (place, count, term)) or type(data) is not bytes:
+        if not all(type(number) is int for number in (sequence_num, count, term)) or type(data) is not bytes:
             raise DecodeError("malformed chunk record")
-        if not 0 <= place < count <= CHUNKS_MAX:
-            raise DecodeError(f"chunk {place} of {count}")
+        if not 0 <= sequence_num < count <= CHUNKS_MAX:
+            raise DecodeError(f"chunk {sequence_num} of {count}")
         self._term = term
-        info = ChunkInfo(op_num, place, count)
-        self._chunks_by_operation.setdefault(op_num, {})[place] = Chunk(info, term, data)
+        info = ChunkInfo(op_num, sequence_num, count)
+        self._chunks_by_operation.setdefault(op_num, {})[sequence_num] = Chunk(info, term, data)
 
 
 def _chunk_to_dict(chunk: Chunk | None) -> dict[str, Any] | None:

@@ -96,20 +96,20 @@ class StateMachine:
         data = entry.data or b""
         if data[:1] in _LOG_VERIFIER:
             return None
-        actor, forgets = "", b""
+        actor, key_to_forget = "", b""
         try:
             if entry.extensions:
-                info, actor, forgets = _read_extensions(entry.extensions)
-                whole = self._chunk_assembler.add(info, entry.term, data)
-                if whole is None:
+                info, actor, key_to_forget = _read_extensions(entry.extensions)
+                assembled_data = self._chunk_assembler.add(info, entry.term, data)
+                if assembled_data is None:
                     return None
-                data = whole
+                data = assembled_data
             if not data:
                 raise DecodeError("empty command")
         except DecodeError as error:
             return error
         if self._observer is not None:
-            self._observer.on_apply(entry, actor, forgets)
+            self._observer.on_apply(entry, actor, key_to_forget)
         return self._apply_command(entry.index, data)
 
     def _apply_command(self, index: int, data: bytes) -> object:
@@ -121,13 +121,13 @@ class StateMachine:
                 self._warn(f"command type {kind} is not implemented and was skipped")
             return None
         started_at = self._now()
-        body, proposed = data[1:], self.proposed.requests
-        known = proposed.pop(body, None) if proposed else None
-        if kind == CommandType.TXN and type(known) is TxnRequest:
-            handler = partial(commands.apply_decoded_txn, known)
+        body, proposed_requests = data[1:], self.proposed.requests
+        decoded_request = proposed_requests.pop(body, None) if proposed_requests else None
+        if kind == CommandType.TXN and type(decoded_request) is TxnRequest:
+            handler = partial(commands.apply_decoded_txn, decoded_request)
         elif kind == CommandType.KVS:
             try:
-                request = known if type(known) is KVSRequest else decode(KVSRequest, body)
+                request = decoded_request if type(decoded_request) is KVSRequest else decode(KVSRequest, body)
             except DecodeError as error:
                 return error
             if request.op == "set" and not (
@@ -149,9 +149,9 @@ class StateMachine:
         return result
 
     def _warn_of_findings(self) -> None:
-        told, self._findings = self._findings, dropped_data.findings(self.store)
+        previous_findings, self._findings = self._findings, dropped_data.findings(self.store)
         for finding in self._findings:
-            if finding not in told:
+            if finding not in previous_findings:
                 self._warn(f"the state contains data from a newer Consul version, {finding}")
 
     def snapshot(self) -> Callable[[], Iterable[bytes]]:
@@ -168,11 +168,11 @@ class StateMachine:
         The returned function must be called on the event loop. It swaps in the state atomically and wakes all blocking
         queries. Raises DecodeError, in which case nothing has changed.
         """
-        fresh, chunks = stream.read(pieces)
+        new_store, chunks = stream.read(pieces)
 
         def switch() -> None:
-            fresh.expiries.restart(self._now())
-            self.store.restore(fresh)
+            new_store.expiries.restart(self._now())
+            self.store.restore(new_store)
             self._chunk_assembler = chunks
             self._warn_of_findings()
 

@@ -236,8 +236,8 @@ class _Loader:
         self.tables.opaque.put(key, row)
 
     def _build(self, form: type[T], value: Any) -> T:
-        row, lost = build_noting_unknown(form, value, lost_only=True)
-        self._lost_fields.update(lost)
+        row, lost_fields = build_noting_unknown(form, value, lost_only=True)
+        self._lost_fields.update(lost_fields)
         return row
 
     def _restore_key(self, value: Any) -> None:
@@ -354,24 +354,26 @@ class _Loader:
 
     def _index_name_spellings(self) -> None:
         """Create an index entry for each capitalization of a service name. Consul stores only the latest spelling."""
-        recorded = {key.decode("utf-8", "surrogateescape").lower(): at for key, at in self.tables.index.rows.items()}
+        index_by_name = {
+            key.decode("utf-8", "surrogateescape").lower(): index for key, index in self.tables.index.rows.items()
+        }
         for name in {service_index(row.service.service) for row in self.tables.services.rows.values()}:
-            if not self.store.index(name) and name.lower() in recorded:
-                self._set_index(name, recorded[name.lower()])
+            if not self.store.index(name) and name.lower() in index_by_name:
+                self._set_index(name, index_by_name[name.lower()])
 
     def _rebuild_derived_tables(self) -> None:
         """Rebuild the gateway and topology tables by replaying the services, then the config entries.
 
         The index table is then reset to the values from the snapshot.
         """
-        recorded = dict(self.tables.index.rows)
+        saved_indexes = dict(self.tables.index.rows)
         with self.store.begin(self.last_index) as txn:
             for row in self.tables.services.scan():
                 gateway.service_registered(txn, row.node, row.service, None)
         for entry in self._config_entries:
             with self.store.begin(entry.modify_index) as txn:
                 config_entry.insert(txn, entry)
-        for name, value in recorded.items():
+        for name, value in saved_indexes.items():
             self.tables.index.put(name, value)
 
     def _match_node_spelling(self) -> None:

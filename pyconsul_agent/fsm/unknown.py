@@ -24,8 +24,8 @@ class NotApplied(RPCError):
 
 def decode_noting_losses(txn: Txn, form: type[T], body: bytes) -> T:
     """Decode a command, and note the fields that are lost. Raises DecodeError and NotApplied."""
-    request, lost = build_noting_unknown(form, unpack(body), lost_only=True)
-    for name in lost:
+    request, lost_fields = build_noting_unknown(form, unpack(body), lost_only=True)
+    for name in lost_fields:
         if name.endswith(".PeerName"):  # without it, the command would change a local row of the same name
             raise NotApplied(f"commands with {name}")
         dropped_data.record_loss(txn, f"field {name}")

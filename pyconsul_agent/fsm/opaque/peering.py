@@ -134,8 +134,8 @@ def write_bundle(txn: Txn, request: RawMessage) -> None:
         raise RPCError("the trust bundle's peering is unknown or being deleted")
     roots = [pem and pem.removesuffix("\n") + "\n" for pem in bundle.texts(ROOT_PEMS)]
     PEERINGS.put(txn, peering.replace({CA_PEMS: roots, MODIFY_INDEX: txn.index}))
-    created = old.integer(BUNDLE_CREATE_INDEX) if old else txn.index
-    BUNDLES.put(txn, bundle.replace({BUNDLE_CREATE_INDEX: created, BUNDLE_MODIFY_INDEX: txn.index}))
+    create_index = old.integer(BUNDLE_CREATE_INDEX) if old else txn.index
+    BUNDLES.put(txn, bundle.replace({BUNDLE_CREATE_INDEX: create_index, BUNDLE_MODIFY_INDEX: txn.index}))
 
 
 def delete_bundle(txn: Txn, request: RawMessage) -> None:
@@ -149,8 +149,8 @@ def write_secrets(txn: Txn, request: RawMessage) -> None:
     if not steps:
         return
     step = max(steps)
-    given = request.only(ID, step).message(step).only(1, 2)
-    secret, peering = given.text(2 if step == EXCHANGE else 1), PEERINGS.find(txn, _id_key(request))
+    step_secrets = request.only(ID, step).message(step).only(1, 2)
+    secret, peering = step_secrets.text(2 if step == EXCHANGE else 1), PEERINGS.find(txn, _id_key(request))
     if not secret or peering is None or _is_dialer(peering) != (step == ESTABLISH):
         raise RPCError("the secret is empty, the peering is unknown, or this handshake step belongs to the peer")
     if step in (GENERATE, EXCHANGE) and SECRETS.find(txn, _parse_uuid(secret)):
@@ -159,7 +159,7 @@ def write_secrets(txn: Txn, request: RawMessage) -> None:
     establishment, active, pending = secrets_of(row)
     if step == GENERATE:
         row = row.replace({ESTABLISHMENT: EMPTY.replace({1: secret})})
-    elif step == EXCHANGE and establishment and establishment == given.text(1):
+    elif step == EXCHANGE and establishment and establishment == step_secrets.text(1):
         row = row.replace({ESTABLISHMENT: None, STREAM: EMPTY.replace({1: active, 2: secret})})
     elif step == PROMOTE and secret == pending:
         row = row.replace({STREAM: EMPTY.replace({1: secret})})
