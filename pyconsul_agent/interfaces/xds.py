@@ -75,20 +75,20 @@ class Discovery:
     def faults(self) -> tuple[ProxyFault, ...]:
         """Return what is wrong with the registered proxies that are connected, or were refused recently."""
         now = self._now()
-        served = {stream.proxy_id for stream in self._streams if stream.is_authorized}
+        served_ids = {stream.proxy_id for stream in self._streams if stream.is_authorized}
         self._last_refusals = {
             proxy: (refused_at, reason)
             for proxy, (refused_at, reason) in self._last_refusals.items()
-            if now - refused_at < REFUSAL_SHOWN_S and proxy not in served and self.state.service(proxy) is not None
+            if now - refused_at < REFUSAL_SHOWN_S and proxy not in served_ids and self.state.service(proxy) is not None
         }
-        found = [
+        faults = [
             ProxyFault("proxy-not-served", proxy, f"its xDS stream is refused ({reason})")
             for proxy, (_, reason) in self._last_refusals.items()
         ]
         for stream in self._streams:
             if self.state.service(stream.proxy_id) is not None:
-                found += stream.faults()
-        return tuple(dict.fromkeys(found))
+                faults += stream.faults()
+        return tuple(dict.fromkeys(faults))
 
     async def serve(self, headers: Mapping[str, str], receive: Receive, send: Send) -> None:
         """Serve one ADS stream. Raises GRPCError or DecodeError."""
@@ -200,9 +200,11 @@ class _ProxyStream:
         review_at = self._loop.time() + RESEND_INTERVAL_S
         try:
             while True:
-                awaited: list[asyncio.Future[Any]] = [incoming, self._changed]
-                news = asyncio.wait(awaited, timeout=review_at - self._loop.time(), return_when=asyncio.FIRST_COMPLETED)
-                await self._discovery.wait(self.proxy_id, self._token, news)
+                futures: list[asyncio.Future[Any]] = [incoming, self._changed]
+                next_event = asyncio.wait(
+                    futures, timeout=review_at - self._loop.time(), return_when=asyncio.FIRST_COMPLETED
+                )
+                await self._discovery.wait(self.proxy_id, self._token, next_event)
                 if incoming.done():
                     if (message := incoming.result()) is None:
                         return
@@ -269,9 +271,9 @@ class _ProxyStream:
         if self._offered_resources is not None and service.kind == CONNECT_PROXY and not is_review:
             resources = with_new_health(*self._offered_resources, snapshot)
         if resources is None:
-            built = ProxyResources(snapshot, self._review_count)
-            self._log_problems(built)
-            resources = built.resources
+            proxy_resources = ProxyResources(snapshot, self._review_count)
+            self._log_problems(proxy_resources)
+            resources = proxy_resources.resources
         self._delta.set_resources(resources, is_complete=snapshot.is_complete)
         self._offered_resources = resources, snapshot
 
@@ -283,8 +285,8 @@ class _ProxyStream:
                 log.warn("Part of a proxy's configuration was left out", proxy=self.proxy_id, error=problem)
         self._problems = built.problems
         self._absent_since = {name: self._absent_since.get(name, now) for name in sorted(built.absent)}
-        for name, since in self._absent_since.items():
-            if now - since >= NO_INSTANCES_GRACE_S:
+        for name, absent_since in self._absent_since.items():
+            if now - absent_since >= NO_INSTANCES_GRACE_S:
                 log.warn(
                     "A gateway cannot reach any instance of one of its services", proxy=self.proxy_id, service=name
                 )
@@ -319,5 +321,5 @@ def rejection_reason(text: str, characters_max: int = STATUS_TEXT_MAX) -> str:
     )  # a JWKS may be secret
     # The path of a certificate file alternates between `a/b` and `a/./b`, which must not look like a new problem.
     text = re.sub(r"(?<=[/ ])\./", "", text)
-    half = characters_max // 2
-    return text if len(text) <= characters_max else f"{text[:half]} ... {text[-half:]}"
+    half_length = characters_max // 2
+    return text if len(text) <= characters_max else f"{text[:half_length]} ... {text[-half_length:]}"

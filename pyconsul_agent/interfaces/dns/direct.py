@@ -80,29 +80,29 @@ class DirectAnswers:
         if node is None:
             return self.negative(query, NXDOMAIN)
         config = self._config
-        built = resolve.node_answer(node, query.name or ".", query.type, config.datacenter, config, {})
-        if built.answers and built.answers[0].type == CNAME:
+        records = resolve.node_answer(node, query.name or ".", query.type, config.datacenter, config, {})
+        if records.answers and records.answers[0].type == CNAME:
             return None
-        reply = pack_udp_outcome(query, NOERROR, built, (), config)
+        reply = pack_udp_outcome(query, NOERROR, records, (), config)
         return reply, FixedReply(reply[2:], None)
 
     def service(self, query: Query, service: str, instances: Iterable[CheckServiceNode]) -> Answer | None:
         """Build the reply to a service query from its instances, which must be in catalog order."""
         config = self._config
-        whole = [row for row in instances if row.node is not None and row.service is not None]
-        rows = resolve.healthy_instances(whole, only_passing=config.only_passing)
+        complete_rows = [row for row in instances if row.node is not None and row.service is not None]
+        rows = resolve.healthy_instances(complete_rows, only_passing=config.only_passing)
         if not rows:
             return self.negative(query, NXDOMAIN)
         ttl, naming = resolve.service_ttl(service, config), plans.config_for_zone(self._zone_of(query), config)
-        asked = RecordContext(query.name or ".", query.type, config.datacenter, ttl, query.edns is not None, naming)
-        if resolve.hosts_to_resolve(rows, asked):
+        context = RecordContext(query.name or ".", query.type, config.datacenter, ttl, query.edns is not None, naming)
+        if resolve.hosts_to_resolve(rows, context):
             return None
-        built = resolve.service_answer(
-            [rows[place] for place in random_indexes(self._random, len(rows), len(rows))], asked, {}
+        records = resolve.service_answer(
+            [rows[index] for index in random_indexes(self._random, len(rows), len(rows))], context, {}
         )
-        if not built.answers:
+        if not records.answers:
             return self.negative(query, NOERROR)
-        return pack_udp_outcome(query, NOERROR, built, (), config), Instances(rows, asked)
+        return pack_udp_outcome(query, NOERROR, records, (), config), Instances(rows, context)
 
     def negative(self, query: Query, rcode: int) -> Answer:
         """Build a reply that contains only the SOA record."""

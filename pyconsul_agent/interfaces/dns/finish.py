@@ -80,7 +80,7 @@ class Instances:
 
     def reply(self, query: Query, places: Sequence[int]) -> bytes:
         """Build the UDP reply from the instances at the indexes `places`. Raises CannotPack."""
-        rows = [self.rows[place] for place in places]
+        rows = [self.rows[index] for index in places]
         return pack_udp_outcome(query, NOERROR, service_answer(rows, self.asked, {}), (), self.asked.config)
 
 

@@ -50,10 +50,10 @@ def service_answer(
     rows: Sequence[CheckServiceNode], asked: RecordContext, chased: ResolvedHosts
 ) -> Steps[AnswerRecords]:
     """Build the records of distinct instances like `resolve.service_answer`, one slice at a time."""
-    built, ranks = AnswerRecords([], []), dict[str, int]()
+    records, ranks = AnswerRecords([], []), dict[str, int]()
     for start in range(0, len(rows), SLICE_ROWS):
         yield
         part = resolve.service_answer(rows[start : start + SLICE_ROWS], asked, chased, ranks)
-        built.answers += part.answers
-        built.additional += part.additional
-    return built
+        records.answers += part.answers
+        records.additional += part.additional
+    return records

@@ -161,12 +161,12 @@ class Lookups:
 
     def _retry_as_peer(self, plan: plans.Plan) -> plans.PeerLookup | None:
         """Reinterpret an unknown datacenter as a cluster peer, such as `office` in `db.service.office.consul`."""
-        own = self.config.datacenter
+        local_datacenter = self.config.datacenter
         if not isinstance(plan, plans.NodeLookup | plans.ServiceLookup) or not self.config.presented.dns_later_names:
             return None
-        if plan.datacenter == own or (isinstance(plan, plans.ServiceLookup) and plan.place):
+        if plan.datacenter == local_datacenter or (isinstance(plan, plans.ServiceLookup) and plan.place):
             return None
-        return plans.PeerLookup(plan.datacenter, replace(plan, datacenter=own))
+        return plans.PeerLookup(plan.datacenter, replace(plan, datacenter=local_datacenter))
 
     def _add_soa(self, outcome: Outcome, query: Query) -> None:
         outcome.authority.append(self._soa(self._queried_zone(query)))
@@ -248,8 +248,8 @@ class Lookups:
         if by_distance := plan.place == plans.NEAREST:
             set_frozen_fields(request, source=QuerySource(datacenter=config.datacenter, node=config.node_name))
         reply = await self._call(HEALTH_SERVICE_NODES, request, may_cache=not by_distance)
-        found = rows_of_peer(reply.nodes or (), peer_name)
-        rows = [row for row in found if row.node is not None and row.service is not None]
+        peer_rows = rows_of_peer(reply.nodes or (), peer_name)
+        rows = [row for row in peer_rows if row.node is not None and row.service is not None]
         if plan.place == plans.LOCAL:
             rows = [row for row in rows if self._is_on_this_node(row)]
         elif by_distance:
@@ -263,7 +263,7 @@ class Lookups:
         return row.node is not None and row.node.node.lower() == self.config.node_name.lower()
 
     def _shuffled(self, rows: Sequence[CheckServiceNode]) -> list[CheckServiceNode]:
-        return [rows[place] for place in random_indexes(self._random, len(rows), len(rows))]
+        return [rows[index] for index in random_indexes(self._random, len(rows), len(rows))]
 
     # --- kinds of names -------------------------------------------------------------------------------------------
 
@@ -361,18 +361,20 @@ class Lookups:
         config = (
             plans.config_for_zone(self._queried_zone(query), self.config) if self.config.alt_domain else self.config
         )
-        asked = RecordContext(query.name or ".", query.type, datacenter, ttl, query.edns is not None, config, is_ranked)
+        context = RecordContext(
+            query.name or ".", query.type, datacenter, ttl, query.edns is not None, config, is_ranked
+        )
         if len(rows) > LARGE_ROW_COUNT:
-            return await self._answer_many_rows(query, rows, asked, depth)
-        hosts = resolve.hosts_to_resolve(rows, asked)
+            return await self._answer_many_rows(query, rows, context, depth)
+        hosts = resolve.hosts_to_resolve(rows, context)
         outcome = Outcome(
-            NOERROR, resolve.service_answer(rows, asked, await self._resolve_hosts(hosts, asked.type, depth))
+            NOERROR, resolve.service_answer(rows, context, await self._resolve_hosts(hosts, context.type, depth))
         )
         if not outcome.answers:
             self._add_soa(outcome, query)
             outcome.is_fixed = not hosts
         elif not hosts:
-            outcome.made_of = Instances(rows, asked)
+            outcome.made_of = Instances(rows, context)
         return outcome
 
     async def _answer_many_rows(
@@ -380,16 +382,16 @@ class Lookups:
     ) -> Outcome:
         rows = await run_paced(large.distinct_instances(rows, asked))
         hosts = await run_paced(in_slices(rows, lambda part: resolve.hosts_to_resolve(part, asked)))
-        chased = await self._resolve_hosts(list(dict.fromkeys(hosts)), asked.type, depth)
+        resolved_hosts = await self._resolve_hosts(list(dict.fromkeys(hosts)), asked.type, depth)
         outcome = Outcome(
-            NOERROR, await run_paced(large.service_answer(rows[: large.instances_needed(asked)], asked, chased))
+            NOERROR, await run_paced(large.service_answer(rows[: large.instances_needed(asked)], asked, resolved_hosts))
         )
-        enough = large.instances_needed_for_udp(query, asked)
+        needed_count = large.instances_needed_for_udp(query, asked)
         if not outcome.answers:
             self._add_soa(outcome, query)
             outcome.is_fixed = True
-        elif not hosts and (enough <= SLICE_ROWS + 1 or asked.is_ranked):  # building a cached reply cannot pause
-            outcome.made_of = Instances(rows, asked, enough)
+        elif not hosts and (needed_count <= SLICE_ROWS + 1 or asked.is_ranked):  # building a cached reply cannot pause
+            outcome.made_of = Instances(rows, asked, needed_count)
         return outcome
 
     async def _answer_node(
@@ -406,10 +408,10 @@ class Lookups:
             raise Failed(NXDOMAIN, by_catalog=True)
         site = _peer_labels(peer_name) or plan.datacenter
         host = resolve.node_host(node, query.type, site, self.config) if query.type != TXT else None
-        chased = await self._resolve_hosts([host] if host else [], query.type, depth)
+        resolved_hosts = await self._resolve_hosts([host] if host else [], query.type, depth)
         owner = query.name or "."
-        built = resolve.node_answer(node, owner, query.type, site, self.config, chased)
-        outcome = Outcome(NOERROR, built)
+        records = resolve.node_answer(node, owner, query.type, site, self.config, resolved_hosts)
+        outcome = Outcome(NOERROR, records)
         outcome.is_fixed = host is None and self._is_cacheable(plan)
         return outcome
 
@@ -452,8 +454,10 @@ class Lookups:
             address = await self._caller.call(CATALOG_VIRTUAL_IP, request)
         except RPCError as error:
             raise self._failure_for(CATALOG_VIRTUAL_IP.name, error) from error
-        packed = resolve.packed_address(address)
-        records = resolve.address_records(query.name or ".", packed, query.type, config.node_ttl_s) if packed else []
+        packed_ip = resolve.packed_address(address)
+        records = (
+            resolve.address_records(query.name or ".", packed_ip, query.type, config.node_ttl_s) if packed_ip else []
+        )
         outcome = Outcome(NOERROR, AnswerRecords(records, []))
         if not records:
             self._add_soa(outcome, query)
@@ -467,9 +471,11 @@ class Lookups:
             if plan.type != SOA and failure.rcode == SERVFAIL:  # compat: Consul reports that there are no records
                 raise
             servers = AnswerRecords([], [])
-        asked = query.name or ""
-        if self.config.presented.dns_answers_in_asked_domain and plan.type == SOA and asked.lower() == zone:
-            servers = AnswerRecords([record._replace(name=asked) for record in servers.answers], servers.additional)
+        query_name = query.name or ""
+        if self.config.presented.dns_answers_in_asked_domain and plan.type == SOA and query_name.lower() == zone:
+            servers = AnswerRecords(
+                [record._replace(name=query_name) for record in servers.answers], servers.additional
+            )
         outcome = Outcome()
         outcome.additional = servers.additional
         if plan.type == SOA:
@@ -483,9 +489,9 @@ class Lookups:
         config = plans.config_for_zone(zone, self.config)
         rows = await self._instances(plans.ServiceLookup(SERVERS_SERVICE, "", config.datacenter))
         nodes = resolve.name_servers(self._shuffled(rows))
-        found = (resolve.node_host(node, ANY, config.datacenter, config) for node in nodes)
+        hosts = (resolve.node_host(node, ANY, config.datacenter, config) for node in nodes)
         return resolve.name_server_records(
-            nodes, zone, config, await self._resolve_hosts([host for host in found if host is not None], ANY, depth)
+            nodes, zone, config, await self._resolve_hosts([host for host in hosts if host is not None], ANY, depth)
         )
 
     async def _answer_reverse(self, query: Query, plan: plans.Reverse) -> Outcome:
@@ -554,7 +560,7 @@ def _subnet_address(subnet: tuple[int, int, bytes]) -> str:
     family, _, octets = subnet
     if family == 2:
         raw = octets.ljust(16, b"\0")
-        return ":".join(f"{raw[at] << 8 | raw[at + 1]:x}" for at in range(0, 16, 2))
+        return ":".join(f"{raw[offset] << 8 | raw[offset + 1]:x}" for offset in range(0, 16, 2))
     return ".".join(str(octet) for octet in octets.ljust(4, b"\0"))
 
 

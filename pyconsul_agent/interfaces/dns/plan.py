@@ -206,17 +206,17 @@ def _split_labels(body: str) -> list[str]:
 
 
 def _plan_by_kind(body: str, type_: int, config: DNSConfig) -> Plan:
-    labels, later = _split_labels(body), config.presented.dns_later_names
-    kinds = KINDS_WITH_VIRTUAL if later else LOOKUP_KINDS
-    datacenter = _take_qualifier(labels, "dc") if later else ""
+    labels, has_newer_names = _split_labels(body), config.presented.dns_later_names
+    kinds = KINDS_WITH_VIRTUAL if has_newer_names else LOOKUP_KINDS
+    datacenter = _take_qualifier(labels, "dc") if has_newer_names else ""
     port = _take_qualifier(labels, "port") if config.presented.named_ports else ""
-    for at in range(len(labels) - 1, -1, -1):
-        label = labels[at]
+    for index in range(len(labels) - 1, -1, -1):
+        label = labels[index]
         if label in kinds:
-            kind, parts, suffix = label, labels[:at], labels[at + 1 :]
+            kind, parts, suffix = label, labels[:index], labels[index + 1 :]
             break
         if type_ == SRV and label.startswith("_"):
-            kind, parts, suffix = "service", labels[: at + 1], labels[at + 1 :]
+            kind, parts, suffix = "service", labels[: index + 1], labels[index + 1 :]
             break
     else:
         return _NO_SUCH_NAME
@@ -232,7 +232,7 @@ def _plan_by_kind(body: str, type_: int, config: DNSConfig) -> Plan:
     if kind == "node":
         return NodeLookup(".".join(parts), datacenter)
     if kind == "query":
-        if later and len(parts) > 1 and parts[0].startswith("_") and parts[-1].startswith("_"):
+        if has_newer_names and len(parts) > 1 and parts[0].startswith("_") and parts[-1].startswith("_"):
             parts = [parts[0][1:], *parts[1:-1]]
         return QueryLookup(".".join(parts), datacenter)
     if kind == "service":
@@ -278,14 +278,14 @@ def _plan_by_place(labels: list[str], config: DNSConfig) -> Plan:
 
 def _plan_partial_name(labels: list[str], config: DNSConfig) -> EmptyNonTerminal | None:
     """Parse a partial name, `[_tcp.][<kind>][.<dc>[.dc]]`, which lacks the service, node or query label."""
-    later = config.presented.dns_later_names
+    has_newer_names = config.presented.dns_later_names
     if config.presented.named_ports:
         labels = _without_port(labels)
     if labels[:1] == ["_tcp"]:
         labels = labels[1:]
-    if labels and (labels[0] in (KINDS_WITH_VIRTUAL if later else LOOKUP_KINDS) or labels[0] in PLACES):
+    if labels and (labels[0] in (KINDS_WITH_VIRTUAL if has_newer_names else LOOKUP_KINDS) or labels[0] in PLACES):
         labels = labels[1:]
-    if later and labels[-1:] == ["dc"]:
+    if has_newer_names and labels[-1:] == ["dc"]:
         labels = labels[:-1]
     return None if len(labels) > 1 else EmptyNonTerminal("".join(labels) or config.datacenter)
 

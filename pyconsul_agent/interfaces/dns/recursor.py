@@ -63,8 +63,8 @@ class Recursor:
         """Forward a client's query and return the first usable reply, packed for that client, or None if
         there is none.
         """
-        if (asked := self._in_flight.get((data[:2], client[1]))) is not None:
-            self._health.record_failure(asked, LOOP_ERROR)
+        if (looping_recursor := self._in_flight.get((data[:2], client[1]))) is not None:
+            self._health.record_failure(looping_recursor, LOOP_ERROR)
             return None
         question = (query.name or ".", query.type, query.cls)
         size = max(UDP_BYTES, query.edns.udp_size if query.edns is not None else 0)
@@ -139,24 +139,24 @@ class Recursor:
 
         Raises NetError, TimeoutError, or DecodeError if the reply is malformed or larger than `size`.
         """
-        arrived: asyncio.Future[Message] = asyncio.get_running_loop().create_future()
+        reply_future: asyncio.Future[Message] = asyncio.get_running_loop().create_future()
 
         def receive(data: bytes, from_: Address) -> None:
-            if arrived.done() or from_ != server or data[:2] != message[:2]:
+            if reply_future.done() or from_ != server or data[:2] != message[:2]:
                 return
             try:
                 if len(data) > size:
                     raise DecodeError("the reply exceeds the advertised size")
                 reply = parse_message(data)
             except DecodeError as error:
-                arrived.set_exception(error)
+                reply_future.set_exception(error)
                 return
             if _matches_query(reply, message[:2], question):
-                arrived.set_result(reply)
+                reply_future.set_result(reply)
 
         def failed(error: NetError) -> None:
-            if not arrived.done():
-                arrived.set_exception(error)
+            if not reply_future.done():
+                reply_future.set_exception(error)
 
         any_host = "::" if ":" in server[0] else "0.0.0.0"  # noqa: S104 - the connected socket hears `server` only
         socket = await self._net.datagrams(receive, any_host, 0, connected=(server, failed))
@@ -164,10 +164,10 @@ class Recursor:
             with self._track_in_flight(server, message, socket.local[1]):
                 socket.send(message, server)
                 async with timeout(self.config.recursor_timeout_s):
-                    return await arrived
+                    return await reply_future
         finally:
             socket.close()
-            arrived.cancel()
+            reply_future.cancel()
 
     async def _exchange_tcp(self, server: Address, message: bytes) -> bytes:
         """Exchange a message over TCP. Raises NetError, OSError, EOFError or TimeoutError."""

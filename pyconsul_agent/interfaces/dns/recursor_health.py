@@ -50,14 +50,14 @@ class RecursorHealth:
 
     def failing(self, recursors: Iterable[Address]) -> dict[str, str]:
         """Return the last errors of those recursors that have recently failed several times in a row."""
-        found = {}
+        errors_by_address = {}
         for recursor in recursors:
             failures = self._failures.get(recursor)
             if failures is None or failures.count < FAILURE_THRESHOLD:
                 continue
             if self._now() - failures.last_at < FAILURE_REMEMBERED_S:
-                found[_format_address(recursor)] = failures.error
-        return found
+                errors_by_address[_format_address(recursor)] = failures.error
+        return errors_by_address
 
 
 def _format_address(recursor: Address) -> str:

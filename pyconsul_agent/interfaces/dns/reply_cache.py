@@ -79,9 +79,9 @@ def random_indexes(draw: random.Random, count: int, wanted: int) -> Sequence[int
         return orders[int(draw.random() * len(orders))][:wanted]
     uniform = draw.random
     places = list(range(count))
-    for at in range(min(count, wanted)):
-        other = at + int(uniform() * (count - at))
-        places[at], places[other] = places[other], places[at]
+    for index in range(min(count, wanted)):
+        other = index + int(uniform() * (count - index))
+        places[index], places[other] = places[other], places[index]
     return places[:wanted]
 
 
@@ -128,35 +128,35 @@ ReplyBuilder = Callable[[Sequence[int]], bytes]
 
 def _prebuilt_builder(instances: Instances, query: Query, grown: Callable[[int], None]) -> ReplyBuilder | None:
     """Return a builder that only packs records, or None if an instance's records depend on the other instances."""
-    asked = instances.asked
-    parts = [resolve.service_answer([row], asked, {}) for row in instances.rows]
+    context = instances.asked
+    parts = [resolve.service_answer([row], context, {}) for row in instances.rows]
     answers = [record for part in parts for record in part.answers]
-    if list(dict.fromkeys(answers)) != resolve.service_answer(instances.rows, asked, {}).answers:
+    if list(dict.fromkeys(answers)) != resolve.service_answer(instances.rows, context, {}).answers:
         return None
     if query.type == SRV and len(set(answers)) < len(answers):
         return None
     grown(RECORD_BYTES * sum(len(part.answers) + len(part.additional) for part in parts))
 
     def build(places: Sequence[int]) -> bytes:
-        answers = dict.fromkeys([record for place in places for record in parts[place].answers])
-        additional = [record for place in places for record in parts[place].additional]
-        return pack_udp_outcome(query, NOERROR, resolve.AnswerRecords(list(answers), additional), (), asked.config)
+        answers = dict.fromkeys([record for index in places for record in parts[index].answers])
+        additional = [record for index in places for record in parts[index].additional]
+        return pack_udp_outcome(query, NOERROR, resolve.AnswerRecords(list(answers), additional), (), context.config)
 
     return build
 
 
 def _permuted_builder(build: ReplyBuilder, instances: int, draw: random.Random, grown: Callable[[int], None]) -> Reply:
     orders = _PERMUTATIONS[instances]
-    kept: list[bytes | None] = [None] * len(orders)
+    cached_bodies: list[bytes | None] = [None] * len(orders)
     uniform, count = draw.random, len(orders)
 
     def reply() -> bytes:
-        at = int(uniform() * count) if count > 1 else 0
-        found = kept[at]
-        if found is None:
-            found = kept[at] = build(orders[at])[2:]
-            grown(len(found) + PIECE_BYTES)
-        return found
+        index = int(uniform() * count) if count > 1 else 0
+        body = cached_bodies[index]
+        if body is None:
+            body = cached_bodies[index] = build(orders[index])[2:]
+            grown(len(body) + PIECE_BYTES)
+        return body
 
     return reply
 
@@ -165,40 +165,46 @@ def _sampled_builder(
     instances: Instances, query: Query, draw: random.Random, grown: Callable[[int], None]
 ) -> Reply | None:
     """Return a builder that joins packed records, or None unless each instance yields one same-sized address record."""
-    count, asked = len(instances.rows), instances.asked
+    count, context = len(instances.rows), instances.asked
     sample = instances.rows[: instances.enough or count]
-    each = [resolve.service_answer([row], asked, {}) for row in sample]
-    if any(len(built.answers) != 1 for built in each):
+    row_answers = [resolve.service_answer([row], context, {}) for row in sample]
+    if any(len(row_answer.answers) != 1 for row_answer in row_answers):
         return None
-    records = [built.answers[0] for built in each]
+    records = [row_answer.answers[0] for row_answer in row_answers]
     types = {record.type for record in records}
     if len(set(records)) != len(sample) or len(types) != 1 or not types <= {A, AAAA}:
         return None
     question = (query.name or ".", query.type, query.cls)
-    compress = not asked.config.disable_compression
+    compress = not context.config.disable_compression
     bare = len(pack(Message(0, 0, question)))
 
     def piece(record: Record) -> bytes:
         return pack(Message(0, 0, question, [record]), compress=compress)[bare:]
 
-    pieces = [piece(record) for record in records]
-    whole = instances.reply(query, range(len(sample)))
-    kept = int.from_bytes(whole[6:8], "big")
-    head, tail = whole[2:bare], whole[bare + kept * len(pieces[0]) :]
-    if whole[bare:] != b"".join(pieces[:kept]) + tail:
+    packed_records = [piece(record) for record in records]
+    sample_reply = instances.reply(query, range(len(sample)))
+    answer_count = int.from_bytes(sample_reply[6:8], "big")
+    head, tail = sample_reply[2:bare], sample_reply[bare + answer_count * len(packed_records[0]) :]
+    if sample_reply[bare:] != b"".join(packed_records[:answer_count]) + tail:
         return None
-    grown((len(pieces[0]) + PIECE_BYTES) * count)
+    grown((len(packed_records[0]) + PIECE_BYTES) * count)
     join = b"".join
     if len(sample) == count:
-        return lambda: head + join([pieces[place] for place in random_indexes(draw, count, kept)]) + tail
-    pieces += [b""] * (count - len(sample))
+        return lambda: (
+            head + join([packed_records[place] for place in random_indexes(draw, count, answer_count)]) + tail
+        )
+    packed_records += [b""] * (count - len(sample))
 
     def made(place: int) -> bytes:
-        pieces[place] = piece(resolve.service_answer([instances.rows[place]], asked, {}).answers[0])
-        return pieces[place]
+        packed_records[place] = piece(resolve.service_answer([instances.rows[place]], context, {}).answers[0])
+        return packed_records[place]
 
     def reply() -> bytes:
-        return head + join([pieces[place] or made(place) for place in random_indexes(draw, count, kept)]) + tail
+        return (
+            head
+            + join([packed_records[place] or made(place) for place in random_indexes(draw, count, answer_count)])
+            + tail
+        )
 
     return reply
 
@@ -228,11 +234,11 @@ def _strategy(instances: Instances, query: Query, draw: random.Random, grown: Ca
     if (
         query.name is not None
         and query.type in (A, AAAA)
-        and (sampled := _sampled_builder(instances, query, draw, grown))
+        and (sampled_reply := _sampled_builder(instances, query, draw, grown))
     ):
-        return sampled
-    if enough := instances.enough:
-        return lambda: instances.reply(query, random_indexes(draw, count, enough))[2:]
+        return sampled_reply
+    if needed_count := instances.enough:
+        return lambda: instances.reply(query, random_indexes(draw, count, needed_count))[2:]
     build = (_prebuilt_builder(instances, query, grown) if count <= PREBUILT_INSTANCES_MAX else None) or partial(
         instances.reply, query
     )
@@ -252,13 +258,13 @@ class FixedReply:
 
     def reply(self, clock: Clock) -> Reply | None:
         """Return a builder for this reply, or None if the position of the serial is ambiguous."""
-        whole, numbers = self.body, self.soa_numbers
+        body, numbers = self.body, self.soa_numbers
         if numbers is None:
-            return lambda: whole
-        if whole.count(numbers) != 1:
+            return lambda: body
+        if body.count(numbers) != 1:
             return None
-        at = whole.index(numbers)
-        head, tail, pack_serial, wall_ns = whole[:at], whole[at + 4 :], _SERIAL.pack, clock.wall_ns
+        offset = body.index(numbers)
+        head, tail, pack_serial, wall_ns = body[:offset], body[offset + 4 :], _SERIAL.pack, clock.wall_ns
         return lambda: head + pack_serial(wall_ns() // NANOSECONDS_PER_SECOND & 0xFFFFFFFF) + tail
 
 
@@ -277,10 +283,10 @@ def prepare_reply(
     """Return a reply builder, which calls `grown` with the number of bytes it retains. Raises CannotPack."""
     if isinstance(source, Instances):
         return _strategy(source, query, draw, grown)
-    found = source.reply(clock) if isinstance(source, FixedReply) else source
-    if found is None:
+    prepared_reply = source.reply(clock) if isinstance(source, FixedReply) else source
+    if prepared_reply is None:
         raise CannotPack("cannot locate the SOA serial in the reply")
-    return found
+    return prepared_reply
 
 
 # --- the cache ----------------------------------------------------------------------------------------------------
@@ -372,13 +378,13 @@ class PreparedReplies:
         try:
             if reply is None:
                 reply = self._prepare(entry)
-            whole = data[:2] + reply()
+            message = data[:2] + reply()
         except CannotPack:
             return None  # the general path reports the error
         entry.hits.count += 1
         if age > STALE_S:
             self._meter.stale_hits.count += 1
-        return whole
+        return message
 
     def _prepare(self, entry: _Entry) -> Reply:
         def grown(size: int) -> None:

@@ -80,8 +80,8 @@ def packed_address(address: str) -> bytes | None:
 
 def address_records(owner: str, packed: bytes, type_: int, ttl: int) -> list[Record]:
     """Return the address as an A or AAAA record, if the query type accepts it."""
-    own = TYPE_BY_SIZE[len(packed)]
-    return [Record(owner, own, ttl, (packed,))] if type_ == own or type_ in ANY_FAMILY_TYPES else []
+    record_type = TYPE_BY_SIZE[len(packed)]
+    return [Record(owner, record_type, ttl, (packed,))] if type_ == record_type or type_ in ANY_FAMILY_TYPES else []
 
 
 _IP_VERSION_BY_TYPE = {A: 4, AAAA: 6}
@@ -107,11 +107,13 @@ def service_address(row: CheckServiceNode, type_: int, datacenter: str, config: 
     """Return an instance's own address (possibly empty) and port after address translation."""
     service = row.service
     assert service is not None, "Health.ServiceNodes rows must have a service"
-    tagged = service.tagged_addresses
-    if not tagged:
+    tagged_addresses = service.tagged_addresses
+    if not tagged_addresses:
         return service.address, service.port
     family = _IP_VERSION_BY_TYPE.get(type_, ANY_FAMILY)
-    return service_endpoint(service.address, service.port, tagged, family, wan=_uses_wan_address(datacenter, config))
+    return service_endpoint(
+        service.address, service.port, tagged_addresses, family, wan=_uses_wan_address(datacenter, config)
+    )
 
 
 @functools.lru_cache(maxsize=ADDRESS_CACHE_MAX)
@@ -150,9 +152,9 @@ def node_records(
 ) -> list[Record]:
     """Return a node's address records, or a CNAME followed by the records it resolves to."""
     address = node_address(node, type_, datacenter, config)
-    packed = packed_address(address)
-    if packed is not None:
-        return address_records(owner, packed, type_, config.node_ttl_s)
+    packed_ip = packed_address(address)
+    if packed_ip is not None:
+        return address_records(owner, packed_ip, type_, config.node_ttl_s)
     host = fqdn(address)
     return [Record(owner, CNAME, config.node_ttl_s, (host,)), *chased.get(host, ())]
 
@@ -194,26 +196,28 @@ def node_answer(
 
 def healthy_instances(rows: Iterable[CheckServiceNode], *, only_passing: bool) -> list[CheckServiceNode]:
     """Return the instances with no critical check or, with `only_passing`, those whose checks all pass."""
-    kept: list[CheckServiceNode] = []
+    healthy_rows: list[CheckServiceNode] = []
     for row in rows:
         for check in row.checks or ():
             if check.status in OUT_OF_SERVICE or (only_passing and check.status != "passing"):
                 break
         else:
-            kept.append(row)
-    return kept
+            healthy_rows.append(row)
+    return healthy_rows
 
 
 def with_named_port(rows: Iterable[CheckServiceNode], name: str) -> list[CheckServiceNode]:
     """Return the instances that have a port with this lowercase name, using that port for all their addresses."""
-    found = []
+    matching_rows = []
     for row in rows:
         service = row.service
         assert service is not None, "Health.ServiceNodes rows must have a service"
         if port := next((port.port for port in service.ports or () if port.name.lower() == name), 0):
-            tagged = {tag: replace(address, port=port) for tag, address in (service.tagged_addresses or {}).items()}
-            found.append(replace(row, service=replace(service, port=port, tagged_addresses=tagged)))
-    return found
+            tagged_addresses = {
+                tag: replace(address, port=port) for tag, address in (service.tagged_addresses or {}).items()
+            }
+            matching_rows.append(replace(row, service=replace(service, port=port, tagged_addresses=tagged_addresses)))
+    return matching_rows
 
 
 def service_ttl(service: str, config: DNSConfig) -> int:
@@ -278,19 +282,24 @@ class _Location(MutableRecord):
 def _locate_instance(row: CheckServiceNode, asked: RecordContext) -> _Location:
     node, config = row.node, asked.config
     assert node is not None, "Health.ServiceNodes rows must have a node"
-    own, _ = service_address(row, asked.type, asked.datacenter, config)
+    service_host, _ = service_address(row, asked.type, asked.datacenter, config)
     at_node = node_address(node, asked.type, asked.datacenter, config)
-    address = own or at_node
-    packed = packed_address(address)
-    if packed is None:
+    address = service_host or at_node
+    packed_ip = packed_address(address)
+    if packed_ip is None:
         host = fqdn(address)
         node_packed = packed_address(at_node)
-        if own and host == asked.name and node_packed is not None and is_encodable_name(_node_fqdn(node, asked)):
+        if (
+            service_host
+            and host == asked.name
+            and node_packed is not None
+            and is_encodable_name(_node_fqdn(node, asked))
+        ):
             return _Location(_node_fqdn(node, asked), node_packed)
         return _Location(host if is_encodable_name(host) else "", None)
-    if not own and at_node == node.address and is_encodable_name(name := _node_fqdn(node, asked)):
-        return _Location(name, packed)
-    return _Location(f"{packed.hex()}.addr.{asked.datacenter}.{config.domain}", packed)
+    if not service_host and at_node == node.address and is_encodable_name(name := _node_fqdn(node, asked)):
+        return _Location(name, packed_ip)
+    return _Location(f"{packed_ip.hex()}.addr.{asked.datacenter}.{config.domain}", packed_ip)
 
 
 def _node_fqdn(node: Node, asked: RecordContext) -> str:
@@ -300,23 +309,23 @@ def _node_fqdn(node: Node, asked: RecordContext) -> str:
 def hosts_to_resolve(rows: Iterable[CheckServiceNode], asked: RecordContext) -> list[str]:
     """Return the distinct host names to resolve before these instances' records can be built. See `_Location`."""
     places = (_locate_instance(row, asked) for row in rows)
-    return list(dict.fromkeys(place.target for place in places if place.packed is None))
+    return list(dict.fromkeys(location.target for location in places if location.packed is None))
 
 
 def _resolved_host_records(host: str, asked: RecordContext, chased: ResolvedHosts) -> list[Record]:
     """Return the records a host name resolves to, for a service reply. Each record keeps its own TTL."""
-    found = [record for record in chased.get(host, ()) if record.type in (CNAME, A, AAAA)]
-    return found if asked.has_edns else found[:CHASED_WITHOUT_EDNS_MAX]
+    records = [record for record in chased.get(host, ()) if record.type in (CNAME, A, AAAA)]
+    return records if asked.has_edns else records[:CHASED_WITHOUT_EDNS_MAX]
 
 
 def answer_key(row: CheckServiceNode, asked: RecordContext) -> object:
     """Return a key shared by instances that yield the same answer: None for no answer, or ALIAS_KEY for a CNAME."""
     if asked.type == SRV:
         return row.node and row.node.node, service_address(row, SRV, asked.datacenter, asked.config)
-    place = _locate_instance(row, asked)
-    if (packed := place.packed) is None:
-        return ALIAS_KEY if place.target else None
-    return packed if asked.type in ANY_FAMILY_TYPES or asked.type == TYPE_BY_SIZE[len(packed)] else None
+    location = _locate_instance(row, asked)
+    if (packed_ip := location.packed) is None:
+        return ALIAS_KEY if location.target else None
+    return packed_ip if asked.type in ANY_FAMILY_TYPES or asked.type == TYPE_BY_SIZE[len(packed_ip)] else None
 
 
 def service_answer(
@@ -334,22 +343,22 @@ def service_answer(
 def _address_answer(rows: Sequence[CheckServiceNode], asked: RecordContext, chased: ResolvedHosts) -> AnswerRecords:
     answers: list[Record] = []
     alias: list[Record] = []
-    seen: set[Record] = set()
-    given = 0
+    seen_records: set[Record] = set()
+    record_count = 0
     for row in rows:
-        place = _locate_instance(row, asked)
-        if place.packed is None:
-            if place.target and not alias:
-                first = Record(asked.name, CNAME, asked.ttl, (place.target,))
-                alias = [first, *_resolved_host_records(place.target, asked, chased)]
+        location = _locate_instance(row, asked)
+        if location.packed is None:
+            if location.target and not alias:
+                first = Record(asked.name, CNAME, asked.ttl, (location.target,))
+                alias = [first, *_resolved_host_records(location.target, asked, chased)]
             continue
-        for record in address_records(asked.name, place.packed, asked.type, asked.ttl):
-            if record in seen:
+        for record in address_records(asked.name, location.packed, asked.type, asked.ttl):
+            if record in seen_records:
                 continue
-            seen.add(record)
+            seen_records.add(record)
             answers.append(record)
-            given += 1
-        if given and given == asked.config.a_record_limit:
+            record_count += 1
+        if record_count and record_count == asked.config.a_record_limit:
             break
     return AnswerRecords(answers or alias, [])
 
@@ -357,29 +366,29 @@ def _address_answer(rows: Sequence[CheckServiceNode], asked: RecordContext, chas
 def _srv_answer(
     rows: Sequence[CheckServiceNode], asked: RecordContext, chased: ResolvedHosts, ranks: dict[str, int]
 ) -> AnswerRecords:
-    built = AnswerRecords([], [])
-    seen: set[tuple[str, str, int]] = set()
+    records = AnswerRecords([], [])
+    seen_keys: set[tuple[str, str, int]] = set()
     for row in rows:
         node = row.node
         assert node is not None, "Health.ServiceNodes rows must have a node"
         address, port = service_address(row, SRV, asked.datacenter, asked.config)
         key = (node.node, address, port)
-        if key in seen:
+        if key in seen_keys:
             continue
-        seen.add(key)
-        place = _locate_instance(row, asked)
-        if not place.target:
+        seen_keys.add(key)
+        location = _locate_instance(row, asked)
+        if not location.target:
             continue
         priority = min(ranks.setdefault(node.node, len(ranks) + 1), 0xFFFF) if asked.is_ranked else 1
-        fixed = _SRV_FIELDS.pack(priority, weight(row), port & 0xFFFF)
-        built.answers.append(Record(asked.name, SRV, asked.ttl, (fixed, place.target)))
-        if place.packed is None:
-            built.additional += _resolved_host_records(place.target, asked, chased)
+        srv_fields = _SRV_FIELDS.pack(priority, weight(row), port & 0xFFFF)
+        records.answers.append(Record(asked.name, SRV, asked.ttl, (srv_fields, location.target)))
+        if location.packed is None:
+            records.additional += _resolved_host_records(location.target, asked, chased)
         else:
-            built.additional += address_records(place.target, place.packed, SRV, asked.ttl)
+            records.additional += address_records(location.target, location.packed, SRV, asked.ttl)
         if asked.config.node_meta_txt and node.meta and is_encodable_name(name := _node_fqdn(node, asked)):
-            built.additional += meta_records(node, name, asked.ttl)
-    return built
+            records.additional += meta_records(node, name, asked.ttl)
+    return records
 
 
 # --- the zone itself, and reverse names -----------------------------------------------------------------------------
@@ -406,12 +415,12 @@ def name_servers(rows: Iterable[CheckServiceNode]) -> list[Node]:
 
 def name_server_records(nodes: Sequence[Node], zone: str, config: DNSConfig, chased: ResolvedHosts) -> AnswerRecords:
     """Return the NS records of `zone` and their glue."""
-    built = AnswerRecords([], [])
+    records = AnswerRecords([], [])
     for node in nodes:
         name = f"{node.node}.node.{config.datacenter}.{config.domain}".lower()
-        built.answers.append(Record(zone, NS, config.node_ttl_s, (name,)))
-        built.additional += node_records(node, name, ANY, config.datacenter, config, chased)
-    return built
+        records.answers.append(Record(zone, NS, config.node_ttl_s, (name,)))
+        records.additional += node_records(node, name, ANY, config.datacenter, config, chased)
+    return records
 
 
 def ptr_record(owner: str, name: str, kind: str, datacenter: str, config: DNSConfig) -> Record | None:
@@ -422,8 +431,8 @@ def ptr_record(owner: str, name: str, kind: str, datacenter: str, config: DNSCon
 
 def same_address(text: str, address: str) -> bool:
     """Return True if both strings denote the same numeric address."""
-    packed = packed_address(text)
-    return packed is not None and packed == packed_address(address)
+    packed_ip = packed_address(text)
+    return packed_ip is not None and packed_ip == packed_address(address)
 
 
 def whole_seconds(text: str) -> int | None:

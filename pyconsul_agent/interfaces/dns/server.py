@@ -142,8 +142,8 @@ class DNSServer:
             await self._listen_udp(host, listener.local[1])
 
     async def _listen_udp(self, host: str, port: int) -> None:
-        quick = self._prepared.get if self._prepared is not None else _always_miss
-        self._sockets.append(await self._net.questions(quick, self._on_datagram, host, port))
+        fast_reply = self._prepared.get if self._prepared is not None else _always_miss
+        self._sockets.append(await self._net.questions(fast_reply, self._on_datagram, host, port))
 
     async def stop(self) -> None:
         """Stop listening, drop the queries in progress and close all connections. Idempotent."""
@@ -164,9 +164,9 @@ class DNSServer:
 
     def _on_datagram(self, data: bytes, from_: Address, send: Send) -> None:
         """Handle one datagram without blocking."""
-        plain = self._shortcuts if self._has_room else None
+        shortcuts = self._shortcuts if self._has_room else None
         query = parse_usual_query(data) or parse_query(data)
-        if plain is None or not isinstance(query, Query) or not plain.try_handle(query, data, from_, send):
+        if shortcuts is None or not isinstance(query, Query) or not shortcuts.try_handle(query, data, from_, send):
             self._answer(query, data, from_, partial(_send_if_any, send), tcp=False)
 
     @property
@@ -283,9 +283,11 @@ class DNSServer:
         try:
             outcome = await self._lookups.answer(query, plan, peer[0])
         except Unanswered as unanswered:
-            theirs = await self._recurse(query, data, peer, tcp=tcp)
+            recursor_reply = await self._recurse(query, data, peer, tcp=tcp)
             # compat: Consul forwards the recursors' NXDOMAIN even if its catalog might contain the name.
-            return theirs if unanswered.is_sure or theirs[3] & 0x0F != NXDOMAIN else servfail_reply(query)
+            return (
+                recursor_reply if unanswered.is_sure or recursor_reply[3] & 0x0F != NXDOMAIN else servfail_reply(query)
+            )
         finally:
             self._meter.record_query(self._now() - started_at, reverse=reverse)
         reply = await run_paced(pack_outcome_in_steps(query, outcome, self._config, tcp=tcp, may_trim=not reverse))
@@ -311,11 +313,11 @@ def may_recurse(host: str, config: DNSConfig) -> bool:
 
 def _take_messages(unread: bytearray, most: int) -> list[bytes]:
     """Remove and return up to `most` complete messages from the start of a TCP buffer."""
-    found: list[bytes] = []
-    while len(found) < most and len(unread) >= (end := 2 + int.from_bytes(unread[:2], "big")):
-        found.append(bytes(unread[2:end]))
+    messages: list[bytes] = []
+    while len(messages) < most and len(unread) >= (end := 2 + int.from_bytes(unread[:2], "big")):
+        messages.append(bytes(unread[2:end]))
         del unread[:end]
-    return found
+    return messages
 
 
 def _send_if_any(send: Send, reply: bytes | None) -> None:

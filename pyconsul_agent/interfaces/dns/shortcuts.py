@@ -149,8 +149,8 @@ class DNSShortcuts:
                     read = self._read(query, plan)
                     lookup.call = read.method, read.encoded()
                 method, body = lookup.call
-                answered = partial(self._on_rpc_reply, lookup, config, query, data, from_, send, started_at)
-                self._reads.forward(method.name, body, config.allow_stale, answered)
+                on_reply = partial(self._on_rpc_reply, lookup, config, query, data, from_, send, started_at)
+                self._reads.forward(method.name, body, config.allow_stale, on_reply)
                 self.in_work += 1
                 return True
             stamp = None if self._prepared is None else self._prepared.stamp(by_distance=plans.is_by_distance(plan))
@@ -216,8 +216,8 @@ class DNSShortcuts:
         if getattr(reply, "last_contact", 0) > duration(self._config.max_stale_s):
             return None
         outcome = read.result(reply)
-        packed = pack_outcome(query, outcome, self._config, tcp=False, may_trim=True)
-        return packed, reply_source(outcome, packed)
+        message = pack_outcome(query, outcome, self._config, tcp=False, may_trim=True)
+        return message, reply_source(outcome, message)
 
     # --- forwarded ------------------------------------------------------------------------------------------------
 
@@ -257,8 +257,8 @@ class DNSShortcuts:
                 raise NeedsGeneralPath
             last_contact = None if lookup.kept is None else lookup.kept.last_contact_of(outcome)
             is_usable = last_contact is not None and last_contact <= self._fresh_max
-            if is_usable and (prepared := lookup.replies.get(_question_key(query))) is not None:
-                return prepared()
+            if is_usable and (build_reply := lookup.replies.get(_question_key(query))) is not None:
+                return build_reply()
         assert lookup.call is not None, "the call was sent"
         result = decode_outcome(lookup.call[0], outcome)
         answer = self._answer_directly(lookup, query, result)
@@ -294,10 +294,10 @@ class DNSShortcuts:
         if not (self._known_lookups.admits(question) or (lookup.is_repeated and len(lookup.replies) < EAGER_QUESTIONS)):
             return None
         # Pass the key, because the lookup itself would form a reference cycle.
-        grown = partial(self._add_lookup_bytes, (lookup.plan, lookup.is_direct))
-        reply = lookup.replies[question] = prepare_reply(source, query, self._random, self._clock, grown)
+        add_bytes = partial(self._add_lookup_bytes, (lookup.plan, lookup.is_direct))
+        reply = lookup.replies[question] = prepare_reply(source, query, self._random, self._clock, add_bytes)
         rows = len(source.rows) if isinstance(source, Instances) else 0
-        grown(ENTRY_BYTES + (INSTANCE_BYTES * rows if rows > PREBUILT_INSTANCES_MAX else 0))
+        add_bytes(ENTRY_BYTES + (INSTANCE_BYTES * rows if rows > PREBUILT_INSTANCES_MAX else 0))
         return reply
 
     def _add_lookup_bytes(self, key: Hashable, size: int) -> None:

@@ -86,13 +86,13 @@ class AgentEndpoints(Handlers):
 
     async def version(self, request: Request) -> Response:
         """Return the presented Consul version and the pyconsul version."""
-        presented = self._defaults.presented.version
-        shown = Ordered(
-            SHA=CONSUL_REVISION, BuildDate=NO_BUILD_DATE, HumanVersion=presented, FIPS="", PyconsulVersion=VERSION
+        consul_version = self._defaults.presented.version
+        document = Ordered(
+            SHA=CONSUL_REVISION, BuildDate=NO_BUILD_DATE, HumanVersion=consul_version, FIPS="", PyconsulVersion=VERSION
         )
         if self._defaults.presented.is_default:
-            shown["PyconsulAdditions"] = True
-        return self._json(shown, request)
+            document["PyconsulAdditions"] = True
+        return self._json(document, request)
 
     async def host(self, request: Request) -> Response:
         """Describe the agent's host: memory, processors, system, disk."""
@@ -100,30 +100,30 @@ class AgentEndpoints(Handlers):
 
     async def self_(self, request: Request) -> Response:
         """Return the agent's configuration, coordinate, member record and statistics."""
-        who = self._identity
+        identity = self._identity
         value = Ordered(
             Config=Ordered(
-                Datacenter=who.datacenter,
-                PrimaryDatacenter=who.primary_datacenter or who.datacenter,
-                NodeName=who.node_name,
-                NodeID=who.node_id,
+                Datacenter=identity.datacenter,
+                PrimaryDatacenter=identity.primary_datacenter or identity.datacenter,
+                NodeName=identity.node_name,
+                NodeID=identity.node_id,
                 Revision=CONSUL_REVISION,
-                Server=who.server,
+                Server=identity.server,
                 Version=self._defaults.presented.version,
             ),
-            DebugConfig=dict(who.debug_config),
+            DebugConfig=dict(identity.debug_config),
             Coord=self._delegate.lan_coordinate(),
             Member=member_json(self._delegate.local_member()),
             Stats={section: dict(values) for section, values in self._actions.stats().items()},
-            Meta=dict(who.meta),
+            Meta=dict(identity.meta),
         )
         if self._defaults.presented.self_has_build_date:
             value["Config"]["BuildDate"] = NO_BUILD_DATE
-        if who.grpc_port > 0 or who.grpc_tls_port > 0:
+        if identity.grpc_port > 0 or identity.grpc_tls_port > 0:
             xds = value["xDS"] = Ordered(SupportedProxies={"envoy": ENVOY_VERSIONS})
             if self._defaults.presented.separate_grpc_tls:
-                xds["Port"] = who.grpc_tls_port if who.grpc_tls_port > 0 else who.grpc_port
-                xds["Ports"] = Ordered(Plaintext=who.grpc_port, TLS=who.grpc_tls_port)
+                xds["Port"] = identity.grpc_tls_port if identity.grpc_tls_port > 0 else identity.grpc_port
+                xds["Ports"] = Ordered(Plaintext=identity.grpc_port, TLS=identity.grpc_tls_port)
         return self._json(value, request)
 
     async def members(self, request: Request) -> Response:
@@ -139,13 +139,13 @@ class AgentEndpoints(Handlers):
         rights, members = request.rights, list[Member]()
         total = 1  # this agent itself, at least
         if rights.nodes.highest >= READ:
-            known = self._delegate.wan_members() if wan else self._delegate.lan_members()
-            members, total = [member for member in known if rights.node_read(member.name)], len(known)
+            all_members = self._delegate.wan_members() if wan else self._delegate.lan_members()
+            members, total = [member for member in all_members if rights.node_read(member.name)], len(all_members)
         # compat: Consul's order is random. Here, members that are not alive come first, and otherwise the pool's order
         # is kept.
-        ordered = sorted(members, key=lambda member: member.status is MemberStatus.ALIVE)
+        sorted_members = sorted(members, key=lambda member: member.status is MemberStatus.ALIVE)
         with_release = bool(request.query.get("release"))
-        rows = [member_json(member, with_release=with_release) for member in ordered]
+        rows = [member_json(member, with_release=with_release) for member in sorted_members]
         response = self._json(filter_rows(request, AgentMember, rows), request)
         response.headers.update(filtered_headers(request, self._defaults, len(members), total))
         return response

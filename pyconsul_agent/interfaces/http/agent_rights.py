@@ -64,15 +64,15 @@ def require_registration(
     require_service_write(rights, service.service)
     identity = service.id or service.service
     if not rights.service_write_all():
-        for known in _rows_with_id(state.live_services(), identity):
-            if not rights.service_write(known.service):
+        for existing_service in _rows_with_id(state.live_services(), identity):
+            if not rights.service_write(existing_service.service):
                 text = f"Permission denied: Missing service:write on {service.service}"
-                shown = known.service if rights.service_read(known.service) else identity
-                raise PermissionDenied(text, lacks="service:write", on=shown)
+                display_name = existing_service.service if rights.service_read(existing_service.service) else identity
+                raise PermissionDenied(text, lacks="service:write", on=display_name)
     if service.kind == CONNECT_PROXY:
         require_service_write(rights, service.proxy.destination_service_name)
-        if (behind := state.service(service.proxy.destination_service_id)) is not None:
-            _require_stored_write(rights, behind, behind.id)
+        if (destination := state.service(service.proxy.destination_service_id)) is not None:
+            _require_stored_write(rights, destination, destination.id)
     for check in checks_with_ids(list(checks), service.id, service.service):
         require_check_definition(rights, state, check, coming=(identity, parent))
     require_mesh_write(rights, service, filter(None, [state.service(identity)]))
@@ -86,25 +86,25 @@ def require_check_definition(
     `coming` holds the IDs of services in the same request. An unregistered ID may later belong to any service.
     """
     node, identity = state.node.name, check.check_id or check.name
-    folded = identity.lower()
-    if folded in (SERF_HEALTH, NODE_MAINTENANCE):
+    lowercase_id = identity.lower()
+    if lowercase_id in (SERF_HEALTH, NODE_MAINTENANCE):
         require_check_write(rights, state, node, "")
-    if folded.startswith(SERVICE_MAINTENANCE):
-        for maintained in _rows_with_id(state.live_services(), folded.removeprefix(SERVICE_MAINTENANCE)):
-            _require_stored_write(rights, maintained)
+    if lowercase_id.startswith(SERVICE_MAINTENANCE):
+        for target_service in _rows_with_id(state.live_services(), lowercase_id.removeprefix(SERVICE_MAINTENANCE)):
+            _require_stored_write(rights, target_service)
     if not (rights.service_write_all() and rights.node_write(node)):
-        for replaced in _rows_with_id(state.live_checks(), identity):
-            require_check_write(rights, state, node, replaced.service_id)
+        for existing_check in _rows_with_id(state.live_checks(), identity):
+            require_check_write(rights, state, node, existing_check.service_id)
     if check.alias_service and not check.alias_node and check.alias_service not in coming:
-        aliased = state.service(check.alias_service)
-        if not (rights.service_read_all() if aliased is None else rights.service_read(aliased.service)):
+        alias_target = state.service(check.alias_service)
+        if not (rights.service_read_all() if alias_target is None else rights.service_read(alias_target.service)):
             raise PermissionDenied("Permission denied: Missing service:read on the aliased service")
 
 
 def _rows_with_id(rows: Mapping[str, RowT], identity: str) -> list[RowT]:
     """Return the rows with this ID, ignoring case as the catalog does."""
-    folded = identity.lower()
-    return [row for key, row in rows.items() if key.lower() == folded]
+    lowercase_id = identity.lower()
+    return [row for key, row in rows.items() if key.lower() == lowercase_id]
 
 
 def require_known_service(request: Request, state: LocalState, identity: str) -> None:
@@ -114,10 +114,10 @@ def require_known_service(request: Request, state: LocalState, identity: str) ->
     """
     if request.caller is UNRESTRICTED:
         return
-    known = state.service(identity)
-    if known is None:
+    service = state.service(identity)
+    if service is None:
         raise HTTPError(500, f"Unknown service {quote(identity)}")
-    _require_stored_write(request.rights, known, identity)
+    _require_stored_write(request.rights, service, identity)
 
 
 def require_check_write(rights: Authorizer, state: LocalState, node: str, service_id: str) -> None:
@@ -133,10 +133,10 @@ def require_known_check(request: Request, state: LocalState, node: str, identity
     """Require write access to the check with this ID. As for services, an unknown ID is an error."""
     if request.caller is UNRESTRICTED:
         return
-    known = state.check(identity)
-    if known is None:
+    check = state.check(identity)
+    if check is None:
         raise HTTPError(500, f"Unknown check {quote(identity)}")
-    require_check_write(request.rights, state, node, known.service_id)
+    require_check_write(request.rights, state, node, check.service_id)
 
 
 def can_see_local_check(rights: Authorizer, check: HealthCheck) -> bool:

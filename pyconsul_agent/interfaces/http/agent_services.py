@@ -86,7 +86,7 @@ class AgentServices(Handlers):
             ANY_VALID_TOKEN.with_endpoint_check("service:write on the check's service, or node:write"),
         )
         node = needs_on_node("node:write", self._defaults.node_name)
-        seen, checks_seen = (
+        services_access, checks_seen = (
             ANY_VALID_TOKEN.with_endpoint_check("service:read"),
             ANY_VALID_TOKEN.with_endpoint_check("service:read or node:read"),
         )
@@ -94,13 +94,13 @@ class AgentServices(Handlers):
             Route(
                 "/v1/agent/services",
                 (("GET", self.services),),
-                seen,
+                services_access,
                 shows=self._services,
             ),
             Route("/v1/agent/service/register", (("PUT", self.register),), service),
             Route("/v1/agent/service/deregister/", (("PUT", self.deregister),), service),
             Route("/v1/agent/service/maintenance/", (("PUT", self.service_maintenance),), service),
-            Route("/v1/agent/service/", (("GET", self.service),), seen, blocking=True),
+            Route("/v1/agent/service/", (("GET", self.service),), services_access, blocking=True),
             Route("/v1/agent/maintenance", (("PUT", self.node_maintenance),), node),
             Route(
                 "/v1/agent/checks",
@@ -114,8 +114,8 @@ class AgentServices(Handlers):
             Route("/v1/agent/check/warn/", (("PUT", self.check_warn),), check),
             Route("/v1/agent/check/fail/", (("PUT", self.check_fail),), check),
             Route("/v1/agent/check/update/", (("PUT", self.check_update),), check),
-            Route("/v1/agent/health/service/id/", (("GET", self.health_by_id),), seen),
-            Route("/v1/agent/health/service/name/", (("GET", self.health_by_name),), seen),
+            Route("/v1/agent/health/service/id/", (("GET", self.health_by_id),), services_access),
+            Route("/v1/agent/health/service/name/", (("GET", self.health_by_name),), services_access),
         ]
 
     def _services(self) -> tuple[NodeService, ...]:
@@ -132,26 +132,28 @@ class AgentServices(Handlers):
         rights, state = request.rights, self._registry.state
         if rights.services.highest < READ:
             return self._empty_list_response(state.services.values(), request, filtered_services)
-        every = state.live_services()
-        live = [service for service in every.values() if rights.service_read(service.service)]
-        shown = {
+        all_services = state.live_services()
+        live = [service for service in all_services.values() if rights.service_read(service.service)]
+        document = {
             service.id: service_json(service, self._defaults.datacenter) for service in filtered_services(request, live)
         }
-        return self._json(shown, request, headers=filtered_headers(request, self._defaults, len(live), len(every)))
+        return self._json(
+            document, request, headers=filtered_headers(request, self._defaults, len(live), len(all_services))
+        )
 
     async def service(self, request: Request) -> Response:
         """Read a local service; with `hash`, block until its hash changes."""
         refuse_namespaces(request)
         identity = request.path.removeprefix("/v1/agent/service/")
         fields = read_fields(request, self._defaults)
-        if known := request.query.get("hash"):
-            await self._wait_for_change(identity, known, seconds(fields["max_query_time"] or WAIT_DEFAULT))
+        if known_hash := request.query.get("hash"):
+            await self._wait_for_change(identity, known_hash, seconds(fields["max_query_time"] or WAIT_DEFAULT))
         service = self._registry.state.service(identity)
         if service is None:
             raise HTTPError(404, f"unknown service ID: {identity}")
         require_allowed(request.rights.service_read(service.service), "service:read", identity)
-        shown = service_json(service, self._defaults.datacenter, with_hash=True)
-        return self._json(shown, request, headers={"X-Consul-Contenthash": shown["ContentHash"]})
+        document = service_json(service, self._defaults.datacenter, with_hash=True)
+        return self._json(document, request, headers={"X-Consul-Contenthash": document["ContentHash"]})
 
     async def _wait_for_change(self, identity: str, known: str, limit_s: float) -> None:
         """Wait until the service's hash differs from `known`, within the usual limits of a blocking query."""
@@ -176,11 +178,11 @@ class AgentServices(Handlers):
         refuse_namespaces(request)
         body = decode_body(request, ServiceDefinition)
         reject_unsupported_fields(body, self._defaults)
-        reworded = self._defaults.presented.reworded_registration_errors
-        for fault in definition_faults(body, reworded=reworded):
+        has_new_wording = self._defaults.presented.reworded_registration_errors
+        for fault in definition_faults(body, reworded=has_new_wording):
             if fault.about in FAULT_RESPONSES:
                 status, text = FAULT_RESPONSES[fault.about]
-                if fault.about == "proxy" and reworded:
+                if fault.about == "proxy" and has_new_wording:
                     text = "Validation failed: {text}"
                 raise HTTPError(status, text.format(text=fault.text))
         if self._defaults.presented.rejects_negative_failures:
@@ -255,10 +257,12 @@ class AgentServices(Handlers):
         rights, state = request.rights, self._registry.state
         if max(rights.services.highest, rights.nodes.highest) < READ:
             return self._empty_list_response(state.checks.values(), request, filtered_checks)
-        every = state.live_checks()
-        live = [service for service in every.values() if can_see_local_check(rights, service)]
-        shown = {check.check_id: check_json(check) for check in filtered_checks(request, live)}
-        return self._json(shown, request, headers=filtered_headers(request, self._defaults, len(live), len(every)))
+        all_checks = state.live_checks()
+        live = [service for service in all_checks.values() if can_see_local_check(rights, service)]
+        document = {check.check_id: check_json(check) for check in filtered_checks(request, live)}
+        return self._json(
+            document, request, headers=filtered_headers(request, self._defaults, len(live), len(all_checks))
+        )
 
     async def register_check(self, request: Request) -> Response:
         """Register a node check or a service check."""
@@ -312,11 +316,11 @@ class AgentServices(Handlers):
             body = parse(request.body)
             if not isinstance(body, dict):
                 raise type_mismatch_error(body, "", "agent.checkUpdate")
-            given = {name.lower(): value for name, value in body.items()}
+            fields = {name.lower(): value for name, value in body.items()}
             for name in body:
                 if name.lower() not in ("status", "output"):
                     raise ValueError(f"json: unknown field {quote(name)}")
-            status, output = given.get("status") or "", given.get("output") or ""
+            status, output = fields.get("status") or "", fields.get("output") or ""
             for name, value in (("Status", status), ("Output", output)):
                 if not isinstance(value, str):
                     raise type_mismatch_error(value, name, "string")
@@ -350,42 +354,42 @@ class AgentServices(Handlers):
             missing = Ordered(AggregatedStatus="critical", Service=None, Checks=None)
             return self._json(missing, request, status=404, headers=headers)
         require_allowed(request.rights.service_read(service.service), "service:read", identity)
-        status, shown = self._health_of(service)
-        return self._health_response(request, status, shown)
+        status, document = self._health_of(service)
+        return self._health_response(request, status, document)
 
     async def health_by_name(self, request: Request) -> Response:
         """Return the health of all local instances of a service; the worst sets the status code."""
         name = name_in_path(request, "/v1/agent/health/service/name/", "Missing service Name", 500, prefixed=True)
         require_allowed(request.rights.service_read(name), "service:read", name)
-        found = [
+        results = [
             self._health_of(service)
             for service in self._registry.state.live_services().values()
             if service.service == name
         ]
-        if not found:
+        if not results:
             reason = f"ServiceName {name} Not Found"
             headers = {"X-Consul-Reason": reason}
             if _wants_text(request):
                 return Response(404, reason.encode("utf-8", "surrogateescape"), "text/plain", headers)
             return self._json([], request, status=404, headers=headers)
         order = ("passing", "warning", "critical", "maintenance")
-        worst = max((status for status, _ in found), key=order.index)
-        return self._health_response(request, worst, [shown for _, shown in found])
+        worst = max((status for status, _ in results), key=order.index)
+        return self._health_response(request, worst, [document for _, document in results])
 
     def _health_of(self, service: NodeService) -> tuple[str, Ordered]:
         state = self._registry.state
-        mine = state.checks_of(service.id)
+        service_checks = state.checks_of(service.id)
         node = state.check(NODE_MAINTENANCE)
-        checks: Sequence[HealthCheck] = [*mine, node] if node is not None else mine
+        checks: Sequence[HealthCheck] = [*service_checks, node] if node is not None else service_checks
         status = aggregate_status(checks)
-        shown = Ordered(
+        document = Ordered(
             AggregatedStatus=status,
             Service=service_json(service, self._defaults.datacenter),
             Checks=[
                 health_check_json(check, extended=self._defaults.presented.extended_local_checks) for check in checks
             ],
         )
-        return status, shown
+        return status, document
 
     def _health_response(self, request: Request, status: str, shown: Any) -> Response:
         headers = {"X-Consul-Reason": status}

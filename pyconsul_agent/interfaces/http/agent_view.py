@@ -44,12 +44,12 @@ class AgentMember(GoStruct):
 def member_json(member: Member, *, with_release: bool = False) -> AgentMember:
     """Return the JSON form of a gossip member. The pyconsul release tag is included only on request."""
     tags = member.tags
-    hidden = (CAPABILITIES_TAG,) if with_release and announced_release(tags) else (CAPABILITIES_TAG, RELEASE_TAG)
+    hidden_tags = (CAPABILITIES_TAG,) if with_release and announced_release(tags) else (CAPABILITIES_TAG, RELEASE_TAG)
     return AgentMember(
         name=member.name,
         addr=member.address,
         port=member.port,
-        tags={key: tags[key] for key in tags if key not in hidden},
+        tags={key: tags[key] for key in tags if key not in hidden_tags},
         status=int(member.status),
         protocol_min=member.protocol_min,
         protocol_max=member.protocol_max,
@@ -63,29 +63,29 @@ def member_json(member: Member, *, with_release: bool = False) -> AgentMember:
 def service_json(service: NodeService, datacenter: str, *, with_hash: bool = False) -> Ordered:
     """Return the JSON form of a local service for the agent endpoints."""
     weights = service.weights or Weights(passing=1, warning=1)
-    out = Ordered()
+    document = Ordered()
     if service.kind:
-        out["Kind"] = service.kind
-    out.update(ID=service.id, Service=service.service, Tags=service.tags or (), Meta=service.meta or {})
-    out.update(Port=service.port, Address=service.address)
+        document["Kind"] = service.kind
+    document.update(ID=service.id, Service=service.service, Tags=service.tags or (), Meta=service.meta or {})
+    document.update(Port=service.port, Address=service.address)
     if service.ports:
-        out["Ports"] = service.ports
+        document["Ports"] = service.ports
     if service.socket_path:
-        out["SocketPath"] = service.socket_path
+        document["SocketPath"] = service.socket_path
     if service.tagged_addresses:
-        out["TaggedAddresses"] = service.tagged_addresses
-    out["Weights"] = weights
-    out["EnableTagOverride"] = service.enable_tag_override
+        document["TaggedAddresses"] = service.tagged_addresses
+    document["Weights"] = weights
+    document["EnableTagOverride"] = service.enable_tag_override
     if with_hash:
-        out["ContentHash"] = content_hash(service)
+        document["ContentHash"] = content_hash(service)
     if service.kind == CONNECT_PROXY or service.kind in GATEWAY_KINDS:
-        out["Proxy"] = proxy_json(service.proxy)
+        document["Proxy"] = proxy_json(service.proxy)
     if service.connect.native or service.connect.sidecar_service is not None:
-        out["Connect"] = service.connect
-    out["Datacenter"] = datacenter
+        document["Connect"] = service.connect
+    document["Datacenter"] = datacenter
     if service.locality:
-        out["Locality"] = service.locality
-    return out
+        document["Locality"] = service.locality
+    return document
 
 
 def proxy_json(proxy: ConnectProxyConfig) -> Ordered:
@@ -94,15 +94,15 @@ def proxy_json(proxy: ConnectProxyConfig) -> Ordered:
     Unlike the catalog, the agent omits an empty mode and empty datacenters, and always reports whether an exposed path
     comes from a check.
     """
-    shown = gojson.render(proxy)
-    if not shown.get("Mode"):
-        shown.pop("Mode", None)
+    document = gojson.render(proxy)
+    if not document.get("Mode"):
+        document.pop("Mode", None)
     if proxy.upstreams:
-        shown["Upstreams"] = [_upstream_json(upstream) for upstream in proxy.upstreams]
-    if paths := (shown.get("Expose") or {}).get("Paths"):
+        document["Upstreams"] = [_upstream_json(upstream) for upstream in proxy.upstreams]
+    if paths := (document.get("Expose") or {}).get("Paths"):
         rows = [Ordered(path, ParsedFromCheck=path.get("ParsedFromCheck", False)) for path in paths]
-        shown["Expose"] = Ordered(shown["Expose"], Paths=rows)
-    return Ordered(shown)
+        document["Expose"] = Ordered(document["Expose"], Paths=rows)
+    return Ordered(document)
 
 
 def _upstream_json(upstream: Upstream) -> Ordered:
@@ -119,16 +119,16 @@ def _upstream_json(upstream: Upstream) -> Ordered:
             centrally_configured=False,
             config={**(upstream.config or {}), **gateway} or None,
         )
-    shown = gojson.render(upstream)
+    document = gojson.render(upstream)
     return Ordered(
-        (key, value) for key, value in shown.items() if value or key not in ("Datacenter", "DestinationType")
+        (key, value) for key, value in document.items() if value or key not in ("Datacenter", "DestinationType")
     )
 
 
 def content_hash(service: NodeService) -> str:
     """Return an opaque hash that changes whenever the service does."""
-    plain = replace(service, create_index=0, modify_index=0)
-    return hashlib.blake2b(gojson.encode(plain), digest_size=8).hexdigest().lstrip("0") or "0"
+    unindexed_service = replace(service, create_index=0, modify_index=0)
+    return hashlib.blake2b(gojson.encode(unindexed_service), digest_size=8).hexdigest().lstrip("0") or "0"
 
 
 def check_json(check: HealthCheck) -> HealthCheck:

@@ -54,12 +54,12 @@ class Authorization:
             token=request_token(request, self._defaults),
             match=IntentionQueryMatch(type="destination", entries=(target,)),
         )
-        found = await self._cache.get(INTENTION_MATCH_CACHE, rpc_request)
-        rows = enforceable_intentions((found.value.matches or ((),))[0] or ())
+        cache_result = await self._cache.get(INTENTION_MATCH_CACHE, rpc_request)
+        rows = enforceable_intentions((cache_result.value.matches or ((),))[0] or ())
         row = next((row for row in rows if row.source_name in ("*", source)), None)
-        allowed, reason = self._decide_by_default(request) if row is None else _decide_by_intention(row)
-        answer = Ordered(Authorized=allowed, Reason=reason)
-        return json_response(answer, request, pretty=self._defaults.pretty, headers=found.headers)
+        is_allowed, reason = self._decide_by_default(request) if row is None else _decide_by_intention(row)
+        answer = Ordered(Authorized=is_allowed, Reason=reason)
+        return json_response(answer, request, pretty=self._defaults.pretty, headers=cache_result.headers)
 
     def _decide_by_default(self, request: Request) -> tuple[bool, str]:
         if policy := self._defaults.intention_policy:

@@ -162,16 +162,16 @@ class Catalog(CachingHandlers):
         Consul.
         """
         complaint = b""
-        asked = DatacentersRequest()
+        rpc_request = DatacentersRequest()
         try:
-            asked = convert_struct(datacenter_read(request, self._defaults), DatacentersRequest)
+            rpc_request = convert_struct(datacenter_read(request, self._defaults), DatacentersRequest)
         except HTTPError as error:
             complaint = error.text.encode("utf-8", "surrogateescape")
-        if asked.use_cache:
-            found = await self._cache.get(cache.DATACENTERS, asked)
-            reply, headers = found.value, found.headers
+        if rpc_request.use_cache:
+            cache_result = await self._cache.get(cache.DATACENTERS, rpc_request)
+            reply, headers = cache_result.value, cache_result.headers
         else:
-            reply, headers = await self._caller.call(CATALOG_LIST_DATACENTERS, asked), {}
+            reply, headers = await self._caller.call(CATALOG_LIST_DATACENTERS, rpc_request), {}
         response = self._json(reply, request, headers)
         if complaint:
             response = text_response((complaint + response.body).decode("utf-8", "surrogateescape"), status=400)
@@ -216,10 +216,10 @@ class Catalog(CachingHandlers):
             for row in translate_addresses(reply, translation_datacenter(rpc_request), self._defaults).service_nodes
             or ()
         ]
-        each = full_service_node_json if self._defaults.presented.empty_peer_fields else None
+        render_row = full_service_node_json if self._defaults.presented.empty_peer_fields else None
         if rpc_request.peer_name:  # servers before Consul 1.13 ignore the name, and send local rows
             rows = [row for row in rows if row.peer_name]
-        response = self._respond(request, rows, reply, rpc_request, headers, each)
+        response = self._respond(request, rows, reply, rpc_request, headers, render_row)
         response.is_current = is_current
         return response
 
@@ -231,11 +231,11 @@ class Catalog(CachingHandlers):
             translation_datacenter(rpc_request),
             self._defaults,
         )
-        found = reply.node_services
-        if found is None or found.node is None:
+        node_services = reply.node_services
+        if node_services is None or node_services.node is None:
             return self._respond(request, None, reply, rpc_request)
-        services = {identity: self._service(service) for identity, service in (found.services or {}).items()}
-        return self._respond(request, Ordered(Node=found.node, Services=services), reply, rpc_request)
+        services = {identity: self._service(service) for identity, service in (node_services.services or {}).items()}
+        return self._respond(request, Ordered(Node=node_services.node, Services=services), reply, rpc_request)
 
     async def node_services(self, request: Request) -> Response:
         """Read a node with its services as a list."""
@@ -245,11 +245,13 @@ class Catalog(CachingHandlers):
             translation_datacenter(rpc_request),
             self._defaults,
         )
-        found = reply.node_services
-        services = None if found.services is None else [self._service(service) for service in found.services]
-        if services is None and found.node is not None and reply.results_filtered_by_acls:
+        node_services = reply.node_services
+        services = (
+            None if node_services.services is None else [self._service(service) for service in node_services.services]
+        )
+        if services is None and node_services.node is not None and reply.results_filtered_by_acls:
             services = []  # compat: this reveals no more than the response's ACL filtering header
-        return self._respond(request, Ordered(Node=found.node, Services=services), reply, rpc_request)
+        return self._respond(request, Ordered(Node=node_services.node, Services=services), reply, rpc_request)
 
     async def gateway_services(self, request: Request) -> Response:
         """List the services that a gateway serves."""
@@ -294,8 +296,8 @@ class Catalog(CachingHandlers):
         headers: Mapping[str, str] = NO_HEADERS,
         each: Callable[[Any], object] | None = None,
     ) -> Response:
-        shown = {**meta_headers(meta, asked), **headers}
-        return json_response(value, request, headers=shown, pretty=self._defaults.pretty, each=each)
+        all_headers = {**meta_headers(meta, asked), **headers}
+        return json_response(value, request, headers=all_headers, pretty=self._defaults.pretty, each=each)
 
 
 BodyT = TypeVar("BodyT", RegisterRequest, DeregisterRequest)

@@ -35,7 +35,7 @@ def _decode_key(key: bytes) -> str:
 
 def change_json(change: Change, style: RenderOptions) -> Ordered:
     """Return the JSON form of one change."""
-    shown = Ordered(
+    document = Ordered(
         Index=change.index,
         Time=_format_time_ns(change.time_ns),
         Kind=change.kind,
@@ -44,16 +44,16 @@ def change_json(change: Change, style: RenderOptions) -> Ordered:
         Actor=change.actor or UNKNOWN,
     )
     if change.kind == "kv":
-        _add_key_fields(shown, change, style.values)
+        _add_key_fields(document, change, style.values)
     elif change.kind == "config":
-        _add_config_entry(shown, change, style)
+        _add_config_entry(document, change, style)
     elif change.kind in ("acl", "restore", "forget"):
-        shown.update(Type=change.type, ID=change.id, Name=change.name)
+        document.update(Type=change.type, ID=change.id, Name=change.name)
     else:
-        _add_catalog_fields(shown, change)
+        _add_catalog_fields(document, change)
     if change.fields:
-        shown["Fields"] = json.loads(change.fields, object_pairs_hook=Ordered)
-    return shown
+        document["Fields"] = json.loads(change.fields, object_pairs_hook=Ordered)
+    return document
 
 
 def _add_key_fields(shown: Ordered, change: Change, values: bool) -> None:
@@ -80,8 +80,8 @@ def _add_catalog_fields(shown: Ordered, change: Change) -> None:
 
 def _add_config_entry(shown: Ordered, change: Change, style: RenderOptions) -> None:
     def entry(body: bytes) -> Any:
-        found = msgpack.decode(ConfigEntryResponse, body).entry
-        return None if found is None else entry_json(found, style.presented)
+        decoded_entry = msgpack.decode(ConfigEntryResponse, body).entry
+        return None if decoded_entry is None else entry_json(decoded_entry, style.presented)
 
     shown.update(Type=change.type, Name=change.name, HasValue=change.has_value)
     if change.value:
@@ -96,11 +96,11 @@ def rollback_plan_json(reply: RollbackReply, values: bool) -> Ordered:
     """Return the JSON form of the response to a rollback."""
     steps = []
     for step in reply.steps or ():
-        steps.append(shown := Ordered(Key=_decode_key(step.key), Action=step.action))
+        steps.append(step_json := Ordered(Key=_decode_key(step.key), Action=step.action))
         if step.action != "delete":
-            shown["Flags"] = step.flags
+            step_json["Flags"] = step.flags
             if values:
-                shown["Value"] = step.value or b""
+                step_json["Value"] = step.value or b""
     return Ordered(
         Index=reply.index,
         Done=reply.done,

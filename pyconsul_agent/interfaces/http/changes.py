@@ -209,9 +209,9 @@ class Changes(ServerHandlers):
         """Render a reply. Readers with the same query receive the same reply in turn, so it is rendered only once."""
         if count_rows(reply.changes) > INLINE_ROWS_MAX:
             await self._pacer.wait_turn()
-        last = self._last_rendered.get(how := (form, style.values, style.histories))
+        last = self._last_rendered.get(cache_key := (form, style.values, style.histories))
         if last is None or last[0] is not reply:
-            last = self._last_rendered[how] = reply, form(reply, style)
+            last = self._last_rendered[cache_key] = reply, form(reply, style)
         return last[1]
 
     def _parse_request(self, request: Request, streams: bool) -> ChangesRequest:
@@ -223,8 +223,8 @@ class Changes(ServerHandlers):
             raise bad_request(
                 "the filter parameter cannot be used here: select changes by kind, key, prefix, service or node"
             )
-        after, follows = fields["min_query_index"], bool(query.get("index"))
-        fields["min_query_index"] = max(after, 1) if follows else 0
+        after, is_following = fields["min_query_index"], bool(query.get("index"))
+        fields["min_query_index"] = max(after, 1) if is_following else 0
         kinds = tuple(query.all("kind"))
         if unknown := [kind for kind in kinds if kind not in KINDS]:
             problem = f"unknown kind {quote(unknown[0])}: the kinds are {', '.join(KINDS)}"
@@ -242,7 +242,7 @@ class Changes(ServerHandlers):
         if "before" in query and (streams or not before):
             raise bad_request("before must be an index above 0, and cannot be used with a stream")
         return ChangesRequest(
-            follows=follows,
+            follows=is_following,
             after=after,
             kinds=kinds or None,
             key=key,
@@ -327,8 +327,8 @@ class Changes(ServerHandlers):
         while not reply.gone:
             if _is_large(reply, SLICE_ROWS):
                 await self._pacer.wait_turn()
-                for piece in _event_pieces(reply, style):
-                    yield piece
+                for chunk in _event_pieces(reply, style):
+                    yield chunk
                     await self._pacer.wait_turn()
             else:
                 yield await self._render(_events, reply, style)
@@ -442,15 +442,15 @@ def _is_large(reply: IndexedChanges, rows: int) -> bool:
 
 
 def _page_header(reply: IndexedChanges) -> Ordered:
-    since = Ordered(Index=reply.since_index, Time=reply.since_time)
+    horizon = Ordered(Index=reply.since_index, Time=reply.since_time)
     return Ordered(
-        Index=reply.index, History=reply.history, Since=since, More=reply.more, Unattributed=reply.unattributed
+        Index=reply.index, History=reply.history, Since=horizon, More=reply.more, Unattributed=reply.unattributed
     )
 
 
 def _render_page(reply: IndexedChanges, style: RenderOptions, *, pretty: bool = False) -> bytes:
-    shown = Ordered(_page_header(reply), Changes=[change_json(change, style) for change in reply.changes or ()])
-    return gojson.encode(shown, pretty=pretty)
+    document = Ordered(_page_header(reply), Changes=[change_json(change, style) for change in reply.changes or ()])
+    return gojson.encode(document, pretty=pretty)
 
 
 def _render_pretty_page(reply: IndexedChanges, style: RenderOptions) -> bytes:
@@ -467,17 +467,19 @@ def _event_pieces(reply: IndexedChanges, style: RenderOptions) -> Iterator[bytes
     history = b"@" + reply.history.encode() if style.histories and reply.history else b""
     if reply.unattributed:
         yield b"event: unattributed\ndata: %s\n\n" % _json_line(Ordered(Index=reply.index))
-    following = chain((change.index for change in islice(changes, 1, None)), [reply.index if reply.rest else 0])
+    next_indexes = chain((change.index for change in islice(changes, 1, None)), [reply.index if reply.rest else 0])
     for batch in batches(changes):
-        yield b"".join(_render_event(change, style, history, ends=next(following) != change.index) for change in batch)
+        yield b"".join(
+            _render_event(change, style, history, ends=next(next_indexes) != change.index) for change in batch
+        )
     if not reply.rest and (not changes or changes[-1].index != reply.index):
         yield b"id: %d%s\n\n" % (reply.index, history)
 
 
 def _render_event(change: Change, style: RenderOptions, history: bytes, *, ends: bool) -> bytes:
     """Render one event. `ends` says whether the change is the last of its commit."""
-    inside = b"" if ends else b"-" + _change_hash(change)
-    return b"id: %d%s%s\ndata: %s\n\n" % (change.index, inside, history, _json_line(change_json(change, style)))
+    hash_suffix = b"" if ends else b"-" + _change_hash(change)
+    return b"id: %d%s%s\ndata: %s\n\n" % (change.index, hash_suffix, history, _json_line(change_json(change, style)))
 
 
 def _change_hash(change: Change) -> bytes:

@@ -66,8 +66,8 @@ def _struct_for_kind(kind: str, presented: Presented) -> type[ConfigEntry] | Non
 
 def _is_hidden_kind(kind: str, presented: Presented) -> bool:
     """Return True for a kind that we know, but the presented version of Consul does not."""
-    needs = KINDS[kind].needs if kind in KINDS else ""
-    return bool(needs) and not getattr(presented, needs)
+    required_flag = KINDS[kind].needs if kind in KINDS else ""
+    return bool(required_flag) and not getattr(presented, required_flag)
 
 
 def decode_entry(value: Any, presented: Presented = DEFAULT) -> ConfigEntry:
@@ -82,18 +82,18 @@ def decode_entry(value: Any, presented: Presented = DEFAULT) -> ConfigEntry:
     form = _struct_for_kind(kind, presented)
     if form is None:
         raise ValueError(f"invalid config entry kind: {kind}")
-    derived = ["hash"]
+    derived_fields = ["hash"]
     if kind in WITHOUT_KIND:
-        derived.append("kind")
+        derived_fields.append("kind")
     if kind == MESH:
-        derived.append("name")
+        derived_fields.append("name")
     if form is ProxyConfigEntry and presented.ignores_proxy_protocol_key:
-        derived.append("protocol")
-    value = {name: item for name, item in value.items() if name.lower() not in derived}
+        derived_fields.append("protocol")
+    value = {name: item for name, item in value.items() if name.lower() not in derived_fields}
     if presented.unset_gateway_keys and kind in (API_GATEWAY, HTTP_ROUTE):
         value = _without_unset(value)
-    entry, unused = mapstructure.decode(form, value, newer_fields=presented.later_entries)
-    foreign = sorted(name for name in unused if name.replace("_", "").lower() not in INDEX_FIELDS)
+    entry, unused_keys = mapstructure.decode(form, value, newer_fields=presented.later_entries)
+    foreign = sorted(name for name in unused_keys if name.replace("_", "").lower() not in INDEX_FIELDS)
     if isinstance(entry, ProxyConfigEntry) and entry.logged_protocol is not None:
         foreign += [name for name in value if name.lower() == "protocol"]  # it belongs in `Config`
     if foreign:
@@ -108,8 +108,8 @@ def _without_unset(value: Any, depth: int = 0) -> Any:
     if depth > mapstructure.DEPTH_MAX:
         return value
     if isinstance(value, dict):
-        given = ((key, item) for key, item in value.items() if (key, item) not in UNSET_GATEWAY_KEYS.items())
-        return {key: _without_unset(item, depth + 1) for key, item in given}
+        set_items = ((key, item) for key, item in value.items() if (key, item) not in UNSET_GATEWAY_KEYS.items())
+        return {key: _without_unset(item, depth + 1) for key, item in set_items}
     return [_without_unset(item, depth + 1) for item in value] if isinstance(value, list) else value
 
 
@@ -130,17 +130,17 @@ def entry_json(entry: ConfigEntry, presented: Presented = DEFAULT) -> Any:
         return Ordered({"Kind": entry_kind(entry), **_preserve_order(render(entry))})
     if not presented.empty_entry_fields or not isinstance(entry, ProxyConfigEntry | ServiceConfigEntry):
         return entry
-    shown = _preserve_order(render(entry))
+    document = _preserve_order(render(entry))
     if isinstance(entry, ProxyConfigEntry):
-        return _with_json_field(shown, "AccessLogs", {}, after="Expose")
-    upstreams = shown.get("UpstreamConfig", {})
+        return _with_json_field(document, "AccessLogs", {}, after="Expose")
+    upstreams = document.get("UpstreamConfig", {})
     if "Overrides" in upstreams:
         upstreams["Overrides"] = [
             _with_json_field(override, "Peer", "", after="Name") for override in upstreams["Overrides"]
         ]
     if "Defaults" in upstreams:
         upstreams["Defaults"] = _with_json_field(upstreams["Defaults"], "Peer", "", after="Name")
-    return shown
+    return document
 
 
 def _preserve_order(rendered: Any) -> Any:
@@ -161,11 +161,11 @@ class ConfigEntries(ServerHandlers):
     """Writes, reads, lists and deletes config entries."""
 
     def routes(self) -> list[Route]:
-        single = (("GET", self.read), ("DELETE", self.delete))
+        item_methods = (("GET", self.read), ("DELETE", self.delete))
         write = checked_by_servers("service:write, intention:write, mesh:write")
         return [
             Route("/v1/config", (("PUT", self.apply),), write, body_bytes_max=BODY_BYTES_MAX),
-            Route(PREFIX, single, checked_by_servers(f"service:read, {write.permission_text}"), blocking=True),
+            Route(PREFIX, item_methods, checked_by_servers(f"service:read, {write.permission_text}"), blocking=True),
         ]
 
     async def apply(self, request: Request) -> Response:
@@ -188,8 +188,8 @@ class ConfigEntries(ServerHandlers):
         """Raise HTTPError for a kind or field that a server would drop, or reject with a less helpful error."""
         from pyconsul_agent.structs.config_effect import required_feature
 
-        if needed := required_feature(entry):
-            require_of_servers(*needed, self._defaults)
+        if feature := required_feature(entry):
+            require_of_servers(*feature, self._defaults)
 
     async def read(self, request: Request) -> Response:
         """Read an entry, or list the entries of one kind or of all kinds."""
@@ -200,9 +200,9 @@ class ConfigEntries(ServerHandlers):
         if _is_hidden_kind(kind, presented):
             raise HTTPError(500, f"invalid config entry kind: {kind}")
         if not slash:
-            listed = await self._list(rpc_request)
-            rows = [entry_json(entry, presented) for entry in listed.entries or () if entry is not None]
-            return self._json(rows, request, meta_headers(listed))
+            list_reply = await self._list(rpc_request)
+            rows = [entry_json(entry, presented) for entry in list_reply.entries or () if entry is not None]
+            return self._json(rows, request, meta_headers(list_reply))
         reply = await read(self._caller, CONFIG_ENTRY_GET, rpc_request, error_headers=False)
         if reply.entry is None:
             words = f"Config entry not found for {quote(kind)} / {quote(name)}"

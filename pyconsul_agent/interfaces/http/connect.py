@@ -89,11 +89,11 @@ class Connect(ServerHandlers):
         if reply.state is None:
             raise HTTPError(404, f"Federation state not found: {name}", headers=meta_headers(reply))
         # `State` comes before the query metadata.
-        shown = Ordered(State=reply.state)
-        shown.update((name, value) for name, value in render(reply).items() if name != "State")
+        document = Ordered(State=reply.state)
+        document.update((name, value) for name, value in render(reply).items() if name != "State")
         if self._defaults.presented.filtered_by_acls_field:
-            shown["ResultsFilteredByACLs"] = False
-        return self._json(shown, request, meta_headers(reply))
+            document["ResultsFilteredByACLs"] = False
+        return self._json(document, request, meta_headers(reply))
 
 
 def _chain_json(chain: CompiledDiscoveryChain | None) -> object:
@@ -101,20 +101,20 @@ def _chain_json(chain: CompiledDiscoveryChain | None) -> object:
     if chain is None or not chain.partition:
         return chain
     members = {field.metadata["wire"]: getattr(chain, field.name) for field in fields_of(chain)}
-    shown = Ordered({name: item for name, item in members.items() if item and not name.endswith("VirtualIPs")})
-    return Ordered(shown, AutoVirtualIPs=chain.auto_virtual_ips, ManualVirtualIPs=chain.manual_virtual_ips)
+    document = Ordered({name: item for name, item in members.items() if item and not name.endswith("VirtualIPs")})
+    return Ordered(document, AutoVirtualIPs=chain.auto_virtual_ips, ManualVirtualIPs=chain.manual_virtual_ips)
 
 
 def _with_overrides(asked: DiscoveryChainRequest, body: bytes) -> DiscoveryChainRequest:
     try:
-        given, _ = mapstructure.decode(DiscoveryChainRequest, parse(body))
+        overrides, _ = mapstructure.decode(DiscoveryChainRequest, parse(body))
     except ValueError as error:
         raise bad_request(f"Request decoding failed: {error}") from None
-    if given.override_mesh_gateway.mode not in GATEWAY_MODES:
+    if overrides.override_mesh_gateway.mode not in GATEWAY_MODES:
         raise HTTPError(400, "Invalid OverrideMeshGateway.Mode parameter")
     return replace(
         asked,
-        override_protocol=given.override_protocol,
-        override_connect_timeout=given.override_connect_timeout,
-        override_mesh_gateway=given.override_mesh_gateway,
+        override_protocol=overrides.override_protocol,
+        override_connect_timeout=overrides.override_connect_timeout,
+        override_mesh_gateway=overrides.override_mesh_gateway,
     )

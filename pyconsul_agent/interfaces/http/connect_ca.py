@@ -65,18 +65,20 @@ class CAEndpoints(CachingHandlers):
         reply = await read(self._caller, CONNECT_CA_ROOTS, datacenter_read(request, self._defaults))
         if not as_pem:
             return self._json(_roots_json(reply), request, meta_headers(reply))
-        found = [pem for root in reply.roots or () for pem in (root.root_cert, *(root.intermediate_certs or ()))]
+        pems = [pem for root in reply.roots or () for pem in (root.root_cert, *(root.intermediate_certs or ()))]
         return Response(
-            body="".join(f"{pem.strip()}\n" for pem in found).encode("utf-8", "surrogateescape"),
+            body="".join(f"{pem.strip()}\n" for pem in pems).encode("utf-8", "surrogateescape"),
             headers={"Content-Type": "application/pem-certificate-chain"},
         )
 
     async def agent_roots(self, request: Request) -> Response:
         """List the CA roots, from the agent's cache."""
-        found = await self._cache.get(
+        cache_result = await self._cache.get(
             CA_ROOTS, replace(datacenter_read(request, self._defaults), token="")
         )  # the roots are the same for every token
-        return self._json(_roots_json(found.value), request, meta_headers(found.value) | found.headers)
+        return self._json(
+            _roots_json(cache_result.value), request, meta_headers(cache_result.value) | cache_result.headers
+        )
 
     async def configuration(self, request: Request) -> Response:
         """Read the CA configuration."""
@@ -102,8 +104,12 @@ class CAEndpoints(CachingHandlers):
             await self._cache.get(CA_ROOTS, DCSpecificRequest(datacenter=rpc_request.datacenter))
         finally:
             require_allowed(request.rights.service_write(name), "service:write", name)
-        found = await self._leaf_source(name, rpc_request)
-        return self._json(found.value, request, {**found.headers, "X-Consul-Index": str(found.value.modify_index)})
+        cache_result = await self._leaf_source(name, rpc_request)
+        return self._json(
+            cache_result.value,
+            request,
+            {**cache_result.headers, "X-Consul-Index": str(cache_result.value.modify_index)},
+        )
 
 
 def _roots_json(reply: IndexedCARoots) -> Ordered:

@@ -46,8 +46,8 @@ class Coordinates(ServerHandlers):
         """List the WAN coordinates of the servers of each datacenter."""
         self._refuse_if_disabled()
         reply = await self._caller.call(COORDINATE_LIST_DATACENTERS, Empty())
-        shown = [replace(area, coordinates=area.coordinates or ()) for area in reply or ()]
-        return self._json(shown, request)
+        areas = [replace(area, coordinates=area.coordinates or ()) for area in reply or ()]
+        return self._json(areas, request)
 
     async def nodes(self, request: Request) -> Response:
         """List the coordinates of every node, or of those in a segment."""
@@ -73,8 +73,8 @@ class Coordinates(ServerHandlers):
     def _filter_by_segment(request: Request, rows: tuple[Coordinate, ...]) -> list[Coordinate]:
         if "segment" not in request.query:
             return list(rows)
-        wanted = request.query.get("segment")
-        return [row for row in rows if row.segment == wanted]
+        segment = request.query.get("segment")
+        return [row for row in rows if row.segment == segment]
 
     async def update(self, request: Request) -> Response:
         """Update a node's coordinate; it becomes visible after the leader's next batch."""
@@ -82,6 +82,6 @@ class Coordinates(ServerHandlers):
         body = decode_body(request, CoordinateUpdateRequest)
         if body.coord is None:
             raise HTTPError(400, "Request decode failed: Coord is missing")
-        asked = replace(body, **self._write_fields(request))
-        await self._caller.call(COORDINATE_UPDATE, asked)
+        rpc_request = replace(body, **self._write_fields(request))
+        await self._caller.call(COORDINATE_UPDATE, rpc_request)
         return Response()

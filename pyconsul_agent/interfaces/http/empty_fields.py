@@ -15,31 +15,31 @@ def full_service_json(service: NodeService) -> Rendered:
 
 def full_instance_json(instance: CheckServiceNode) -> Rendered:
     """Render a service, its node and its checks with their empty fields."""
-    shown = Rendered(render(instance))
+    document = Rendered(render(instance))
     if instance.service is not None:
-        shown["Service"]["PeerName"] = instance.service.peer_name
-    return shown
+        document["Service"]["PeerName"] = instance.service.peer_name
+    return document
 
 
 def full_service_node_json(row: ServiceNode) -> Rendered:
     """Render a row of `/v1/catalog/service` with its empty fields."""
-    shown = Rendered(render(row))
-    shown.setdefault("ServiceLocality", None)
-    return shown
+    document = Rendered(render(row))
+    document.setdefault("ServiceLocality", None)
+    return document
 
 
 def full_node_info_json(node: NodeInfo) -> Rendered:
     """Render a node, its services and its checks with their empty fields."""
-    shown = Rendered(render(node))
-    for service in shown["Services"] or ():
+    document = Rendered(render(node))
+    for service in document["Services"] or ():
         service["PeerName"] = node.peer_name
-    return shown
+    return document
 
 
 def full_query_json(query: PreparedQuery) -> Rendered:
     """Render a prepared query with its empty fields."""
-    shown = Rendered(render(query))
+    document = Rendered(render(query))
     for name in ("SamenessGroup", "Peer"):
-        shown["Service"].setdefault(name, "")
-    shown["Service"]["Failover"].setdefault("Targets", None)
-    return shown
+        document["Service"].setdefault(name, "")
+    document["Service"]["Failover"].setdefault("Targets", None)
+    return document

@@ -60,13 +60,13 @@ class EnrollmentEndpoints:
 
     async def remove(self, request: Request) -> Response:
         """On an enrolled agent: begin the removal of the machine that `Subject` names."""
-        asked = self._of_another_machine(request)
+        rpc_request = self._of_another_machine(request)
         # The response may be routed through the server that is being disconnected. On a retry, the leader reports the
         # progress.
         for _ in range(REMOVAL_REPEATS_MAX):
             with suppress(Disconnected):
-                return await self._call_and_respond(request, enrollment.REMOVE, asked)
-        return await self._call_and_respond(request, enrollment.REMOVE, asked)
+                return await self._call_and_respond(request, enrollment.REMOVE, rpc_request)
+        return await self._call_and_respond(request, enrollment.REMOVE, rpc_request)
 
     async def plan_removal(self, request: Request) -> Response:
         """On an enrolled agent: show what the removal of the machine `Subject` would do. It changes nothing."""
@@ -90,19 +90,19 @@ class EnrollmentEndpoints:
 
     async def create(self, request: Request) -> Response:
         """On an enrolled agent: create a join token for role `Subject`, with `Uses`, `TTL` and `RetireAfter` (s)."""
-        asked = _decode_request(request)
-        method = enrollment.EPHEMERAL_TOKEN_CREATE if asked.retire_after_s else enrollment.TOKEN_CREATE
-        return await self._call_and_respond(request, method, asked)
+        rpc_request = _decode_request(request)
+        method = enrollment.EPHEMERAL_TOKEN_CREATE if rpc_request.retire_after_s else enrollment.TOKEN_CREATE
+        return await self._call_and_respond(request, method, rpc_request)
 
     async def revoke(self, request: Request) -> Response:
         """On an enrolled agent: revoke the join token whose ID is `Subject`."""
         return await self._call_and_respond(request, enrollment.TOKEN_REVOKE, _decode_request(request))
 
     def _of_another_machine(self, request: Request) -> OperatorRequest:
-        asked = _decode_request(request)
-        if asked.subject.lower() == self._defaults.node_name.lower():
+        rpc_request = _decode_request(request)
+        if rpc_request.subject.lower() == self._defaults.node_name.lower():
             raise bad_request("an agent cannot monitor its own removal: run this on another machine")
-        return asked
+        return rpc_request
 
     async def _call_and_respond(
         self, request: Request, method: Method[OperatorRequest, Any], asked: OperatorRequest

@@ -68,28 +68,28 @@ class EventEndpoints(ServerHandlers):
         except RPCError as error:
             # compat: a denial always has the bare error text, wherever it came from. An unknown token is not treated as
             # a denial here.
-            denied = isinstance(error, Forbidden)
-            raise HTTPError(403 if denied else 500, DENIED_MESSAGE if denied else str(error)) from None
+            is_denied = isinstance(error, Forbidden)
+            raise HTTPError(403 if is_denied else 500, DENIED_MESSAGE if is_denied else str(error)) from None
         return self._json(event_json(event), request)
 
     async def list(self, request: Request) -> Response:
         """List recent events, optionally by name; blocks while `index` matches the newest event."""
         fields = read_fields(request, self._defaults)
         name = request.query.get("name")
-        known = fields["min_query_index"]
+        min_index = fields["min_query_index"]
         limit_s = seconds(fields["max_query_time"] or self._defaults.wait_max)
-        if known:
+        if min_index:
             deadline = asyncio.get_running_loop().time() + limit_s
             await self._events.arrivals.until(
-                lambda: _last_event_index(self._visible_events(name, request.rights)) != known, deadline
+                lambda: _last_event_index(self._visible_events(name, request.rights)) != min_index, deadline
             )
-        shown = self._visible_events(name, request.rights)
+        events = self._visible_events(name, request.rights)
         # anonymous callers must not learn of hidden events
         is_anonymous = request.caller is None or request.caller.is_anonymous
-        total = len(shown) if is_anonymous else len(self._events.list(name))
-        headers = filtered_headers(request, self._defaults, len(shown), total)
-        headers["X-Consul-Index"] = str(_last_event_index(shown))
-        rows = [event_json(event) for event in shown]
+        total = len(events) if is_anonymous else len(self._events.list(name))
+        headers = filtered_headers(request, self._defaults, len(events), total)
+        headers["X-Consul-Index"] = str(_last_event_index(events))
+        rows = [event_json(event) for event in events]
         return self._json(rows, request, headers)
 
     def _visible_events(self, name: str, rights: Authorizer) -> Sequence[Event]:

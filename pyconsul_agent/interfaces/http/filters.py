@@ -21,8 +21,10 @@ def filtered_services(request: Request, services: Collection[NodeService]) -> Co
     """Return the local services that match the request's filter. Raises HTTPError."""
     if not request.query.get("filter"):
         return services
-    weighted = [service if service.weights else replace(service, weights=DEFAULT_WEIGHTS) for service in services]
-    return filter_rows(request, NodeService, weighted)
+    weighted_services = [
+        service if service.weights else replace(service, weights=DEFAULT_WEIGHTS) for service in services
+    ]
+    return filter_rows(request, NodeService, weighted_services)
 
 
 def filter_rows(request: Request, form: type, rows: list[RowT]) -> Collection[RowT]:
@@ -33,11 +35,11 @@ def filter_rows(request: Request, form: type, rows: list[RowT]) -> Collection[Ro
     from pyconsul_agent.query.bexpr.expression import compile_filter
 
     try:
-        kept = compile_filter(text, form)
+        row_filter = compile_filter(text, form)
     except ValueError as error:
         raise HTTPError(500, f"{ERROR_PREFIX}{error}") from None
     try:
-        return kept.select(rows)
+        return row_filter.select(rows)
     except ValueError as error:
         raise HTTPError(500, str(error)) from None
 

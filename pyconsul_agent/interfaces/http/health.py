@@ -114,26 +114,30 @@ class Health(CachingHandlers):
         return await self._instances(request, replace(rpc_request, ingress=True))
 
     async def _instances(self, request: Request, asked: ServiceSpecificRequest) -> Response:
-        streamed = self._is_streamed(asked)
+        is_streamed = self._is_streamed(asked)
         # Consistent reads go to the leader, although Consul 1.10 serves them from the subscription.
-        if asked.use_cache or (streamed and self._cache.streams and not asked.require_consistent):
-            found = await self._cache.get(cache.HEALTH_NODES, asked)
-            reply, rendering, more = found.value, found.rendering, found.headers if asked.use_cache else {}
-            is_current = found.is_current
+        if asked.use_cache or (is_streamed and self._cache.streams and not asked.require_consistent):
+            cache_result = await self._cache.get(cache.HEALTH_NODES, asked)
+            reply, rendering, cache_headers = (
+                cache_result.value,
+                cache_result.rendering,
+                cache_result.headers if asked.use_cache else {},
+            )
+            is_current = cache_result.is_current
         else:
             reply = await read(self._caller, HEALTH_SERVICE_NODES, asked, error_headers=False)
-            rendering, more, is_current = None, {}, None
+            rendering, cache_headers, is_current = None, {}, None
         reply = translate_addresses(reply, translation_datacenter(asked), self._defaults)
-        if streamed and not self._cache.streams:
+        if is_streamed and not self._cache.streams:
             reply = replace(reply, known_leader=False, last_contact=Duration(0), backend=STREAMING_BACKEND)
-        headers = {**meta_headers(reply, asked), **more}
+        headers = {**meta_headers(reply, asked), **cache_headers}
         nodes = rows_of_peer(reply.nodes or (), asked.peer_name)
         passing, pretty = _parse_passing(request, headers), self._defaults.pretty or "pretty" in request.query
-        each = _newer_instance_json if self._defaults.presented.empty_peer_fields else _instance_json
+        render_row = _newer_instance_json if self._defaults.presented.empty_peer_fields else _instance_json
         if len(nodes) > LARGE_ROW_COUNT or rendering is None:
             rows = await run_paced(only_passing(nodes)) if passing else nodes
-            return json_response(rows, request, headers=headers, pretty=pretty, each=each)
-        render = partial(_instances_json, nodes, passing, pretty, each)
+            return json_response(rows, request, headers=headers, pretty=pretty, each=render_row)
+        render = partial(_instances_json, nodes, passing, pretty, render_row)
         body = rendering.get((bool(nodes), passing, pretty), render)
         return Response(200, body, JSON, headers, is_current=is_current)
 
@@ -142,8 +146,8 @@ class Health(CachingHandlers):
 
         compat: a client agent does the same. A server uses a blocking query, with an identical response.
         """
-        waits = asked.use_cache or asked.min_query_index > 0
-        return self._defaults.use_streaming and waits and cache.can_be_followed(asked)
+        can_wait = asked.use_cache or asked.min_query_index > 0
+        return self._defaults.use_streaming and can_wait and cache.can_be_followed(asked)
 
     def _checks_response(self, request: Request, reply: IndexedHealthChecks, asked: QueryOptions) -> Response:
         checks, headers = reply.health_checks or (), meta_headers(reply, asked)
@@ -179,13 +183,15 @@ def _parse_passing(request: Request, headers: dict[str, str]) -> bool:
 
 def only_passing(nodes: Sequence[CheckServiceNode]) -> Steps[list[CheckServiceNode]]:
     """Return the instances whose checks all pass. As in Consul, the last instance takes the place of a dropped one."""
-    passes = yield from map_in_slices(nodes, lambda node: all(check.status == "passing" for check in node.checks or ()))
-    kept = list(range(len(nodes)))
+    is_passing = yield from map_in_slices(
+        nodes, lambda node: all(check.status == "passing" for check in node.checks or ())
+    )
+    kept_indexes = list(range(len(nodes)))
     position = 0
-    while position < len(kept):
-        if passes[kept[position]]:
+    while position < len(kept_indexes):
+        if is_passing[kept_indexes[position]]:
             position += 1
         else:
-            kept[position] = kept[-1]
-            kept.pop()
-    return [nodes[at] for at in kept]
+            kept_indexes[position] = kept_indexes[-1]
+            kept_indexes.pop()
+    return [nodes[index] for index in kept_indexes]

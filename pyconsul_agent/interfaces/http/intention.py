@@ -41,16 +41,16 @@ class Intentions(ServerHandlers):
     """Manages intentions, and matches and checks them against services."""
 
     def routes(self) -> list[Route]:
-        exact = (("GET", self.read_exact), ("PUT", self.put_exact), ("DELETE", self.delete_exact))
-        single = (("GET", self.read_by_id), ("PUT", self.put), ("DELETE", self.delete))
-        every = (("GET", self.list), ("POST", self.create))
+        exact_methods = (("GET", self.read_exact), ("PUT", self.put_exact), ("DELETE", self.delete_exact))
+        item_methods = (("GET", self.read_by_id), ("PUT", self.put), ("DELETE", self.delete))
+        list_methods = (("GET", self.list), ("POST", self.create))
         access = checked_by_servers("intention:read, intention:write")
         return [
-            Route("/v1/connect/intentions", every, access, blocking=True),
+            Route("/v1/connect/intentions", list_methods, access, blocking=True),
             Route(PREFIX + "match", (("GET", self.match),), checked_by_servers("intention:read"), blocking=True),
             Route(PREFIX + "check", (("GET", self.check),), checked_by_servers("intention:read")),
-            Route(PREFIX + "exact", exact, access),
-            Route(PREFIX, single, access),
+            Route(PREFIX + "exact", exact_methods, access),
+            Route(PREFIX, item_methods, access),
         ]
 
     # --- reads ----------------------------------------------------------------------------------------------------
@@ -65,21 +65,25 @@ class Intentions(ServerHandlers):
     async def match(self, request: Request) -> Response:
         """List the intentions that apply to each given name."""
         fields = self._read_fields(request)
-        by = _required_param(request, "by")
-        if by not in ("source", "destination"):
+        match_type = _required_param(request, "by")
+        if match_type not in ("source", "destination"):
             raise HTTPError(500, "'by' parameter must be one of 'source' or 'destination'")
         _required_param(request, "name")
-        given = request.query.all("name")
-        names = [_parse_service_name("name", text, self._defaults, "match entry") for text in given]
+        raw_names = request.query.all("name")
+        names = [_parse_service_name("name", text, self._defaults, "match entry") for text in raw_names]
         partition = NAMESPACE if self._defaults.presented.intention_matches_name_peer else None
         entries = tuple(
             IntentionMatchEntry(partition=partition, namespace=NAMESPACE, name=name, knows_header_fields=True)
             for name in names
         )
-        rpc_request = IntentionQueryRequest(match=IntentionQueryMatch(type=by, entries=entries), **fields)
+        rpc_request = IntentionQueryRequest(match=IntentionQueryMatch(type=match_type, entries=entries), **fields)
         reply = await read(self._caller, INTENTION_MATCH, rpc_request)
-        none = None if self._defaults.presented.empty_intention_match_is_null else ()  # compat: `null` in 1.10 too
-        rows = {text: found or none for text, found in zip(given, reply.matches or (), strict=False)}
+        empty_match = (
+            None if self._defaults.presented.empty_intention_match_is_null else ()
+        )  # compat: `null` in 1.10 too
+        rows = {
+            text: intentions or empty_match for text, intentions in zip(raw_names, reply.matches or (), strict=False)
+        }
         headers = meta_headers(reply, rpc_request)
         if rpc_request.use_cache:
             headers["X-Cache"] = "MISS"
@@ -234,11 +238,11 @@ def _parse_service_name(parameter: str, text: str, defaults: Defaults, subject: 
             raise HTTPError(500, f"{parameter} {quote(text)} is invalid: input can contain at most two '/'")
         partition, namespace, name = text.split("/")
         # compat: Consul ignores a non-default partition (and, in writes, namespace), and acts on the local service.
-        for kind, field, given in (("namespace", "NS", namespace), ("partition", "Partition", partition)):
-            if given.lower() not in ("", NAMESPACE):
-                what = f"{subject} {kind}" if subject else parameter.capitalize() + field
+        for kind, field, qualifier in (("namespace", "NS", namespace), ("partition", "Partition", partition)):
+            if qualifier.lower() not in ("", NAMESPACE):
+                label = f"{subject} {kind}" if subject else parameter.capitalize() + field
                 feature = f"{kind.capitalize()}s is a Consul Enterprise feature"
-                raise HTTPError(500, f"Invalid {what} {quote(given)}: {feature}")
+                raise HTTPError(500, f"Invalid {label} {quote(qualifier)}: {feature}")
         return name
     if text.count("/") > 1:
         raise HTTPError(500, f"{parameter} {quote(text)} is invalid: input can contain at most one '/'")

@@ -93,13 +93,13 @@ def _parse_local_only(request: Request, operation: str) -> bool:
     if not text:
         return False
     try:
-        wanted = parse_bool(text)
+        is_local_only = parse_bool(text)
     except ValueError:
         message = f"Error parsing local-only: strconv.ParseBool: parsing {quote(text)}: invalid syntax"
         raise bad_request(message) from None
-    if wanted and operation != "list":
+    if is_local_only and operation != "list":
         raise bad_request("Invalid use of local-only: local-only can only be set for list requests")
-    return wanted
+    return is_local_only
 
 
 def _failure_message(answers: Sequence[KeyringResponse]) -> str | None:
@@ -114,10 +114,10 @@ def _failure_message(answers: Sequence[KeyringResponse]) -> str | None:
 
 
 def _keyring_json(response: KeyringResponse) -> Ordered:
-    shown = Ordered(WAN=response.wan, Datacenter=response.datacenter, Segment=response.segment)
+    document = Ordered(WAN=response.wan, Datacenter=response.datacenter, Segment=response.segment)
     if response.messages:
-        shown["Messages"] = dict(response.messages)
-    shown["Keys"] = dict(response.keys or {})
-    shown["PrimaryKeys"] = dict(response.primary_keys or {})
-    shown["NumNodes"] = response.num_nodes
-    return shown
+        document["Messages"] = dict(response.messages)
+    document["Keys"] = dict(response.keys or {})
+    document["PrimaryKeys"] = dict(response.primary_keys or {})
+    document["NumNodes"] = response.num_nodes
+    return document

@@ -201,12 +201,12 @@ class KV:
             token=request_token(request, self._defaults),
         )
         try:
-            changed = await self._caller.call(KVS_APPLY_EXPIRING, rpc_request)
+            was_changed = await self._caller.call(KVS_APPLY_EXPIRING, rpc_request)
         except UnknownMethod:
             raise HTTPError(501, OLD_LEADER_ERROR, code=ErrorCode.UNSUPPORTED) from None
         except Unsupported as error:
             raise HTTPError(501, strip_error_prefixes(str(error)), code=ErrorCode.UNSUPPORTED) from None
-        return json_response(changed or operation == "set", request, pretty=self._defaults.pretty)
+        return json_response(was_changed or operation == "set", request, pretty=self._defaults.pretty)
 
     async def delete(self, request: Request) -> Response:
         """Delete a key, a whole prefix (`recurse`), or a key at an index (`cas`)."""
@@ -226,7 +226,7 @@ class KV:
         return await self._apply(request, operation, DirEntry(key=key, modify_index=index))
 
     async def _apply(self, request: Request, operation: str, entry: DirEntry) -> Response:
-        changed = await self._caller.call(
+        was_changed = await self._caller.call(
             KVS_APPLY,
             KVSRequest(
                 datacenter=request_datacenter(request, self._defaults),
@@ -235,7 +235,7 @@ class KV:
                 token=request_token(request, self._defaults),
             ),
         )
-        answer = changed if operation in ("cas", "lock", "unlock", "delete-cas") else True
+        answer = was_changed if operation in ("cas", "lock", "unlock", "delete-cas") else True
         return json_response(answer, request, pretty=self._defaults.pretty)
 
 
@@ -302,8 +302,8 @@ async def read_page(caller: Caller, asked: KeyPageRequest) -> KeyPage:
         names = await read(caller, KVS_LIST_KEYS, convert_struct(asked, KeyListRequest), error_headers=False)
         keys = _paginate(names.keys, asked, lambda name: name.encode("utf-8", "surrogateescape"))
         return convert_struct(names, KeyPage, keys=keys)
-    whole = convert_struct(asked, KeyRequest, key=asked.prefix)
-    tree = await read(caller, KVS_LIST, whole, error_headers=False)
+    list_request = convert_struct(asked, KeyRequest, key=asked.prefix)
+    tree = await read(caller, KVS_LIST, list_request, error_headers=False)
     return convert_struct(tree, KeyPage, entries=_paginate(tree.entries, asked, lambda entry: entry.key))
 
 

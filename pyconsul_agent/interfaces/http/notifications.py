@@ -42,10 +42,10 @@ class Notifications(ServerHandlers):
         """Send a test message to every receiver, and return the results."""
         rpc_request = NotificationTestRequest(**self._write_fields(request))
         try:
-            tested = await self._caller.call(NOTIFICATION_TEST, rpc_request)
+            reply = await self._caller.call(NOTIFICATION_TEST, rpc_request)
         except UnknownMethod:
             raise Unsupported(OLD_LEADER_ERROR) from None
-        return self._json(tested, request)
+        return self._json(reply, request)
 
     async def dismiss(self, request: Request) -> Response:
         """Stop reporting the missing `service`, or with `servers`, that only one server is left."""
@@ -69,8 +69,8 @@ class Notifications(ServerHandlers):
             fields["token"] = self._tokens.agent
         rpc_request = NodeSpecificRequest(node=self._defaults.node_name, allow_stale=True, **fields)
         try:
-            listed = await self._caller.call(PROBLEM_LIST, rpc_request)
+            reply = await self._caller.call(PROBLEM_LIST, rpc_request)
         except UnknownMethod:
             text = "The servers run Consul or an earlier release"
             raise HTTPError(HTTPStatus.NOT_FOUND, text, code=ErrorCode.UNSUPPORTED) from None
-        return self._json(listed, request)
+        return self._json(reply, request)

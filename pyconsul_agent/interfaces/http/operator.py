@@ -101,8 +101,8 @@ class Operator(ServerHandlers):
             await read(self._caller, OPERATOR_USAGE, rpc_request, error_headers=False),
             consistency_level=effective_consistency(rpc_request),
         )
-        shown = Rendered(render(reply), ResultsFilteredByACLs=False)
-        return self._json(shown, request, meta_headers(reply, rpc_request))
+        document = Rendered(render(reply), ResultsFilteredByACLs=False)
+        return self._json(document, request, meta_headers(reply, rpc_request))
 
     async def autopilot(self, request: Request) -> Response:
         """Read autopilot's configuration."""
@@ -111,8 +111,12 @@ class Operator(ServerHandlers):
 
     async def set_autopilot(self, request: Request) -> Response:
         """Replace autopilot's configuration; with `cas`, only if it is unchanged."""
-        conditional, failed = "cas" in request.query, "Error parsing cas value: "
-        index = parse_parameter(parse_uint, request.query.get("cas"), 400, failed, prefixed=True) if conditional else 0
+        conditional, error_prefix = "cas" in request.query, "Error parsing cas value: "
+        index = (
+            parse_parameter(parse_uint, request.query.get("cas"), 400, error_prefix, prefixed=True)
+            if conditional
+            else 0
+        )
         try:
             config = decode(AutopilotConfig, parse(request.body))
             for name, value in (("MaxTrailingLogs", config.max_trailing_logs), ("MinQuorum", config.min_quorum)):
@@ -125,8 +129,8 @@ class Operator(ServerHandlers):
         rpc_request = AutopilotSetConfigRequest(
             config=replace(config, create_index=0, modify_index=index), cas=conditional, **self._write_fields(request)
         )
-        stored = await self._caller.call(OPERATOR_AUTOPILOT_SET_CONFIGURATION, rpc_request)
-        return self._json(stored if conditional else True, request)
+        was_stored = await self._caller.call(OPERATOR_AUTOPILOT_SET_CONFIGURATION, rpc_request)
+        return self._json(was_stored if conditional else True, request)
 
     async def health(self, request: Request) -> Response:
         """Return the servers' health; 429 unless all are healthy."""

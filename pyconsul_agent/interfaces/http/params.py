@@ -225,10 +225,10 @@ def _parse_blocking_options(request: Request, defaults: Defaults, fields: ReadFi
         except ValueError:
             raise HTTPError(400, "Invalid index") from None
     if fields["min_query_index"] or "hash" in request.query:
-        asked = fields["max_query_time"]
-        limited = min(asked if asked > 0 else defaults.wait_default, defaults.wait_max)
-        if asked > 0 or limited != WAIT_DEFAULT:  # otherwise the server's default applies
-            fields["max_query_time"] = limited
+        requested_wait = fields["max_query_time"]
+        capped_wait = min(requested_wait if requested_wait > 0 else defaults.wait_default, defaults.wait_max)
+        if requested_wait > 0 or capped_wait != WAIT_DEFAULT:  # otherwise the server's default applies
+            fields["max_query_time"] = capped_wait
 
 
 def parse_limit(request: Request, most: int) -> int:

@@ -123,17 +123,17 @@ class PeeringEndpoints(ServerHandlers):
                 501, "The servers cannot list exports. Read the exported-services config entry instead."
             ) from None
         rows = sorted((reply.services or {}).items())
-        shown = [Ordered(Service=name, Consumers=Ordered(Peers=peers)) for name, peers in rows]
-        return self._json(shown, request, meta_headers(reply))
+        rows_json = [Ordered(Service=name, Consumers=Ordered(Peers=peers)) for name, peers in rows]
+        return self._json(rows_json, request, meta_headers(reply))
 
     async def _fetch_peerings(self, request: Request) -> IndexedPeerings:
         """Fetch the peerings from the leader, even for a stale read, because only it knows the streams' state."""
-        asked = replace(DCSpecificRequest(**self._read_fields(request)), allow_stale=False)
+        rpc_request = replace(DCSpecificRequest(**self._read_fields(request)), allow_stale=False)
         try:
-            return await self._delegate.call_peering(methods.PEERING_STATES, asked)
+            return await self._delegate.call_peering(methods.PEERING_STATES, rpc_request)
         except UnknownMethod:  # servers that cannot peer have no peerings
-            if asked.min_query_index:  # an immediate response would make a watcher poll in a tight loop
-                await sleep(seconds(asked.max_query_time or WAIT_DEFAULT))
+            if rpc_request.min_query_index:  # an immediate response would make a watcher poll in a tight loop
+                await sleep(seconds(rpc_request.max_query_time or WAIT_DEFAULT))
             return IndexedPeerings(index=1)
 
     async def _write(self, method: Method[PeeringRequest, T], asked: PeeringRequest) -> T:
@@ -146,18 +146,18 @@ class PeeringEndpoints(ServerHandlers):
         if not request.body:
             raise HTTPError(400, "Body decoding failed: EOF")
         try:
-            given = decode(PeeringArguments, parse(request.body))
+            arguments = decode(PeeringArguments, parse(request.body))
         except ValueError as error:
             raise HTTPError(400, f"Body decoding failed: {error}") from None
-        if not given.peer_name:
+        if not arguments.peer_name:
             raise HTTPError(400, f"PeerName is required in the payload when {doing}.")
-        return convert_struct(given, PeeringRequest, **self._write_fields(request))
+        return convert_struct(arguments, PeeringRequest, **self._write_fields(request))
 
 
 def _peering_json(peering: Peering) -> Rendered:
     complete = replace(
         peering, stream_status=peering.stream_status or StreamStatus(), remote=peering.remote or RemoteInfo()
     )
-    shown = Rendered(render(complete))
-    shown["State"] = next((state.name for state in PeeringState if state == peering.state), "UNDEFINED")
-    return shown
+    document = Rendered(render(complete))
+    document["State"] = next((state.name for state in PeeringState if state == peering.state), "UNDEFINED")
+    return document

@@ -42,7 +42,7 @@ class Profiles:
             return self._timed_response(request.query.get("seconds"), SECONDS_DEFAULT, self._profile_loop)
         if name == "trace":
             return self._timed_response(request.query.get("seconds"), TRACE_SECONDS_DEFAULT, _sample_loop_delays)
-        plain = {
+        text_pages = {
             "": lambda: INDEX_PAGE,
             "cmdline": _cmdline,
             "goroutine": _tasks,
@@ -50,7 +50,7 @@ class Profiles:
             "allocs": _heap_report,
             "threadcreate": _thread_stacks,
         }
-        make = plain.get(name)
+        make = text_pages.get(name)
         if make is None:
             return text_response(NO_SUCH_PROFILE, status=404)
         return Response(200, make().encode("utf-8", "replace"), TEXT, {"X-Content-Type-Options": "nosniff"})
@@ -82,9 +82,9 @@ class Profiles:
                 await sleep(seconds)
             finally:
                 profile.disable()
-            out = io.StringIO()
-            pstats.Stats(profile, stream=out).sort_stats("tottime").print_stats(ROWS_MAX)
-            yield out.getvalue().encode("utf-8", "replace")
+            buffer = io.StringIO()
+            pstats.Stats(profile, stream=buffer).sort_stats("tottime").print_stats(ROWS_MAX)
+            yield buffer.getvalue().encode("utf-8", "replace")
         finally:
             self._is_profiling = False
 
@@ -104,23 +104,23 @@ def _cmdline() -> str:
 
 
 def _heap_report() -> str:
-    found = Counter(type(tracked).__qualname__ for tracked in gc.get_objects())
-    rows = [f"{count:>10} {name}" for name, count in found.most_common(ROWS_MAX)]
-    return f"{sum(found.values())} objects known to the garbage collector\n" + "\n".join(rows) + "\n"
+    counts = Counter(type(obj).__qualname__ for obj in gc.get_objects())
+    rows = [f"{count:>10} {name}" for name, count in counts.most_common(ROWS_MAX)]
+    return f"{sum(counts.values())} objects known to the garbage collector\n" + "\n".join(rows) + "\n"
 
 
 def _tasks() -> str:
     """Return the stacks of tasks and waiting requests, grouping identical stacks as Go's `debug=1` does."""
-    out = io.StringIO()
+    buffer = io.StringIO()
     tasks = sorted(asyncio.all_tasks(), key=lambda task: task.get_name())
-    print(f"{len(tasks)} tasks", file=out)
+    print(f"{len(tasks)} tasks", file=buffer)
     by_stack: dict[tuple[tuple[str, int, str], ...], list[str]] = {}
     for task in tasks:
         by_stack.setdefault(tuple(islice(_await_chain(task.get_coro()), FRAMES_MAX)), []).append(task.get_name())
     for stack, names in sorted(by_stack.items(), key=lambda group: -len(group[1])):
-        print(f"{len(names)} @ {', '.join(list(dict.fromkeys(names))[:TASK_NAMES_MAX])}", file=out)
-        out.writelines(traceback.format_list([(*place, None) for place in stack]))
-    return out.getvalue() + _thread_stacks()
+        print(f"{len(names)} @ {', '.join(list(dict.fromkeys(names))[:TASK_NAMES_MAX])}", file=buffer)
+        buffer.writelines(traceback.format_list([(*frame_info, None) for frame_info in stack]))
+    return buffer.getvalue() + _thread_stacks()
 
 
 def _await_chain(work: object) -> Iterator[tuple[str, int, str]]:
@@ -134,10 +134,10 @@ def _await_chain(work: object) -> Iterator[tuple[str, int, str]]:
 
 
 def _thread_stacks() -> str:
-    out = io.StringIO()
+    buffer = io.StringIO()
     frames = sys._current_frames()
-    print(f"{len(frames)} threads", file=out)
+    print(f"{len(frames)} threads", file=buffer)
     for identity, frame in frames.items():
-        print(f"thread {identity}", file=out)
-        traceback.print_stack(frame, limit=FRAMES_MAX, file=out)
-    return out.getvalue()
+        print(f"thread {identity}", file=buffer)
+        traceback.print_stack(frame, limit=FRAMES_MAX, file=buffer)
+    return buffer.getvalue()

@@ -55,7 +55,7 @@ class PreparedQueries(CachingHandlers):
     """Manages, explains and executes prepared queries."""
 
     def routes(self) -> list[Route]:
-        one = (("GET", self.get), ("PUT", self.update), ("DELETE", self.delete))
+        item_methods = (("GET", self.get), ("PUT", self.update), ("DELETE", self.delete))
         return [
             Route(
                 "/v1/query",
@@ -65,7 +65,7 @@ class PreparedQueries(CachingHandlers):
             ),
             Route(
                 PREFIX,
-                one,
+                item_methods,
                 checked_by_servers("query:read, query:write"),
                 blocking=True,
                 any_method=self.dispatch_by_id,
@@ -129,7 +129,7 @@ class PreparedQueries(CachingHandlers):
         except HTTPError as error:
             raise self._as_not_found(error) from None
         nodes = translate_addresses(reply, translation_datacenter(reply), self._defaults).nodes or ()
-        shown = Ordered(
+        document = Ordered(
             Service=reply.service,
             Nodes=[full_instance_json(node) for node in nodes] if self._defaults.presented.empty_peer_fields else nodes,
             DNS=reply.dns,
@@ -138,7 +138,7 @@ class PreparedQueries(CachingHandlers):
             Failovers=reply.failovers,
             **_query_meta_json(reply, rpc_request, self._defaults),
         )
-        response = self._respond(request, shown, reply, rpc_request)
+        response = self._respond(request, document, reply, rpc_request)
         response.headers.update(headers)
         return response
 
@@ -190,8 +190,8 @@ class PreparedQueries(CachingHandlers):
 
 def client_address(request: Request) -> str:
     """Return the client's IP for `Near: _ip`: the first `X-Forwarded-For` address, or else the remote address."""
-    forwarded = request.headers.get("x-forwarded-for", "").split(",")[0].strip()
-    for text in (forwarded, request.remote):
+    forwarded_for = request.headers.get("x-forwarded-for", "").split(",")[0].strip()
+    for text in (forwarded_for, request.remote):
         try:
             return str(ipaddress.ip_address(text))
         except ValueError:

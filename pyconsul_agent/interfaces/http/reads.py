@@ -54,10 +54,10 @@ async def read_cached(
     if not asked.use_cache:
         return await read(caller, kind.method, asked), {}, None
     try:
-        found = await agent_cache.get(kind, asked)
+        cache_result = await agent_cache.get(kind, asked)
     except ConsulError as error:
         raise _to_http_error(error) from error
-    return found.value, found.headers, found.is_current
+    return cache_result.value, cache_result.headers, cache_result.is_current
 
 
 def translate_addresses(reply: ReplyT, datacenter: str, defaults: Defaults) -> ReplyT:

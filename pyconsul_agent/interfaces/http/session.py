@@ -128,23 +128,23 @@ def _decode_session(value: Any, default: Session) -> Session:
         return default
     if not isinstance(value, dict):
         raise type_mismatch_error(value, "", "structs.Session")
-    given = {name.lower(): item for name, item in value.items() if item is not None}
-    named = {name.lower() for name in value}
-    node_checks = _string_list_field(given, "NodeChecks") if "nodechecks" in named else default.node_checks
-    legacy = _string_list_field(given, "Checks")
-    if "checks" in named and not legacy:
+    fields = {name.lower(): item for name, item in value.items() if item is not None}
+    field_names = {name.lower() for name in value}
+    node_checks = _string_list_field(fields, "NodeChecks") if "nodechecks" in field_names else default.node_checks
+    legacy = _string_list_field(fields, "Checks")
+    if "checks" in field_names and not legacy:
         # compat: the legacy check list is an alias for its replacement, so an empty or null value clears both.
         node_checks, legacy = (), None
     elif not node_checks or legacy == default.node_checks:
         legacy = None
     return Session(
-        name=_string_field(given, "Name", default.name),
-        node=_string_field(given, "Node", default.node),
-        lock_delay=_parse_lock_delay(given.get("lockdelay"), default.lock_delay),
-        behavior=_string_field(given, "Behavior", default.behavior),
-        ttl=_string_field(given, "TTL", default.ttl),
+        name=_string_field(fields, "Name", default.name),
+        node=_string_field(fields, "Node", default.node),
+        lock_delay=_parse_lock_delay(fields.get("lockdelay"), default.lock_delay),
+        behavior=_string_field(fields, "Behavior", default.behavior),
+        ttl=_string_field(fields, "TTL", default.ttl),
         node_checks=node_checks,
-        service_checks=_parse_service_checks(given.get("servicechecks")),
+        service_checks=_parse_service_checks(fields.get("servicechecks")),
         checks=legacy,
     )
 
@@ -188,6 +188,8 @@ def _parse_service_checks(value: Any) -> tuple[ServiceCheck, ...] | None:
     for item in value:
         if not isinstance(item, dict | None):
             raise type_mismatch_error(item, "ServiceChecks", "structs.ServiceCheck")
-        given = {name.lower(): part for name, part in (item or {}).items() if part is not None}
-        checks.append(ServiceCheck(id=_string_field(given, "ID", ""), namespace=_string_field(given, "Namespace", "")))
+        fields = {name.lower(): part for name, part in (item or {}).items() if part is not None}
+        checks.append(
+            ServiceCheck(id=_string_field(fields, "ID", ""), namespace=_string_field(fields, "Namespace", ""))
+        )
     return tuple(checks)

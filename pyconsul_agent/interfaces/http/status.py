@@ -63,5 +63,5 @@ class Status:
     async def diagnosis(self, request: Request) -> Response:
         """Report what is wrong with this agent and its cluster, and why there is no leader. Specific to pyconsul."""
         findings = await self._findings(lambda node: request.caller is None or request.rights.node_read(node))
-        known = replace(self._caller.diagnosis(), release=VERSION, findings=findings)
-        return json_response(known, request, pretty=self._defaults.pretty)
+        diagnosis = replace(self._caller.diagnosis(), release=VERSION, findings=findings)
+        return json_response(diagnosis, request, pretty=self._defaults.pretty)

@@ -72,12 +72,12 @@ class Transactions:
         self._defaults = defaults
         self._value_bytes_max = value_bytes_max
         # The body limit must fit the largest allowed value, base64-encoded and wrapped in its operation.
-        room = (
+        needed_bytes = (
             value_bytes_max
             if defaults.presented.strict_txn_size
             else value_bytes_max * 4 // 3 + OPERATION_OVERHEAD_BYTES
         )
-        self._body_bytes_max = max(body_bytes_max, room)
+        self._body_bytes_max = max(body_bytes_max, needed_bytes)
 
     def routes(self) -> list[Route]:
         methods = (("PUT", self.put),)
@@ -93,8 +93,8 @@ class Transactions:
             refuse_bad_expectations((op.check.check for op in ops if op.check), datacenter, self._defaults)
             rpc_request = TxnRequest(datacenter=datacenter, ops=ops, token=request_token(request, self._defaults))
             reply = await self._caller.call(TXN_APPLY, rpc_request)
-            shown = Ordered(Results=await self._results(reply), Errors=reply.errors or None)
-            return self._respond(request, shown, {})
+            document = Ordered(Results=await self._results(reply), Errors=reply.errors or None)
+            return self._respond(request, document, {})
         fields = read_fields(request, self._defaults)
         read = await self._caller.call(TXN_READ, TxnReadRequest(ops=ops, **fields))
         if (
@@ -103,7 +103,7 @@ class Transactions:
             and read.errors[0].what.startswith(PRE_READ_ERRORS)
         ):
             read = replace(read, index=0, known_leader=False)
-        shown = Ordered(
+        document = Ordered(
             Results=await self._results(read),
             Errors=read.errors or None,
             Index=read.index,
@@ -114,17 +114,17 @@ class Transactions:
             Backend=read.backend,
         )
         if self._defaults.presented.filtered_by_acls_field:
-            shown["ResultsFilteredByACLs"] = read.results_filtered_by_acls
+            document["ResultsFilteredByACLs"] = read.results_filtered_by_acls
         headers = {
             "X-Consul-Knownleader": "true" if read.known_leader else "false",
             "X-Consul-Lastcontact": str(read.last_contact // 1_000_000),
         }
-        return self._respond(request, shown, headers)
+        return self._respond(request, document, headers)
 
     async def _results(self, reply: TxnResponse | TxnReadResponse) -> list[TxnResult] | None:
         """Return each result under the name of its kind, or None if the transaction failed."""
-        shown = partial(_result_json, self._defaults.presented.empty_peer_fields)
-        return None if reply.errors else await run_paced(map_in_slices(reply.results or (), shown))
+        render_result = partial(_result_json, self._defaults.presented.empty_peer_fields)
+        return None if reply.errors else await run_paced(map_in_slices(reply.results or (), render_result))
 
     def _respond(self, request: Request, shown: Ordered, headers: dict[str, str]) -> Response:
         status = 409 if shown["Errors"] else 200
@@ -132,9 +132,9 @@ class Transactions:
 
     def _parse_operations(self, request: Request) -> tuple[tuple[TxnOp, ...], bool]:
         """Parse the operations, and return them with whether any of them writes. Raises HTTPError."""
-        most = LONG_OPERATIONS_MAX if self._defaults.presented.long_transactions else OPERATIONS_MAX
+        operations_max = LONG_OPERATIONS_MAX if self._defaults.presented.long_transactions else OPERATIONS_MAX
         try:
-            bodies = _decode_op_bodies(parse(request.body), most)
+            bodies = _decode_op_bodies(parse(request.body), operations_max)
         except ValueError as error:
             raise HTTPError(400, f"Failed to parse body: {error}") from None
         ops, writes = [], False
@@ -194,5 +194,5 @@ def _result_json(empty_peer_fields: bool, result: TxnResult) -> TxnResult:
         return TxnResult(kv=replace(result.kv, value=None))
     if not empty_peer_fields or result.service is None:
         return result
-    shown: Any = full_service_json(result.service)  # already rendered JSON replaces the struct
-    return replace(result, service=shown)
+    service_json: Any = full_service_json(result.service)  # already rendered JSON replaces the struct
+    return replace(result, service=service_json)

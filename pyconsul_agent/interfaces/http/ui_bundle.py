@@ -59,10 +59,12 @@ def _add(path: str, read: FileReader, names: dict[str, str], parts: list[str], a
         raise ValueError(f"circular import between modules: {' -> '.join((*above, path))}")
 
     def imported(found: re.Match[str]) -> str:
-        other = _add(posixpath.normpath(posixpath.join(posixpath.dirname(path), found[2])), read, names, parts, inside)
+        other = _add(
+            posixpath.normpath(posixpath.join(posixpath.dirname(path), found[2])), read, names, parts, import_chain
+        )
         return f"const {{{_to_destructuring(found[1])}}}={other};" if found[1] else ""
 
-    inside = (*above, path)
+    import_chain = (*above, path)
     text = _IMPORT.sub(imported, _without_comments(read(path)))
     exports = _EXPORT.findall(text)
     text = _EMPTY_EXPORT.sub("", _EXPORT.sub("", text)).strip()
@@ -78,7 +80,7 @@ def _add(path: str, read: FileReader, names: dict[str, str], parts: list[str], a
 def _to_destructuring(imports: str) -> str:
     """Convert the import list `a, b as c` to the destructuring pattern `a,b:c`."""
     return ",".join(
-        " ".join(imported.split()).replace(" as ", ":") for imported in imports.split(",") if imported.strip()
+        " ".join(specifier.split()).replace(" as ", ":") for specifier in imports.split(",") if specifier.strip()
     )
 
 

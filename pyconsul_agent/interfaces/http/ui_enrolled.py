@@ -70,8 +70,10 @@ class EnrolledUI(ServerHandlers):
         if len(person) > PERSON_CHARACTERS_MAX or not person.isprintable():
             raise HTTPError(400, f"user must be at most {PERSON_CHARACTERS_MAX} printable characters")
         code = self._new_uuid()
-        ends = self._monotonic() + CODE_TTL_S
-        self._login_codes.put(sha256(code.encode()).digest(), (ends, request_token(request, self._defaults), person))
+        expires_at = self._monotonic() + CODE_TTL_S
+        self._login_codes.put(
+            sha256(code.encode()).digest(), (expires_at, request_token(request, self._defaults), person)
+        )
         return self._json({"Code": code, "TTL": CODE_TTL_S}, request)
 
     async def login(self, request: Request) -> Response:
@@ -79,16 +81,16 @@ class EnrolledUI(ServerHandlers):
         digest = sha256(request.body).digest()
         # Remove the code before the first await. Otherwise a second request could arrive while the token is being
         # created, and redeem the same code.
-        ends, maker, person = self._login_codes.pop(digest, (None, "", ""))
-        if ends is None or ends <= self._monotonic():
+        expires_at, maker, person = self._login_codes.pop(digest, (None, "", ""))
+        if expires_at is None or expires_at <= self._monotonic():
             raise HTTPError(403, "This login link was already used or has expired. Run `pyconsul ui` to get a new one.")
         token = replace(LOGIN_TOKEN, description=f"{person} (login by pyconsul ui)") if person else LOGIN_TOKEN
         rpc_request = ACLTokenSetRequest(
             datacenter=self._defaults.datacenter, acl_token=token, create=True, token=maker
         )
         try:
-            made = await self._caller.call(TOKEN_SET, rpc_request)
+            new_token = await self._caller.call(TOKEN_SET, rpc_request)
         except NoLeader:  # no token was created, so the code can be used again
-            self._login_codes.put(digest, (ends, maker, person))
+            self._login_codes.put(digest, (expires_at, maker, person))
             raise
-        return self._json(made, request)
+        return self._json(new_token, request)

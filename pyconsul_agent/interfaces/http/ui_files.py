@@ -85,11 +85,11 @@ class UIFiles:
 
     def _serve_from_directory(self, folder: Path, name: str) -> Response | None:
         """Read a file on every request, so that changes show immediately. Nothing outside the directory is read."""
-        for wanted in (name, INDEX_FILE):
+        for file_name in (name, INDEX_FILE):
             try:
-                path = (folder / wanted).resolve()
+                path = (folder / file_name).resolve()
                 body = path.read_bytes() if path.is_relative_to(folder) and path != folder else None
-                changed = format_date_time(path.stat().st_mtime)
+                last_modified = format_date_time(path.stat().st_mtime)
             except (OSError, ValueError):  # a missing file, a directory, or an invalid file name
                 continue
             if body is None:
@@ -97,7 +97,7 @@ class UIFiles:
             if path.name == INDEX_FILE:
                 body = self._fill_placeholders(body.decode("utf-8", "surrogateescape"), versions=False)
             return Response(
-                200, body, _content_type_of(path.name), {"Last-Modified": changed, "Cache-Control": "no-cache"}
+                200, body, _content_type_of(path.name), {"Last-Modified": last_modified, "Cache-Control": "no-cache"}
             )
         return None
 
@@ -131,11 +131,13 @@ def built_in_files() -> dict[str, File]:
         "style.css": ui_bundle.bundle_styles("style.css", _read_ui_file),
         "mark.svg": _read_ui_file("mark.svg"),
     }
-    found = {}
+    files_by_name = {}
     for name, text in texts.items():
         body = text.encode()
-        found[name] = File(body, gzip.compress(body, 5, mtime=0), _content_type_of(name), sha256(body).hexdigest()[:16])
-    return found
+        files_by_name[name] = File(
+            body, gzip.compress(body, 5, mtime=0), _content_type_of(name), sha256(body).hexdigest()[:16]
+        )
+    return files_by_name
 
 
 def _resolve_path(folder: str) -> Path:
@@ -154,9 +156,9 @@ def _content_type_of(name: str) -> str:
     """Return the content type for a file's extension. Text is declared as UTF-8."""
     import mimetypes
 
-    found = (
+    content_type = (
         CONTENT_TYPES.get(os.path.splitext(name)[1].lower())
         or mimetypes.guess_type(name)[0]
         or "application/octet-stream"
     )
-    return f"{found}; charset=utf-8" if found.startswith(("text/", "image/svg")) else found
+    return f"{content_type}; charset=utf-8" if content_type.startswith(("text/", "image/svg")) else content_type

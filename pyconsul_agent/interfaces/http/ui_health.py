@@ -56,25 +56,25 @@ class _SummaryBuilder:
         if row.service is None or row.node is None:
             return
         node, service, name = row.node.node, row.service, row.service.service
-        failing = tuple(check for check in row.checks if check.status != "passing") if row.checks else ()
-        self.instances.append((node, service, failing))
-        found = self.services.get(name) or self.services.setdefault(name, _ServiceSummary(service.kind))
-        found.count += 1
-        found.nodes.add(node)
-        found.tags.update(service.tags or ())
+        failing_checks = tuple(check for check in row.checks if check.status != "passing") if row.checks else ()
+        self.instances.append((node, service, failing_checks))
+        summary = self.services.get(name) or self.services.setdefault(name, _ServiceSummary(service.kind))
+        summary.count += 1
+        summary.nodes.add(node)
+        summary.tags.update(service.tags or ())
         if service.kind == "connect-proxy":
             self.proxies.append(self.instances[-1])
         else:
             self._instance_keys.update(((node, name, service.id), (node, name, "")))
 
     def attach(self, instance: Instance) -> None:
-        node, service, failing = instance
-        proxy, own = service.proxy, self.services[service.service]
-        own.destination = proxy.destination_service_name
-        place = (node, own.destination, proxy.destination_service_id)
-        own.has_orphan_proxy = own.has_orphan_proxy or place not in self._instance_keys
-        self._sidecar_checks.setdefault(place, []).extend(check for check in failing if check.service_id)
-        self.services.get(own.destination, own).upstreams.update(
+        node, service, failing_checks = instance
+        proxy, summary = service.proxy, self.services[service.service]
+        summary.destination = proxy.destination_service_name
+        instance_key = (node, summary.destination, proxy.destination_service_id)
+        summary.has_orphan_proxy = summary.has_orphan_proxy or instance_key not in self._instance_keys
+        self._sidecar_checks.setdefault(instance_key, []).extend(check for check in failing_checks if check.service_id)
+        self.services.get(summary.destination, summary).upstreams.update(
             (upstream.destination_name, upstream.datacenter, _upstream_type(upstream))
             for upstream in proxy.upstreams or ()
             if upstream.destination_name != "*"
@@ -85,8 +85,8 @@ class _SummaryBuilder:
         name, sidecars = service.service, self._sidecar_checks
         of_sidecar = sidecars.get((node, name, service.id)) or sidecars.get((node, name, "")) or ()
         if checks or of_sidecar:
-            own = [check_json(check) for check in (*checks, *of_sidecar) if check.service_id]
-            self.failing.append(Ordered(Service=name, Node=node, ID=service.id, Checks=own))
+            service_checks = [check_json(check) for check in (*checks, *of_sidecar) if check.service_id]
+            self.failing.append(Ordered(Service=name, Node=node, ID=service.id, Checks=service_checks))
 
 
 def service_health(rows: Sequence[CheckServiceNode]) -> Steps[Ordered]:
@@ -139,11 +139,13 @@ def _summary_row(name: str, service: _ServiceSummary) -> Ordered:
         "Kind": service.kind,
         "Tags": sorted(service.tags),
         "SidecarOf": "" if service.has_orphan_proxy else service.destination,
-        "Upstreams": [Ordered(Name=to, Datacenter=dc, Type=kind) for to, dc, kind in sorted(service.upstreams)],
+        "Upstreams": [
+            Ordered(Name=upstream, Datacenter=dc, Type=kind) for upstream, dc, kind in sorted(service.upstreams)
+        ],
     }
-    shown = Ordered(Name=name, Instances=service.count, Nodes=sorted(service.nodes))
-    shown.update(item for item in row.items() if item[1])
-    return shown
+    document = Ordered(Name=name, Instances=service.count, Nodes=sorted(service.nodes))
+    document.update(item for item in row.items() if item[1])
+    return document
 
 
 def check_json(check: HealthCheck) -> Ordered:

@@ -104,15 +104,15 @@ class InternalUI(ServerHandlers):
         """List all services, with counts of their instances and checks."""
         fields = self._fields(request)
         reply = await self._read_with_fallback(methods.INTERNAL_SERVICE_DUMP, ServiceDumpRequest(**fields))
-        found = await _cached_summary(request, self._service_summaries, reply.nodes or (), reply.gateways or ())
-        return self._respond(found, request, reply)
+        summaries = await _cached_summary(request, self._service_summaries, reply.nodes or (), reply.gateways or ())
+        return self._respond(summaries, request, reply)
 
     def _service_summaries(
         self, instances: Sequence[CheckServiceNode], links: Sequence[GatewayService]
     ) -> Steps[list[Ordered]]:
-        found = yield from summarize_services(instances, presented=self._defaults.presented)
-        yield from _add_gateway_info(found, links)
-        return found
+        summaries = yield from summarize_services(instances, presented=self._defaults.presented)
+        yield from _add_gateway_info(summaries, links)
+        return summaries
 
     async def health_summary(self, request: Request) -> Response:
         """List all services with their failing instances, failing node checks, and whether ACLs hide any."""
@@ -132,11 +132,11 @@ class InternalUI(ServerHandlers):
         node_checks: list[Ordered] = []
         for state in ("critical", "warning"):
             rpc_request = ChecksInStateRequest(**fields, state=state)
-            found = await self._read_with_fallback(methods.HEALTH_CHECKS_IN_STATE, rpc_request)
-            node_checks += await run_paced(map_in_slices(found.health_checks or (), check_json))
-        shown = Ordered(await _cached_summary(request, service_health, reply.nodes or ()))
-        shown.update(NodeChecks=node_checks, **rights)
-        return self._json(shown, request, {**meta_headers(reply), "X-Pyconsul-Rights": current})
+            checks_reply = await self._read_with_fallback(methods.HEALTH_CHECKS_IN_STATE, rpc_request)
+            node_checks += await run_paced(map_in_slices(checks_reply.health_checks or (), check_json))
+        document = Ordered(await _cached_summary(request, service_health, reply.nodes or ()))
+        document.update(NodeChecks=node_checks, **rights)
+        return self._json(document, request, {**meta_headers(reply), "X-Pyconsul-Rights": current})
 
     async def leader_history(self, request: Request) -> Response:
         """Return the leader's metrics for the last hour: commit time, leader and loop lag at 10 s intervals."""
@@ -156,14 +156,14 @@ class InternalUI(ServerHandlers):
             if row.service is not None
         ]
         datacenter = request_datacenter(request, self._defaults)
-        linked = [row.gateway_service.service.name for row in reply.dump or () if row.gateway_service is not None]
-        found = await run_paced(summarize_services(rows, presented=self._defaults.presented, also=linked))
+        linked_names = [row.gateway_service.service.name for row in reply.dump or () if row.gateway_service is not None]
+        summaries = await run_paced(summarize_services(rows, presented=self._defaults.presented, also=linked_names))
         addresses = _gateway_addresses(reply.dump or (), datacenter, self._domains)
-        for summary in found:
+        for summary in summaries:
             del summary["ConnectedWithProxy"], summary["ConnectedWithGateway"]
-            if known := addresses.get(summary["Name"]):
-                summary["GatewayConfig"] = Ordered(Addresses=list(known))
-        return self._respond(found, request, reply)
+            if service_addresses := addresses.get(summary["Name"]):
+                summary["GatewayConfig"] = Ordered(Addresses=list(service_addresses))
+        return self._respond(summaries, request, reply)
 
     async def gateway_intentions(self, request: Request) -> Response:
         """List the intentions whose destination is a service behind a gateway."""
@@ -185,17 +185,19 @@ class InternalUI(ServerHandlers):
             raise HTTPError(400, f"Unsupported service kind {quote(kind)}")
         rpc_request = ServiceSpecificRequest(**fields, service_name=name, service_kind=kind)
         reply = await self._read_with_fallback(methods.INTERNAL_SERVICE_TOPOLOGY, rpc_request)
-        found, presented = reply.service_topology or ServiceTopology(), self._defaults.presented
-        shown = Ordered(
-            Protocol=found.metrics_protocol,
-            TransparentProxy=found.transparent_proxy,
-            Upstreams=_topology_neighbors(found.upstreams, found.upstream_sources, found.upstream_decisions, presented),
+        topology, presented = reply.service_topology or ServiceTopology(), self._defaults.presented
+        document = Ordered(
+            Protocol=topology.metrics_protocol,
+            TransparentProxy=topology.transparent_proxy,
+            Upstreams=_topology_neighbors(
+                topology.upstreams, topology.upstream_sources, topology.upstream_decisions, presented
+            ),
             Downstreams=_topology_neighbors(
-                found.downstreams, found.downstream_sources, found.downstream_decisions, presented
+                topology.downstreams, topology.downstream_sources, topology.downstream_decisions, presented
             ),
             FilteredByACLs=reply.filtered_by_acls,
         )
-        return self._respond(shown, request, reply)
+        return self._respond(document, request, reply)
 
     async def catalog_overview(self, request: Request) -> Response:
         """Count the nodes, instances and checks in each status."""
@@ -225,9 +227,9 @@ class InternalUI(ServerHandlers):
             return await read(self._delegate, method, asked)
         stale = replace(asked, allow_stale=True)
         if not asked.allow_stale and getattr(asked, "datacenter", "") == self._defaults.datacenter:
-            known = self._delegate.diagnosis(brief=True)
-            if not known.leader and known.role != "Client":  # clients never track the leader
-                return await self._read_stale(method, stale, known.reason)
+            diagnosis = self._delegate.diagnosis(brief=True)
+            if not diagnosis.leader and diagnosis.role != "Client":  # clients never track the leader
+                return await self._read_stale(method, stale, diagnosis.reason)
         try:
             return await read(self._delegate, method, asked)
         except HTTPError as error:
@@ -278,14 +280,14 @@ def summarize_services(
                 proxies.setdefault(row.service.proxy.destination_service_name, []).append(row)
 
     yield from map_in_slices(rows, note)
-    found, count = [], 0
+    summaries, count = [], 0
     for name in sorted(by_name):
-        found.append(_service_summary(name, by_name[name], proxies.get(name, ()), presented))
+        summaries.append(_service_summary(name, by_name[name], proxies.get(name, ()), presented))
         count += len(by_name.pop(name)) + len(proxies.pop(name, ()))
         if count > LARGE_ROW_COUNT:
             count = 0
             yield
-    return found
+    return summaries
 
 
 def _add_gateway_info(found: Sequence[Ordered], links: Sequence[GatewayService]) -> Steps[list[None]]:
@@ -307,12 +309,14 @@ def _gateway_addresses(
     rows: Sequence[ServiceInfo], datacenter: str, domains: Sequence[str]
 ) -> dict[str, dict[str, None]]:
     """Return, for each service, the distinct addresses at which an ingress gateway exposes it."""
-    found: dict[str, dict[str, None]] = {}
+    addresses_by_service: dict[str, dict[str, None]] = {}
     for row in rows:
         if (link := row.gateway_service) is not None and link.port:
             hosts = link.hosts or [f"{link.service.name}.ingress.{datacenter}.{domain}" for domain in domains]
-            found.setdefault(link.service.name, {}).update((f"{host.rstrip('.')}:{link.port}", None) for host in hosts)
-    return found
+            addresses_by_service.setdefault(link.service.name, {}).update(
+                (f"{host.rstrip('.')}:{link.port}", None) for host in hosts
+            )
+    return addresses_by_service
 
 
 def _topology_neighbors(
@@ -325,16 +329,16 @@ def _topology_neighbors(
 
     Proxies are omitted.
     """
-    found = [
+    summaries = [
         summary
         for summary in run_steps(summarize_services(rows or (), presented=presented))
         if summary.get("Kind") != "connect-proxy"
     ]
-    for summary in found:
+    for summary in summaries:
         del summary["ConnectedWithProxy"], summary["ConnectedWithGateway"]
         summary["Source"] = (sources or {}).get(summary["Name"], "")
         summary["Intention"] = (decisions or {}).get(summary["Name"], IntentionDecisionSummary())
-    return found
+    return summaries
 
 
 def _service_summary(
@@ -346,10 +350,10 @@ def _service_summary(
     names = [node.node for node in nodes]
     checks = {(check.node, check.check_id): check.status for row in (*rows, *proxies) for check in row.checks or ()}
     counts = Counter(checks.values())
-    out = Ordered()
+    summary = Ordered()
     if services and services[-1].kind:
-        out["Kind"] = services[-1].kind
-    out.update(
+        summary["Kind"] = services[-1].kind
+    summary.update(
         Name=name,
         Datacenter=nodes[-1].datacenter if nodes else "",
         Tags=sorted({tag for service in services for tag in service.tags or ()}) or None,
@@ -370,4 +374,4 @@ def _service_summary(
         ConnectedWithProxy=bool(proxies),
         ConnectedWithGateway=False,
     )
-    return out
+    return summary

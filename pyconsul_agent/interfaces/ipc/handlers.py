@@ -191,10 +191,10 @@ def keyring_response(responses: Sequence[KeyringResponse]) -> KeyringAnswer:
     info, keys, messages = [], [], []
     for response in responses:
         pool = "WAN" if response.wan else "LAN"
-        where = {"datacenter": response.datacenter, "pool": pool}
-        info.append(KeyringInfo(**where, num_nodes=response.num_nodes, error=response.error))
-        keys += [KeyringEntry(**where, key=key, count=count) for key, count in (response.keys or {}).items()]
+        pool_fields = {"datacenter": response.datacenter, "pool": pool}
+        info.append(KeyringInfo(**pool_fields, num_nodes=response.num_nodes, error=response.error))
+        keys += [KeyringEntry(**pool_fields, key=key, count=count) for key, count in (response.keys or {}).items()]
         messages += [
-            KeyringMessage(**where, node=node, message=text) for node, text in (response.messages or {}).items()
+            KeyringMessage(**pool_fields, node=node, message=text) for node, text in (response.messages or {}).items()
         ]
     return KeyringAnswer(info=tuple(info) or None, keys=tuple(keys) or None, messages=tuple(messages) or None)

@@ -291,7 +291,7 @@ class Session:
     # --- monitor ----------------------------------------------------------------------------------------------
 
     async def _start_monitor(self, body: Monitor) -> None:
-        shared, level = self._server_state, body.log_level.upper()
+        server_state, level = self._server_state, body.log_level.upper()
         try:
             peer = await self._authorize(AGENT_READ)
         except ConsulError as error:
@@ -302,14 +302,14 @@ class Session:
             problem = f"Unknown log level: {level}"
         elif self._stream is not None:
             problem = "Monitor already exists"
-        elif shared.monitors >= MONITORS_MAX:
+        elif server_state.monitors >= MONITORS_MAX:
             problem = TOO_MANY_MONITORS
         await self._respond(CommandResult(error=problem))
         if problem:
             return
         wake = asyncio.Event()
-        monitor = shared.actions.monitor(level, wake.set)
-        shared.monitors += 1
+        monitor = server_state.actions.monitor(level, wake.set)
+        server_state.monitors += 1
         self._stream = _LogStream(self._header.seq, monitor)
         self._tasks.start(self._stream_logs(self._header.seq, monitor, wake, peer), "monitor")
 
@@ -319,7 +319,7 @@ class Session:
         That warning is itself a log line that this client may lose, so it is logged once per batch, not once per line.
         """
         header, gate = encode(ResponseHeader(seq=seq)), self._server_state.gate
-        reported = 0
+        reported_count = 0
         try:
             while True:
                 await (wake.wait() if gate is None else gate.run_while_authorized(peer, AGENT_READ, wake.wait()))
@@ -327,8 +327,8 @@ class Session:
                 for line in monitor.take():
                     self._writer.write(header + encode(LogRecord(log=line)))
                     while not await self._try_drain():
-                        reported = self._report_dropped_lines(monitor, reported)
-                reported = self._report_dropped_lines(monitor, reported)
+                        reported_count = self._report_dropped_lines(monitor, reported_count)
+                reported_count = self._report_dropped_lines(monitor, reported_count)
         except PermissionRevoked as error:
             # The protocol has no message that ends a stream.
             self._server_state.log.warn("Monitor ended", from_=self.peer, error=str(error))
@@ -345,9 +345,9 @@ class Session:
         return True
 
     def _report_dropped_lines(self, monitor: LogMonitor, reported: int) -> int:
-        lost = monitor.dropped
-        if lost > reported:
-            self._server_state.log.warn("Dropping logs", client=self.peer, lines=lost - reported)
+        dropped_count = monitor.dropped
+        if dropped_count > reported:
+            self._server_state.log.warn("Dropping logs", client=self.peer, lines=dropped_count - reported)
         return monitor.dropped
 
     async def _stop_monitor(self, body: Stop) -> None:

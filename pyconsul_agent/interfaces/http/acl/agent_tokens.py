@@ -28,11 +28,11 @@ class AgentTokens:
     async def put(self, request: Request) -> Response:
         """Set one of the agent's tokens; an empty token clears it."""
         name = request.path.removeprefix(PREFIX)
-        given = decode_body(request, AgentToken)
+        body = decode_body(request, AgentToken)
         if name not in TOKEN_KIND_BY_NAME:
             raise HTTPError(404, f"Token {quote(name)} is unknown")
         try:
-            await self._file.set_secret(TOKEN_KIND_BY_NAME[name], given.token)
+            await self._file.set_secret(TOKEN_KIND_BY_NAME[name], body.token)
         except OSError as error:
             raise HTTPError(500, f"failed to persist tokens: {error.strerror}") from None
         return Response()

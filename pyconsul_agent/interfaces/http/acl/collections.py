@@ -154,21 +154,21 @@ class CollectionHandlers(ServerHandlers):
 
     def routes(self) -> list[Route]:
         kind = self._collection
-        single = (("GET", self.get), ("PUT", self.put), ("DELETE", self.delete))
-        found = [
+        item_methods = (("GET", self.get), ("PUT", self.put), ("DELETE", self.delete))
+        routes = [
             Route(f"/v1/acl/{kind.list_path}", (("GET", self.all),), READ, blocking=True),
             Route(f"/v1/acl/{kind.item_path}", (("PUT", self.create),), WRITE),
-            Route(self._item_path, single, ACL_READ_WRITE, blocking=True),
+            Route(self._item_path, item_methods, ACL_READ_WRITE, blocking=True),
         ]
         if kind.by_name:
-            found.append(Route(f"{self._item_path}name/", (("GET", self.get_by_name),), READ, blocking=True))
-        return found
+            routes.append(Route(f"{self._item_path}name/", (("GET", self.get_by_name),), READ, blocking=True))
+        return routes
 
     async def all(self, request: Request) -> Response:
         """List all objects of this kind."""
         kind = self._collection
-        narrowed = {kind.filter_field: request.query.get(kind.filter_param)} if kind.filter_param else {}
-        reply = await read(self._caller, kind.list, self._build_request(kind.list, request, narrowed))
+        filter_fields = {kind.filter_field: request.query.get(kind.filter_param)} if kind.filter_param else {}
+        reply = await read(self._caller, kind.list, self._build_request(kind.list, request, filter_fields))
         return self._json(getattr(reply, kind.rows) or (), request, meta_headers(reply))
 
     async def get(self, request: Request) -> Response:
@@ -210,12 +210,12 @@ class CollectionHandlers(ServerHandlers):
     async def _write(self, request: Request, key: str) -> Response:
         kind = self._collection
         row = decode_acl_body(request, kind.form, kind.title)
-        given = getattr(row, kind.key)
-        if given and not key and kind.create_forbids_key:
+        body_key = getattr(row, kind.key)
+        if body_key and not key and kind.create_forbids_key:
             raise bad_request(f"Cannot specify the {kind.key_noun} when creating a new {kind.noun}")
-        if given and given != key and (key or kind.key == "id"):
+        if body_key and body_key != key and (key or kind.key == "id"):
             raise bad_request(f"{kind.title} {kind.key_noun} in URL and payload do not match")
-        row = replace(row, **{kind.key: given or key})
+        row = replace(row, **{kind.key: body_key or key})
         return self._json(await self._call(kind.set, request, {kind.row: row}), request)
 
     async def delete(self, request: Request) -> Response:

@@ -86,5 +86,5 @@ class LegacyTokens(ServerHandlers):
 
 def _decode_token(request: Request) -> ACL:
     """Decode the token in the request body. Its type defaults to `client`."""
-    given = decode_body(request, ACL) if request.body else ACL()
-    return given if given.type else replace(given, type="client")
+    token = decode_body(request, ACL) if request.body else ACL()
+    return token if token.type else replace(token, type="client")

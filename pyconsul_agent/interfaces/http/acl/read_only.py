@@ -44,8 +44,8 @@ class ReadOnlyRoutes(ServerHandlers):
 
     async def translate(self, request: Request) -> Response:
         """Translate legacy rules (before Consul 1.4) to the current syntax."""
-        found = _translate_rules(request.body.decode("utf-8", "surrogateescape"))
-        return Response(200, found, TEXT if found else "")
+        new_rules = _translate_rules(request.body.decode("utf-8", "surrogateescape"))
+        return Response(200, new_rules, TEXT if new_rules else "")
 
     async def translate_token(self, request: Request) -> Response:
         """Translate a legacy token's rules to the current syntax."""
@@ -67,38 +67,38 @@ class ReadOnlyRoutes(ServerHandlers):
             body = parse(request.body)
             if body is not None and not isinstance(body, list):
                 raise type_mismatch_error(body, "", "[]structs.ACLAuthorizationRequest")
-            asked = [decode(ACLAuthorizationRequest, item) for item in body or ()]
+            checks = [decode(ACLAuthorizationRequest, item) for item in body or ()]
         except ValueError as error:
             raise bad_request(f"Failed to decode request body: {error}") from None
-        if len(asked) > AUTHORIZATION_CHECKS_MAX:
+        if len(checks) > AUTHORIZATION_CHECKS_MAX:
             raise bad_request(f"Refusing to process more than {AUTHORIZATION_CHECKS_MAX} authorizations at once")
         datacenter = request_datacenter(request, self._defaults)
         if datacenter != self._defaults.datacenter:
-            there = RemoteACLAuthorizationRequest(
-                datacenter=datacenter, requests=tuple(asked), token=request_token(request, self._defaults)
+            remote_request = RemoteACLAuthorizationRequest(
+                datacenter=datacenter, requests=tuple(checks), token=request_token(request, self._defaults)
             )
-            replies = await self._caller.call(methods.AUTHORIZE, there)
+            replies = await self._caller.call(methods.AUTHORIZE, remote_request)
         else:
-            replies = [self._check_permission(request, question) for question in asked]
+            replies = [self._check_permission(request, question) for question in checks]
         return self._json(replies, request)
 
     def _check_permission(self, request: Request, asked: ACLAuthorizationRequest) -> ACLAuthorizationResponse:
         try:
-            allowed = evaluate_permission(request.rights, asked.resource, asked.access, asked.segment)
+            is_allowed = evaluate_permission(request.rights, asked.resource, asked.access, asked.segment)
         except RPCError as error:
             raise bad_request(str(error)) from None
         return ACLAuthorizationResponse(
-            resource=asked.resource, segment=asked.segment, access=asked.access, allow=allowed
+            resource=asked.resource, segment=asked.segment, access=asked.access, allow=is_allowed
         )
 
     async def replication(self, request: Request) -> Response:
         """Return the status of ACL replication from the primary datacenter."""
         rpc_request = DCSpecificRequest(datacenter=request_datacenter(request, self._defaults))
         status = await self._caller.call(methods.REPLICATION_STATUS, rpc_request)
-        shown = Ordered(render(replace(status, last_error_message="")))
+        document = Ordered(render(replace(status, last_error_message="")))
         if self._defaults.presented.replication_error_message:
-            shown["LastErrorMessage"] = status.last_error_message
-        return self._json(shown, request)
+            document["LastErrorMessage"] = status.last_error_message
+        return self._json(document, request)
 
 
 def _translate_rules(text: str) -> bytes:

@@ -54,9 +54,9 @@ class Tokens(ServerHandlers):
 
     async def bootstrap(self, request: Request) -> Response:
         """Create the first management token, with the secret from the body if there is one."""
-        chosen = decode_acl_body(request, ACLBootstrapParams, "Request", may_be_empty=True)
+        params = decode_acl_body(request, ACLBootstrapParams, "Request", may_be_empty=True)
         rpc_request = ACLInitialTokenBootstrapRequest(
-            datacenter=self._defaults.datacenter, bootstrap_secret=chosen.bootstrap_secret
+            datacenter=self._defaults.datacenter, bootstrap_secret=params.bootstrap_secret
         )
         try:
             token = await self._caller.call(methods.BOOTSTRAP_TOKENS, rpc_request)
@@ -149,8 +149,8 @@ class Tokens(ServerHandlers):
             create=create,
             token=request_token(request, self._defaults),
         )
-        written = await self._caller.call(method, rpc_request)
-        return self._json(written, request)
+        saved_token = await self._caller.call(method, rpc_request)
+        return self._json(saved_token, request)
 
 
 def _expanded_token_json(reply: ACLTokenResponse) -> Ordered:
@@ -170,8 +170,8 @@ def _expanded_token_json(reply: ACLTokenResponse) -> Ordered:
 
 def _is_of_service(token: ACLTokenListStub, name: str) -> bool:
     return any(identity.service_name == name for identity in token.service_identities or ()) or any(
-        (templated.template_name, templated.variable) == ("builtin/service", name)
-        for templated in token.templated_policies or ()
+        (policy.template_name, policy.variable) == ("builtin/service", name)
+        for policy in token.templated_policies or ()
     )
 
 

@@ -202,11 +202,11 @@ class Connection(TimedProtocol):
             self._discard_input(len(data))
             return
         reader, first = self._reader, not self._busy and not self._request_queue
-        alone = first and (reader is None or reader.between)
-        if alone and self._is_traced:
+        is_request_start = first and (reader is None or reader.between)
+        if is_request_start and self._is_traced:
             data = without_tracing(data, self._server.head_bytes_max) or data
-        if not (alone and self._try_without_parser(data)):
-            self._parse(data, first=first, alone=alone)
+        if not (is_request_start and self._try_without_parser(data)):
+            self._parse(data, first=first, alone=is_request_start)
         if self._request_queue:
             self._start_responding()
 
@@ -244,17 +244,17 @@ class Connection(TimedProtocol):
         if head is not None:
             self._request_queue.append(head)
             return True
-        untraced = None if self._is_traced else without_tracing(data, server.head_bytes_max)
-        if untraced is not None:
+        untraced_data = None if self._is_traced else without_tracing(data, server.head_bytes_max)
+        if untraced_data is not None:
             self._is_traced = True
-            self.data_received(untraced)
-        return untraced is not None
+            self.data_received(untraced_data)
+        return untraced_data is not None
 
     def _log_shortcut(self, answer: bytes | Head) -> None:
         """Log a request that a fast path handled. If it fell back to the pipeline, the pipeline logs it instead."""
-        finished, self._log_finished = self._log_finished, None
-        if finished is not None and isinstance(answer, bytes):
-            finished(status_of_rendered(answer))
+        log_finished, self._log_finished = self._log_finished, None
+        if log_finished is not None and isinstance(answer, bytes):
+            log_finished(status_of_rendered(answer))
 
     def _parse(self, data: bytes, *, first: bool, alone: bool) -> None:
         server = self._server
@@ -420,18 +420,18 @@ class Connection(TimedProtocol):
                     if item.stream is not None and not item.stream.complete:
                         self._set_deadline(server.timeouts.body_s)  # here the handler itself waits for the body
                     request = item.request(target, self._client_address)
-                    answered = None if server.recorder is None else server.recorder(request)
+                    record_status = None if server.recorder is None else server.recorder(request)
                     request_log = server.request_log
-                    finished = (
+                    log_finished = (
                         None if request_log is None else request_log.started(item.method, target, self._client_address)
                     )
                     stamp_of = server.pipeline.caller_stamp if item.uses_agent_cache else server.pipeline.stamp
                     stamp = stamp_of(target, item.headers) if item.cacheable or item.uses_agent_cache else None
                     response = await server.pipeline.answer(target, request)
-                    if answered is not None:
-                        answered(response.status)
-                    if finished is not None:
-                        finished(response.status)
+                    if record_status is not None:
+                        record_status(response.status)
+                    if log_finished is not None:
+                        log_finished(response.status)
                     # If a write was committed or the caller's rights changed while the handler ran, the response may
                     # show either state. Cached under the wrong stamp, it would be served to later requests as current.
                     if stamp is not None and stamp != stamp_of(target, item.headers):
@@ -497,7 +497,7 @@ class Connection(TimedProtocol):
 
         Returns whether to keep the connection.
         """
-        keep_alive, accepts, method = False, "", "GET"
+        keep_alive, accept_encoding, method = False, "", "GET"
         if isinstance(item, Head):
             response.http10 = item.http10
             if item.stream is not None and not item.stream.complete:
@@ -506,13 +506,13 @@ class Connection(TimedProtocol):
             if item.http10 and response.stream is not None:
                 response.close = True  # HTTP/1.0 has no chunks: the body ends with the connection
             keep_alive = item.keep_alive and not response.close
-            accepts, method = item.headers.get("accept-encoding", ""), item.method
+            accept_encoding, method = item.headers.get("accept-encoding", ""), item.method
         elif item is _CONTINUE and self._transport is not None:
             self._transport.write(CONTINUE)
             return True
         if self._transport is None or self._closing:
             return keep_alive
-        before, after = render_response(response, keep_alive=keep_alive, accepts=accepts, method=method)
+        before, after = render_response(response, keep_alive=keep_alive, accepts=accept_encoding, method=method)
         self._transport.write(before if response.bare else b"%s%s%s" % (before, self._server.date(), after))
         if stamp is not None and keep_alive and response.stream is None and response.status in CACHED_STATUSES:
             answer = CachedResponse(stamp, before, after)
@@ -525,11 +525,11 @@ class Connection(TimedProtocol):
         if self._transport is None or self._closing:
             await close_stream(response)
             return
-        accepts = item.headers.get("accept-encoding", "") if isinstance(item, Head) else ""
-        async with contextlib.aclosing(encode_chunks(response, accepts, self._server.compressor)) as pieces:
-            async for piece in pieces:
-                if piece:
-                    self._transport.write(piece)
+        accept_encoding = item.headers.get("accept-encoding", "") if isinstance(item, Head) else ""
+        async with contextlib.aclosing(encode_chunks(response, accept_encoding, self._server.compressor)) as chunks:
+            async for chunk in chunks:
+                if chunk:
+                    self._transport.write(chunk)
                 await self._wait_writable()
                 if self._closing:
                     return

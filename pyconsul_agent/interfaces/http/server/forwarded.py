@@ -162,8 +162,8 @@ class ForwardedReads:
             request = replace(read.request, token=client.secret) if around_token else read.request
             return self._respond_locally(query, request, started_at)
         call = client.encoded_secret.join(around_token) if around_token else read.encoded()
-        answered = partial(self._on_rpc_reply, query, client.headers, started_at, done)
-        self._reads.forward(read.method.name, call, read.request.allow_stale, answered)
+        on_reply = partial(self._on_rpc_reply, query, client.headers, started_at, done)
+        self._reads.forward(read.method.name, call, read.request.allow_stale, on_reply)
         return PENDING
 
     def plain_read(self, head: Head) -> PlainRead[Response] | None:
@@ -194,8 +194,8 @@ class ForwardedReads:
             return None
         headers = parsed[0].headers
         secret = request_secret(Query(""), headers)
-        others = frozenset(header for header in headers.items() if header[0] not in TOKEN_HEADERS)
-        return self._clients.put(block, _HeaderBlock(headers, secret, msgpack.encode(secret), others))
+        other_headers = frozenset(header for header in headers.items() if header[0] not in TOKEN_HEADERS)
+        return self._clients.put(block, _HeaderBlock(headers, secret, msgpack.encode(secret), other_headers))
 
     def _new_query(self, data: bytes, client: _HeaderBlock, key: Hashable) -> _CachedQuery | None:
         if (parsed := self._cache.parse(data)) is None:

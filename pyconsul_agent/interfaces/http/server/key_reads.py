@@ -115,7 +115,7 @@ class KeyReads:
 
     def try_handle(self, data: bytes, done: DoneCallback) -> bytes | Outcome:
         """Return the response to a request, PENDING if `done` will receive it later, or DECLINED."""
-        pipeline, reads = self._pipeline, self._reads
+        pipeline, fast_reads = self._pipeline, self._reads
         if self._reload_count != pipeline.reloads:
             self._reload_count = pipeline.reloads
             self._request_shapes.clear()
@@ -125,14 +125,16 @@ class KeyReads:
         if not isinstance(read, _KeyRead):
             return DECLINED
         form = read.form
-        found = None if form.consistent else reads.key(read.key, form.secret, form.stale)
-        if found is None:
-            if not reads.forwards(form.stale):
+        read_result = None if form.consistent else fast_reads.key(read.key, form.secret, form.stale)
+        if read_result is None:
+            if not fast_reads.forwards(form.stale):
                 return DECLINED
             call = encode_key_call(form.before_key, read.key, form.after_key)
-            reads.forward(KVS_GET.name, call, form.stale, partial(self._on_rpc_reply, data, read, pipeline.now(), done))
+            fast_reads.forward(
+                KVS_GET.name, call, form.stale, partial(self._on_rpc_reply, data, read, pipeline.now(), done)
+            )
             return PENDING
-        answer = self._render_response(data, read, found, reads.last_contact() if form.stale else 0)
+        answer = self._render_response(data, read, read_result, fast_reads.last_contact() if form.stale else 0)
         if answer is None:
             return DECLINED
         pipeline.cache_hits[ROUTE] = pipeline.cache_hits.get(ROUTE, 0) + 1
@@ -200,28 +202,40 @@ class KeyReads:
 
     def _build_shape(self, head: Head, raw_target: str) -> _RequestShape | None:
         target = head.target = self._pipeline.locate(raw_target, "GET")
-        closes, head.keep_alive = not head.keep_alive, True  # the call is the same either way
+        is_closing, head.keep_alive = not head.keep_alive, True  # the call is the same either way
         read = None if self._pipeline.blocks_any_of(ROUTE) else self._forwarded_reads.plain_read(head)
         if read is None or read.method is not KVS_GET or not isinstance(target, Target) or target.query is None:
             return None
         raw = "raw" in target.query
-        present = read.result(
+        sample_response = read.result(
             IndexedDirEntries(index=_SAMPLE_ENTRY.modify_index, known_leader=True, entries=(_SAMPLE_ENTRY,))
         )
-        found = self._response_template(present, closes)
-        absent = self._response_template(read.result(IndexedDirEntries(known_leader=True)), closes)
+        found_template = self._response_template(sample_response, is_closing)
+        absent_template = self._response_template(read.result(IndexedDirEntries(known_leader=True)), is_closing)
         call = split_key_call(read.encoded())
         if (
             call is None
-            or not found
-            or not absent
-            or present.body != (_SAMPLE_ENTRY.value if raw else _json(_SAMPLE_ENTRY))
+            or not found_template
+            or not absent_template
+            or sample_response.body != (_SAMPLE_ENTRY.value if raw else _json(_SAMPLE_ENTRY))
         ):
             return None
         limit = GZIP_BYTES_MIN - 1 if accepts_gzip(head.headers.get("accept-encoding", "")) else BODY_BYTES_MAX
         before_key, _, after_key = call
         secret, stale, consistent = read.request.token, read.request.allow_stale, read.request.require_consistent
-        return _RequestShape(head, secret, stale, consistent, closes, raw, before_key, after_key, found, absent, limit)
+        return _RequestShape(
+            head,
+            secret,
+            stale,
+            consistent,
+            is_closing,
+            raw,
+            before_key,
+            after_key,
+            found_template,
+            absent_template,
+            limit,
+        )
 
     def _response_template(self, response: Response, closes: bool) -> bytes:
         """Return the template for a response like this one, or b"" if configured headers interfere."""

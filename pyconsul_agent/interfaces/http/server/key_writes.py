@@ -99,8 +99,8 @@ class KeyWrites:
         form, value = self._request_shapes.get(rest) or self._cache_shape(data, rest), data[head.end() :]
         if form is None or len(value) != form.length:
             return DECLINED
-        answered = partial(self._on_rpc_reply, data, form, self._pipeline.now(), done)
-        return PENDING if self._fast_writes.write(encode_write(form.template, key, value), answered) else DECLINED
+        on_reply = partial(self._on_rpc_reply, data, form, self._pipeline.now(), done)
+        return PENDING if self._fast_writes.write(encode_write(form.template, key, value), on_reply) else DECLINED
 
     def _on_rpc_reply(
         self, data: bytes, form: _RequestShape, began: float, done: DoneCallback, outcome: bytes | RPCError | None
@@ -154,7 +154,7 @@ class KeyWrites:
         return _RequestShape(sample, length, template, responses)
 
     def _render_response(self, request: Request, response: Response) -> tuple[bytes, bytes]:
-        accepts = request.headers.get("accept-encoding", "")
+        accept_encoding = request.headers.get("accept-encoding", "")
         return render_response(
-            self._pipeline.with_common_headers(response), keep_alive=True, accepts=accepts, method="PUT"
+            self._pipeline.with_common_headers(response), keep_alive=True, accepts=accept_encoding, method="PUT"
         )

@@ -118,7 +118,7 @@ def request_secret(query: Query, headers: Mapping[str, str]) -> str:
         return secret
     if secret := headers.get("x-consul-token", ""):
         return secret
-    return _bearer_token(given) if (given := headers.get("authorization")) else ""
+    return _bearer_token(authorization) if (authorization := headers.get("authorization")) else ""
 
 
 def has_password(headers: Mapping[str, str]) -> bool:
@@ -246,27 +246,27 @@ def json_response(
     """
     pretty, headers = pretty or "pretty" in request.query, dict(headers) if headers else {}
     size, index = count_rows(shown), headers.get("X-Consul-Index")
-    pieces = None
+    chunks = None
     if size >= LIST_ROWS_MIN and request.lists is not None and not pretty and is_long_list(shown):
-        pieces = request.lists.pieces(request.list_key, shown, each)
+        chunks = request.lists.pieces(request.list_key, shown, each)
     if request.shared is not None and index and size >= ROWS_MIN and isinstance(shown, list | tuple):
         render = request.shared.render if size <= ROWS_MAX else request.shared.render_tree
-        made = render((request.path, request.query.get("dc"), index), shown, size, pretty, each, pieces)
-        if isinstance(made, bytes):
-            return Response(status, made, JSON, headers)
-        if made is not None:
-            return Response(status, b"", JSON, headers, made, finite=True)
+        body = render((request.path, request.query.get("dc"), index), shown, size, pretty, each, chunks)
+        if isinstance(body, bytes):
+            return Response(status, body, JSON, headers)
+        if body is not None:
+            return Response(status, b"", JSON, headers, body, finite=True)
     if size > LARGE_ROW_COUNT:
-        pieces = pieces or gojson.encode_chunks(shown, pretty=pretty, each=each)
-        return Response(status, b"", JSON, headers, _yield_between(pieces), finite=True)
-    if pieces is not None:
-        return Response(status, b"".join(pieces), JSON, headers)
+        chunks = chunks or gojson.encode_chunks(shown, pretty=pretty, each=each)
+        return Response(status, b"", JSON, headers, _yield_between(chunks), finite=True)
+    if chunks is not None:
+        return Response(status, b"".join(chunks), JSON, headers)
     return Response(
         status, gojson.encode(shown if each is None else list(map(each, shown)), pretty=pretty), JSON, headers
     )
 
 
 async def _yield_between(pieces: Iterable[bytes]) -> AsyncIterator[bytes]:
-    for piece in pieces:
-        yield piece
+    for chunk in pieces:
+        yield chunk
         await sleep(0)

@@ -186,7 +186,10 @@ class Pipeline:
 
     def blocks_any_of(self, prefix: str) -> bool:
         """Return whether `block_endpoints` blocks any path with this prefix."""
-        return any(blocked.startswith(prefix) or prefix.startswith(blocked) for blocked in self._blocked_prefixes)
+        return any(
+            blocked_prefix.startswith(prefix) or prefix.startswith(blocked_prefix)
+            for blocked_prefix in self._blocked_prefixes
+        )
 
     def measure(self, pattern: str, status: int, began: float, method: str = "GET") -> None:
         """Record the metrics of a request that arrived at `began` and was served by a fast path."""
@@ -210,8 +213,8 @@ class Pipeline:
             return Response(400)
         if (clean := clean_path(path)) != path and not self._extra_slashes_belong_to_name(raw_path, path):
             return self._redirect(clean, raw_query, method)
-        if (moved := self._table.redirect(path)) is not None:
-            return self._redirect(moved, raw_query, method)
+        if (new_path := self._table.redirect(path)) is not None:
+            return self._redirect(new_path, raw_query, method)
         try:
             query: Query | None = Query(raw_query)
         except BadQuery:
@@ -235,8 +238,8 @@ class Pipeline:
         )
         response = Response(301, headers={**self._common_headers, "Location": location})
         if method == "GET":
-            escaped = location.replace("&", "&amp;").replace('"', "&#34;").replace("<", "&lt;").replace(">", "&gt;")
-            response.body = f'<a href="{escaped}">Moved Permanently</a>.\n\n'.encode("utf-8", "surrogateescape")
+            href = location.replace("&", "&amp;").replace('"', "&#34;").replace("<", "&lt;").replace(">", "&gt;")
+            response.body = f'<a href="{href}">Moved Permanently</a>.\n\n'.encode("utf-8", "surrogateescape")
             response.content_type = "text/html; charset=utf-8"
         return response
 
@@ -286,8 +289,8 @@ class Pipeline:
         except (PermissionDenied, TokenNotFound) as error:
             if self._acl_gate is not None:
                 self._acl_gate.report_denial(target.route, request)
-            shown = explain_denial(error, request.caller) if self._rules.presented.names_permissions else error
-            response = self.error_response(request, shown)
+            client_error = explain_denial(error, request.caller) if self._rules.presented.names_permissions else error
+            response = self.error_response(request, client_error)
         except Exception as error:
             response = self.error_response(request, error)
         self.with_common_headers(response)
@@ -351,14 +354,14 @@ def _needs_admission(route: Route, request: Request) -> bool:
 
 def status_for_error(error: ConsulError) -> int:
     """Return the HTTP status that an error would have after crossing an RPC, so that all agents agree on it."""
-    crossed = as_rpc_error(error)
-    if isinstance(crossed, Refused):
+    rpc_error = as_rpc_error(error)
+    if isinstance(rpc_error, Refused):
         return 403
-    if isinstance(crossed, TooManyCalls):
+    if isinstance(rpc_error, TooManyCalls):
         return 429
-    if isinstance(crossed, QuotaExceeded):
+    if isinstance(rpc_error, QuotaExceeded):
         return 507
-    return 503 if isinstance(crossed, LeaderBusy) else 500
+    return 503 if isinstance(rpc_error, LeaderBusy) else 500
 
 
 def redact(request: Request | Target) -> str:
@@ -376,14 +379,14 @@ def clean_path(path: str) -> str:
         path = "/" + path
     if "//" not in path and "/." not in path:
         return path
-    out: list[str] = []
+    segments: list[str] = []
     for part in path.split("/"):
         if part == "..":
-            if out:
-                out.pop()
+            if segments:
+                segments.pop()
         elif part not in ("", "."):
-            out.append(part)
-    clean = "/" + "/".join(out)
+            segments.append(part)
+    clean = "/" + "/".join(segments)
     if path.endswith(("/", "/.", "/..")) and clean != "/":
         # Go keeps the slash only where the path itself ended with one.
         return clean + "/" if path.endswith("/") else clean

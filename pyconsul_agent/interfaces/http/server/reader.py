@@ -109,7 +109,7 @@ class RequestReader:
         `first` says that no request is in progress or queued. A response with status 0 is not sent: it means that a
         request was passed to the sink as the last one.
         """
-        self.complete, begins = 0, self.between
+        self.complete, was_at_start = 0, self.between
         if not self.in_body:
             self.head_bytes += len(data)
         try:
@@ -124,9 +124,9 @@ class RequestReader:
         except Refused as refused:
             return refused.response
         except httptools.HttpParserInvalidMethodError:
-            return self._handle_unknown_method(data, at_start=begins and not self.complete)
+            return self._handle_unknown_method(data, at_start=was_at_start and not self.complete)
         except httptools.HttpParserError as error:
-            return self._on_parse_error(data, str(error), first and begins)
+            return self._on_parse_error(data, str(error), first and was_at_start)
         return None
 
     def close(self) -> None:
@@ -165,22 +165,24 @@ class RequestReader:
     def _on_parse_error(self, data: bytes, error: str, first: bool) -> Response | None:
         """Handle a parse error. `first` must be true only if `data` starts a request, not if it continues a head."""
         self._log.debug("Malformed request", from_=self._client_address, error=error[:200])
-        if (whole := self._as_go_reads(data, first)) is not None:
-            return self.feed(whole, first=first)
+        if (normalized_data := self._as_go_reads(data, first)) is not None:
+            return self.feed(normalized_data, first=first)
         if UNSUPPORTED_VERSION_LINE.match(data):
             return bad_version().response
-        named = find_code(error, ErrorCode.INVALID_HEADER_NAME)
-        return bad_request_error("400 Bad Request: invalid header name" if named else "400 Bad Request").response
+        is_bad_header_name = find_code(error, ErrorCode.INVALID_HEADER_NAME)
+        return bad_request_error(
+            "400 Bad Request: invalid header name" if is_bad_header_name else "400 Bad Request"
+        ).response
 
     def _as_go_reads(self, data: bytes, first: bool) -> bytes | None:
         """Rewrite a lenient request as Go reads it, and make it the last, so that nothing can be smuggled after it."""
-        whole = None if not first or self._is_last_request else normalize_request(data)
-        if whole is None or self.head_bytes != len(data):
+        normalized_data = None if not first or self._is_last_request else normalize_request(data)
+        if normalized_data is None or self.head_bytes != len(data):
             return None
         self._is_last_request = True
         self.head_bytes = 0
         self._parser = httptools.HttpRequestParser(self)
-        return whole
+        return normalized_data
 
     def _handle_unknown_method(self, data: bytes, *, at_start: bool) -> Response:
         """Pass a well-formed request line with an unknown method on to its route.
@@ -263,8 +265,8 @@ class RequestReader:
         target = head.target
         if head.method not in STREAMED_METHODS or not isinstance(target, Target) or target.route is None:
             return False
-        refused = self._pipeline.refuse(target, head.method, self._client_address)
-        return target.route.body_bytes_max is None and refused is None
+        refusal = self._pipeline.refuse(target, head.method, self._client_address)
+        return target.route.body_bytes_max is None and refusal is None
 
     def on_body(self, body: bytes) -> None:
         head = self.head

@@ -47,11 +47,11 @@ class RenderedLists:
     def summary(self, key: Hashable, summarize: Callable[..., Steps[T]], *lists: Sequence[Any]) -> Steps[T]:
         """Return the result of the pure function `summarize(*lists)`, which the caller must not modify."""
         key = key, summarize
-        known: tuple[object, T] | None = self._cache.get(key)
-        if known is not None and known[0] == lists:
-            return known[1]
+        cached_entry: tuple[object, T] | None = self._cache.get(key)
+        if cached_entry is not None and cached_entry[0] == lists:
+            return cached_entry[1]
         result = yield from summarize(*lists)
-        if known is not None or self._cache.admits(key):
+        if cached_entry is not None or self._cache.admits(key):
             self._cache.put(key, (lists, result), SUMMARIZED_ROW_BYTES * sum(map(len, lists)))
         return result
 

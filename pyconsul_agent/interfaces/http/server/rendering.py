@@ -56,9 +56,9 @@ def render_response(response: Response, *, keep_alive: bool, accepts: str, metho
         if should_gzip(response, accepts):
             extra += b"Content-Encoding: gzip\r\n"
     elif should_gzip(response, accepts):
-        packed = response.packed or compress_body(response.body)
-        extra = b"Content-Encoding: gzip\r\nContent-Length: %d\r\n" % len(packed)
-        body = packed if body else b""
+        gzip_body = response.packed or compress_body(response.body)
+        extra = b"Content-Encoding: gzip\r\nContent-Length: %d\r\n" % len(gzip_body)
+        body = gzip_body if body else b""
     else:
         extra = b"Content-Length: %d\r\n" % len(response.body)
     if not keep_alive:

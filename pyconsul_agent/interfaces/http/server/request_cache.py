@@ -119,19 +119,19 @@ class RequestCache:
         if method == b"GET":
             if len(data) > self.bytes_max:
                 return None
-            known = self._header_blocks.get(data[line.end() :])
-            if known is None:
+            cached_headers = self._header_blocks.get(data[line.end() :])
+            if cached_headers is None:
                 return None
             head = Head()
-            head.method, head.hosts, (head.headers, head.keep_alive) = "GET", 1, known
+            head.method, head.hosts, (head.headers, head.keep_alive) = "GET", 1, cached_headers
             return head, target.decode("ascii")
         body = self._body_offset(data, line.end())
-        found = self._headers_with_length.get(data[line.end() : body])
-        if found is None or len(data) - body != (found[1] or 0):
+        sized_headers = self._headers_with_length.get(data[line.end() : body])
+        if sized_headers is None or len(data) - body != (sized_headers[1] or 0):
             return None
         head = Head()
         head.method, head.hosts = method.decode("ascii"), 1
-        head.headers, head.length = found
+        head.headers, head.length = sized_headers
         if head.length:
             head.body.append(data[body:])
         return head, target.decode("ascii")

@@ -91,17 +91,17 @@ class SharedJSON:
         """
         key, rows = (question, size, pretty, each), tuple(rows)
         views = self._rendered_by_query.get(key) or ()
-        made = next((made for shown, made in views if shown == rows), None)
-        if made is None:
+        rendering = next((rendering for view_rows, rendering in views if view_rows == rows), None)
+        if rendering is None:
             if size > LARGE_ROW_COUNT:
-                made = _SharedPieces(pieces or gojson.encode_chunks(rows, pretty=pretty, each=each))
+                rendering = _SharedPieces(pieces or gojson.encode_chunks(rows, pretty=pretty, each=each))
             elif pieces is not None:
-                made = b"".join(pieces)
+                rendering = b"".join(pieces)
             else:
-                made = gojson.encode(rows if each is None else list(map(each, rows)), pretty=pretty)
-            views = ((rows, made), *views)[: min(RESULTS_PER_QUERY_MAX, ROWS_MAX // size)]
+                rendering = gojson.encode(rows if each is None else list(map(each, rows)), pretty=pretty)
+            views = ((rows, rendering), *views)[: min(RESULTS_PER_QUERY_MAX, ROWS_MAX // size)]
             self._rendered_by_query.put(key, views, size * len(views))
-        return made if isinstance(made, bytes) else self._stream(made)
+        return rendering if isinstance(rendering, bytes) else self._stream(rendering)
 
     def render_tree(
         self,
@@ -131,6 +131,6 @@ class SharedJSON:
     async def _stream(self, pieces: _SharedPieces) -> AsyncIterator[bytes]:
         for number in itertools.count():
             await self._pacer.wait_turn()
-            if (piece := pieces.piece(number)) is None:
+            if (chunk := pieces.piece(number)) is None:
                 return
-            yield piece
+            yield chunk

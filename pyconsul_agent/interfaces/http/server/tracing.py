@@ -31,5 +31,5 @@ def without_tracing(data: bytes, head_bytes_max: int) -> bytes | None:
     match = _REQUEST_HEAD.match(data, 0, min(HEAD_BYTES_MAX, head_bytes_max))
     if match is None:
         return None
-    head, removed = _TRACING_HEADER.subn(b"", match[0])
-    return head + data[match.end() :] if removed else None
+    head, removed_count = _TRACING_HEADER.subn(b"", match[0])
+    return head + data[match.end() :] if removed_count else None

@@ -124,8 +124,8 @@ class HTTPServer:
         for handshakes in self._handshakes:
             handshakes.close()
         self._handshakes.clear()
-        ending = [connection.end(b"" if silently else SHUTDOWN_RESPONSE) for connection in list(self._connections)]
-        await asyncio.gather(*(task for task in ending if task is not None), return_exceptions=True)
+        end_tasks = [connection.end(b"" if silently else SHUTDOWN_RESPONSE) for connection in list(self._connections)]
+        await asyncio.gather(*(task for task in end_tasks if task is not None), return_exceptions=True)
         self.compressor.clear()
         self.pipeline.shared.clear()
         self.pipeline.lists.clear()
