@@ -64,8 +64,8 @@ def from_registration(service: Mapping[str, Any], datacenter: str = "") -> Proxy
 def _public_listener(service: Mapping[str, Any], proxy: Mapping[str, Any]) -> Listener | None:
     config = proxy.get("Config") or {}
     local: Address
-    if given := config.get("local_service_address"):
-        local = host_and_port("local_service_address", str(given), LOOPBACK)
+    if address_setting := config.get("local_service_address"):
+        local = host_and_port("local_service_address", str(address_setting), LOOPBACK)
     elif proxy.get("LocalServiceSocketPath"):
         local = proxy["LocalServiceSocketPath"]
     else:

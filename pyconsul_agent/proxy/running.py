@@ -51,17 +51,17 @@ class Proxy:
 
         If the agent responds but cannot reach its servers yet, wait until it can.
         """
-        logged = ""
+        logged_error = ""
         while True:
             try:
                 return await self.apply(config)
             except (APIError, NoAnswer) as error:
-                may_pass = is_passing(error) if isinstance(error, APIError) else bool(logged)
+                may_pass = is_passing(error) if isinstance(error, APIError) else bool(logged_error)
                 if not may_pass or has_code(error, ErrorCode.CONNECT_DISABLED):
                     raise
-                if str(error) != logged:
+                if str(error) != logged_error:
                     self._log.warn("Waiting for the CA", error=str(error))
-                logged = str(error)
+                logged_error = str(error)
             await asyncio.sleep(RETRY_S)
 
     async def apply(self, config: ProxyConfig) -> None:
@@ -89,19 +89,19 @@ class Proxy:
 
     async def follow(self, proxy_id: str, datacenter: str = "") -> None:
         """Watch the proxy's registration and apply each change until cancelled, retrying after failures."""
-        known = logged = ""
+        known_hash = logged_error = ""
         while True:
             try:
-                config, known = await registered_config(self._caller, proxy_id, datacenter, known)
+                config, known_hash = await registered_config(self._caller, proxy_id, datacenter, known_hash)
                 await self.apply(config)
-                logged = ""
+                logged_error = ""
             except ConsulError as error:
                 if isinstance(error, NotRegistered):
                     self._close_unwanted_listeners(())
-                if str(error) != logged:
+                if str(error) != logged_error:
                     self._log.error("Cannot apply the registration", error=str(error))
-                known, logged = "", str(error)
-            await asyncio.sleep(PAUSE_S if known else RETRY_S)
+                known_hash, logged_error = "", str(error)
+            await asyncio.sleep(PAUSE_S if known_hash else RETRY_S)
 
     async def _credentials_of(self, service: str) -> Credentials:
         if self.credentials is None or service != self._service:
@@ -116,9 +116,9 @@ class Proxy:
         return self.credentials
 
     def _close_unwanted_listeners(self, wanted: tuple[Listener, ...]) -> None:
-        kept = {(listener.bind, listener.mode) for listener in wanted}
+        wanted_keys = {(listener.bind, listener.mode) for listener in wanted}
         for bind, listener in list(self._open.items()):
-            if (bind, listener.mode) not in kept:
+            if (bind, listener.mode) not in wanted_keys:
                 self.listeners.remove(bind)
                 del self._open[bind]
                 self._log.info("Stopped listener", listener=listener.name, bind_addr=format_address(bind))
