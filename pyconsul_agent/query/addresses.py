@@ -69,8 +69,8 @@ def _translate_node(node: Node) -> Node:
 
 
 def _translate_service(service: NodeService) -> NodeService:
-    tagged = service.tagged_addresses or {}
-    address, port = service_endpoint(service.address, service.port, tagged, ANY_FAMILY, wan=True)
+    tagged_addresses = service.tagged_addresses or {}
+    address, port = service_endpoint(service.address, service.port, tagged_addresses, ANY_FAMILY, wan=True)
     return replace(service, address=address, port=port)
 
 
@@ -81,7 +81,7 @@ def _translate_instance(row: CheckServiceNode) -> CheckServiceNode:
 
 
 def _translate_flat_instance(row: ServiceNode) -> ServiceNode:
-    tagged = row.service_tagged_addresses or {}
-    address, port = service_endpoint(row.service_address, row.service_port, tagged, ANY_FAMILY, wan=True)
+    tagged_addresses = row.service_tagged_addresses or {}
+    address, port = service_endpoint(row.service_address, row.service_port, tagged_addresses, ANY_FAMILY, wan=True)
     host = host_address(row.address, row.tagged_addresses or {}, ANY_FAMILY, wan=True)
     return replace(row, address=host, service_address=address, service_port=port)

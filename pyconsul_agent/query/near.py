@@ -19,14 +19,14 @@ def distance_s(one: VivaldiCoordinate, other: VivaldiCoordinate) -> float:
     if len(first) != len(second):
         return math.inf
     raw = math.dist(first, second) + one.height + other.height
-    adjusted = raw + one.adjustment + other.adjustment
-    return adjusted if adjusted > 0.0 else raw
+    adjusted_s = raw + one.adjustment + other.adjustment
+    return adjusted_s if adjusted_s > 0.0 else raw
 
 
 def distance_between_sets_s(one: CoordinateSet, other: CoordinateSet) -> float:
     """Return the distance in a segment that both sets share, or infinity if there is none."""
-    shared = sorted(set(one) & set(other))
-    return distance_s(one[shared[0]], other[shared[0]]) if shared else math.inf
+    shared_segments = sorted(set(one) & set(other))
+    return distance_s(one[shared_segments[0]], other[shared_segments[0]]) if shared_segments else math.inf
 
 
 def sort_near(
@@ -47,9 +47,10 @@ def nearest_datacenters(names: Sequence[str], here: VivaldiCoordinate, maps: Seq
 
     The sort is stable; those without coordinates come last.
     """
-    known = {entry.datacenter: [row.coord for row in entry.coordinates or () if row.coord] for entry in maps}
+    coords_by_dc = {entry.datacenter: [row.coord for row in entry.coordinates or () if row.coord] for entry in maps}
     distances = {
-        name: _high_median([distance_s(here, other) for other in known.get(name) or ()] or [math.inf]) for name in names
+        name: _high_median([distance_s(here, other) for other in coords_by_dc.get(name) or ()] or [math.inf])
+        for name in names
     }
     return sorted(names, key=lambda name: distances[name])
 

@@ -46,16 +46,16 @@ def render(query: PreparedQuery, name: str, *, segment: str) -> PreparedQuery:
         "agent.segment": segment,
     }
 
-    left = RENDERED_CHARACTERS_MAX
+    characters_left = RENDERED_CHARACTERS_MAX
 
     def visit(path: str, text: str) -> str:
-        nonlocal left
+        nonlocal characters_left
         try:
-            expanded = _expand(text, variables, groups, left)
+            expanded_text = _expand(text, variables, groups, characters_left)
         except BadTemplate as error:
             raise BadTemplate(f"Bad format '{text[:SHOWN_CHARACTERS_MAX]}' in Service{path}: {error}") from error
-        left -= len(expanded)
-        return expanded
+        characters_left -= len(expanded_text)
+        return expanded_text
 
     service = _map_strings(query.service, "", visit)
     if query.template.remove_empty_tags:
@@ -94,25 +94,25 @@ _EXPRESSION = patterns.pattern(
 
 def _expand(text: str, variables: Mapping[str, str], groups: tuple[str, ...], characters_max: int) -> str:
     """Evaluate the expressions in `text`. Raises BadTemplate if one is invalid or the rendered template is too long."""
-    out: list[str] = []
-    at = 0
-    left = characters_max - len(text)
-    while (start := text.find("${", at)) >= 0:
-        if start > at and text[start - 1] == "$":
-            out.append(text[at : start - 1] + "${")
-            at = start + 2
+    parts: list[str] = []
+    offset = 0
+    characters_left = characters_max - len(text)
+    while (start := text.find("${", offset)) >= 0:
+        if start > offset and text[start - 1] == "$":
+            parts.append(text[offset : start - 1] + "${")
+            offset = start + 2
             continue
-        out.append(text[at:start])
+        parts.append(text[offset:start])
         match = _EXPRESSION.match(text, start + 2)
         if match is None:
             raise BadTemplate(Unsupported.TEMPLATE.refusal())
-        out.append(_evaluate_expression(match, variables, groups))
-        left -= len(out[-1])
-        if left < 0:
+        parts.append(_evaluate_expression(match, variables, groups))
+        characters_left -= len(parts[-1])
+        if characters_left < 0:
             raise BadTemplate("the rendered template is too long")
-        at = match.end()
-    out.append(text[at:])
-    return "".join(out)
+        offset = match.end()
+    parts.append(text[offset:])
+    return "".join(parts)
 
 
 def _evaluate_expression(found: re.Match[str], variables: Mapping[str, str], groups: tuple[str, ...]) -> str:

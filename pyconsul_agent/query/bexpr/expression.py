@@ -117,17 +117,21 @@ def _compile(tree: Expression, known: Mapping[str, Field], meter: _RegexBudget) 
 def _compile_comparison(match: Match, known: Mapping[str, Field], meter: _RegexBudget) -> Predicate:
     """Validate the selector, the operator and the value, in this order, and compile them into a predicate."""
     path = _selector_fields(match.selector, known)
-    last, shown = path[-1], quote(".".join(match.selector))
+    last, selector_text = path[-1], quote(".".join(match.selector))
     if match.operator not in last.operators:
-        raise FilterError(f"Invalid match operator {quote(match.operator)} for selector {shown}")
-    wanted = None if match.value is None else _coerce(last, match.value, shown)
-    test = _value_predicate(match.operator, wanted, meter)
+        raise FilterError(f"Invalid match operator {quote(match.operator)} for selector {selector_text}")
+    operand = None if match.value is None else _coerce(last, match.value, selector_text)
+    test = _value_predicate(match.operator, operand, meter)
     # compat: if a map lacks the key, Consul 1.10 returns true for all other operators, including "matches".
-    absent = match.operator not in ("Equal", "Is Not Empty", "In")
-    for at in range(len(path) - 1, -1, -1):
-        reach = path[at].attribute
-        test = _field_predicate(reach, test, absent) if reach else _map_predicate(match.selector[at], test, absent)
-        if at and path[at - 1].kind == "list":
+    result_if_absent = match.operator not in ("Equal", "Is Not Empty", "In")
+    for index in range(len(path) - 1, -1, -1):
+        reach = path[index].attribute
+        test = (
+            _field_predicate(reach, test, result_if_absent)
+            if reach
+            else _map_predicate(match.selector[index], test, result_if_absent)
+        )
+        if index and path[index - 1].kind == "list":
             test = _any_item_predicate(test)
     return test
 
@@ -155,11 +159,11 @@ def _parse_integer(text: str) -> int:
     problem = "invalid syntax"
     if _INTEGER.fullmatch(text):
         problem = "value out of range"
-        plain = text.replace("_", "")
-        digits = plain.lstrip("+-")
+        number_text = text.replace("_", "")
+        digits = number_text.lstrip("+-")
         if len(digits) > 1 and digits[0] == "0" and digits[1].isdigit():
-            plain = plain.replace("0", "0o", 1)
-        if len(plain) <= _INTEGER_CHARACTERS_MAX and -(1 << 63) <= (value := int(plain, 0)) < 1 << 63:
+            number_text = number_text.replace("0", "0o", 1)
+        if len(number_text) <= _INTEGER_CHARACTERS_MAX and -(1 << 63) <= (value := int(number_text, 0)) < 1 << 63:
             return value
     raise ValueError(f"strconv.ParseInt: parsing {quote(text)}: {problem}")
 

@@ -56,23 +56,23 @@ BOOLEAN = Field("boolean", EQUALITY_OPERATORS, "boolean", {})
 def fields_of(form: type) -> Mapping[str, Field]:
     """Return a struct type's fields by JSON name. The cache is bounded by the number of types in the program."""
     hints = typing.get_type_hints(form)
-    hidden = HIDDEN_FIELDS.get(form.__name__, frozenset()) | INDEX_FIELDS
-    found: dict[str, Field] = {}
+    hidden_names = HIDDEN_FIELDS.get(form.__name__, frozenset()) | INDEX_FIELDS
+    fields_by_name: dict[str, Field] = {}
     for field in fields(form):
         name = field.metadata["wire"]
-        shape = None if name in hidden or not name else _field_for_type(hints[field.name])
+        shape = None if name in hidden_names or not name else _field_for_type(hints[field.name])
         if shape is not None:
-            found[name] = Field(shape.kind, shape.operators, shape.value, shape.inner, field.name)
-    return found
+            fields_by_name[name] = Field(shape.kind, shape.operators, shape.value, shape.inner, field.name)
+    return fields_by_name
 
 
 def _field_for_type(hint: Any) -> Field | None:
     """Return the `Field` for a type, or None if it cannot be filtered on."""
     if isinstance(hint, types.UnionType):
         (hint,) = (part for part in hint.__args__ if part is not type(None))
-    simple = {str: TEXT, int: INTEGER, Duration: INTEGER, bool: BOOLEAN}.get(hint)
-    if simple is not None:
-        return simple
+    scalar_field = {str: TEXT, int: INTEGER, Duration: INTEGER, bool: BOOLEAN}.get(hint)
+    if scalar_field is not None:
+        return scalar_field
     origin = typing.get_origin(hint)
     if origin is tuple:
         return _list(_field_for_type(hint.__args__[0]))

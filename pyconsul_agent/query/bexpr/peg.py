@@ -66,9 +66,9 @@ class ParseState:
 
     def format_position(self, at: int) -> str:
         """Format a position as `line:column (offset)`. As in pigeon, a newline is column 0 of the next line."""
-        seen = self.text[: at + 1]
-        line = seen.count("\n") + 1
-        column = at - seen.rfind("\n") if "\n" in seen else at + 1
+        prefix = self.text[: at + 1]
+        line = prefix.count("\n") + 1
+        column = at - prefix.rfind("\n") if "\n" in prefix else at + 1
         return f"{line}:{column} ({len(self.text[:at].encode('utf-8', 'surrogateescape'))})"
 
     def finish(self, matched: Matched) -> Any:
@@ -79,8 +79,8 @@ class ParseState:
             names = sorted(self.wanted - {"!."}, key=lambda name: name.encode("utf-8", "surrogateescape"))
             if "!." in self.wanted:
                 names.append("EOF")
-            listed = names[0] if len(names) == 1 else f"{', '.join(names[:-1])} or {names[-1]}" if names else ""
-            raise ParseError(f"{self.format_position(self.wanted_at)}: no match found, expected: {listed}")
+            expected_text = names[0] if len(names) == 1 else f"{', '.join(names[:-1])} or {names[-1]}" if names else ""
+            raise ParseError(f"{self.format_position(self.wanted_at)}: no match found, expected: {expected_text}")
         return matched[1]
 
 
@@ -119,10 +119,10 @@ def _skip_matching_prefix(run: ParseState, at: int, text: str) -> None:
 
 def one_of(name: str, characters: str) -> Matcher:
     """Match one character from a class, which errors call `name`."""
-    accepted = frozenset(characters)
+    character_set = frozenset(characters)
 
     def match(run: ParseState, at: int) -> Matched:
-        if at >= len(run.text) or run.text[at] not in accepted:
+        if at >= len(run.text) or run.text[at] not in character_set:
             run.record_expected(True, at, name)
             return None
         end = run.step(at)
@@ -151,10 +151,10 @@ def sequence(*parts: Matcher, build: Callable[..., Any] | None = None) -> Matche
     def match(run: ParseState, at: int) -> Matched:
         values = []
         for part in parts:
-            found = part(run, at)
-            if found is None:
+            result = part(run, at)
+            if result is None:
                 return None
-            at, value = found
+            at, value = result
             values.append(value)
         return at, values if build is None else build(*values)
 
@@ -166,8 +166,8 @@ def choice(*alternatives: Matcher) -> Matcher:
 
     def match(run: ParseState, at: int) -> Matched:
         for alternative in alternatives:
-            if (found := alternative(run, at)) is not None:
-                return found
+            if (result := alternative(run, at)) is not None:
+                return result
         return None
 
     return match
@@ -183,8 +183,8 @@ def many(part: Matcher, *, least: int = 0) -> Matcher:
 
     def match(run: ParseState, at: int) -> Matched:
         values = []
-        while (found := part(run, at)) is not None:
-            at, value = found
+        while (result := part(run, at)) is not None:
+            at, value = result
             values.append(value)
         return (at, values) if len(values) >= least else None
 
@@ -195,13 +195,13 @@ def chain(part: Matcher, joint: Matcher, build: Callable[[list[Any]], Any]) -> M
     """Match `part joint part ...`, like a right-recursive rule but without the recursion depth."""
 
     def match(run: ParseState, at: int) -> Matched:
-        found = part(run, at)
-        if found is None:
+        result = part(run, at)
+        if result is None:
             return None
-        end, values = found[0], [found[1]]
-        while (joined := joint(run, end)) is not None and (found := part(run, joined[0])) is not None:
-            end = found[0]
-            values.append(found[1])
+        end, values = result[0], [result[1]]
+        while (joint_result := joint(run, end)) is not None and (result := part(run, joint_result[0])) is not None:
+            end = result[0]
+            values.append(result[1])
         return end, values[0] if len(values) == 1 else build(values)
 
     return match
@@ -217,9 +217,9 @@ def not_followed_by(part: Matcher) -> Matcher:
 
     def match(run: ParseState, at: int) -> Matched:
         run.inverted = not run.inverted
-        found = part(run, at)
+        result = part(run, at)
         run.inverted = not run.inverted
-        return (at, None) if found is None else None
+        return (at, None) if result is None else None
 
     return match
 
@@ -238,14 +238,14 @@ def capture_text(part: Matcher, build: Callable[[str], Any] = str) -> Matcher:
     """Match `part`, and build the value from the matched text. A ValueError from `build` is reported."""
 
     def match(run: ParseState, at: int) -> Matched:
-        found = part(run, at)
-        if found is None:
+        result = part(run, at)
+        if result is None:
             return None
         try:
-            return found[0], build(run.text[at : found[0]])
+            return result[0], build(run.text[at : result[0]])
         except ValueError as problem:
             run.report(str(problem), at)
-            return found[0], ""
+            return result[0], ""
 
     return match
 
@@ -268,18 +268,18 @@ class Rule:
             if run.depth_left < 0:
                 raise TooDeep("the expression is nested too deeply")
         run.rules.append(self._display_name)
-        found = run.memo[key] = self.body(run, at)
+        result = run.memo[key] = self.body(run, at)
         run.rules.pop()
         if self._nested:
             run.depth_left += 1
-        return found
+        return result
 
 
 def rule(name: str, shown: str, body: Matcher) -> Rule:
     """Create a rule together with its body."""
-    made = Rule(name, shown)
-    made.body = body
-    return made
+    new_rule = Rule(name, shown)
+    new_rule.body = body
+    return new_rule
 
 
 def parse(start: Matcher, text: str, *, depth_max: int) -> Any:

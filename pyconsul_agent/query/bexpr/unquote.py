@@ -19,15 +19,15 @@ def unquote(quoted: str) -> str:
     body = quoted[1:-1]
     if quoted.startswith("`"):
         return body.replace("\r", "")
-    out = bytearray()
-    at = 0
-    while at < len(body):
-        piece = _TOKEN_PATTERN.match(body, at)
-        if piece is None:
+    buffer = bytearray()
+    offset = 0
+    while offset < len(body):
+        token = _TOKEN_PATTERN.match(body, offset)
+        if token is None:
             raise ValueError("invalid syntax")
-        out += _unescape(piece)
-        at = piece.end()
-    return out.decode("utf-8", "surrogateescape")
+        buffer += _unescape(token)
+        offset = token.end()
+    return buffer.decode("utf-8", "surrogateescape")
 
 
 def _unescape(piece: re.Match[str]) -> bytes:
