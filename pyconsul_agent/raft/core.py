@@ -84,14 +84,14 @@ class Raft:
         `me` holds this server's ID and advertised "ip:port"; its suffrage is ignored. `new_log_id` is proposed if this
         server leads a log that has no ID. It must be unique, and newer IDs must sort higher.
         """
-        hard = initial.hard_state
+        hard_state = initial.hard_state
         s = State(config=config, me=me, rng=rng, log=Log(config, initial, reader))
         # A received snapshot is stored before the term that came with it. After a crash between the two writes, the
         # stored term is older than the term of our last entry.
-        s.term = max(hard.term, s.log.last_term)
-        s.vote_term, s.voted_for = hard.vote_term, hard.voted_for
-        s.log_id, s.new_log_id, s.yielded = hard.log_id, new_log_id, hard.yielded
-        s.log_state = hard.log_state if s.term else LogState.NEW
+        s.term = max(hard_state.term, s.log.last_term)
+        s.vote_term, s.voted_for = hard_state.vote_term, hard_state.voted_for
+        s.log_id, s.new_log_id, s.yielded = hard_state.log_id, new_log_id, hard_state.yielded
+        s.log_state = hard_state.log_state if s.term else LogState.NEW
         snapshotting.load(s, initial)
         s.timer_at = now + s.random_timeout(config.heartbeat_timeout_s)
         if s.term:
@@ -286,8 +286,8 @@ class Raft:
             return self._emit(before_sync=tuple(s.before))
         log = s.log
         # Entries held back for group commit do not start a transaction, but are included if one starts anyway.
-        waits = s.role is Role.LEADER and s.released <= log.stable
-        entries, install, revert = () if waits else log.unstable(), None, False
+        is_holding_entries = s.role is Role.LEADER and s.released <= log.stable
+        entries, install, revert = () if is_holding_entries else log.unstable(), None, False
         if not (entries or log.truncate_from or log.compact_to or s.settle):
             if s.installing:
                 s.installing.dispatched = True
@@ -295,14 +295,14 @@ class Raft:
             elif s.reverting:
                 revert = s.revert_dispatched = True
         # Do this first, because a committed entry may set the log ID.
-        committed = () if install or revert or not room else self._take_committed()
-        hard = self._hard_state() if s.hard_dirty or s.log_identity_dirty else None
+        committed_entries = () if install or revert or not room else self._take_committed()
+        hard_state = self._hard_state() if s.hard_dirty or s.log_identity_dirty else None
         trims = log.truncate_from is not None or log.compact_to is not None or s.settle
-        stores = bool(entries) or hard is not None or install is not None or revert or trims
+        stores = bool(entries) or hard_state is not None or install is not None or revert or trims
         if not stores:
-            if not (s.before or s.after or committed or s.answers or s.events):
+            if not (s.before or s.after or committed_entries or s.answers or s.events):
                 return None
-            return self._emit(flushed=True, before_sync=(*s.before, *s.after), committed=committed)
+            return self._emit(flushed=True, before_sync=(*s.before, *s.after), committed=committed_entries)
         if entries:
             log.mark_storing()
         truncate_from, compact_to, settle = log.truncate_from, log.compact_to, s.settle
@@ -313,7 +313,7 @@ class Raft:
         return self._emit(
             flushed=True,
             before_sync=tuple(s.before),
-            hard_state=hard,
+            hard_state=hard_state,
             truncate_from=truncate_from,
             entries=entries,
             install=install,
@@ -321,7 +321,7 @@ class Raft:
             settle=settle,
             revert=revert,
             after_sync=tuple(s.after),
-            committed=committed,
+            committed=committed_entries,
         )
 
     def _hard_state(self) -> HardState:
@@ -345,8 +345,8 @@ class Raft:
         if not s.applying_index < s.log.stable < s.log.last:
             return None
         self._step_leader(now)
-        committed = self._take_committed()
-        return self._emit(before_sync=tuple(s.before), committed=committed) if committed else None
+        entries = self._take_committed()
+        return self._emit(before_sync=tuple(s.before), committed=entries) if entries else None
 
     def advance(self, done: CompletedWork, now: float) -> None:
         """Record that a Ready with `must_sync` is stored. Call this once for each such Ready, and for no others."""
@@ -390,9 +390,9 @@ class Raft:
         if not s.log_id:
             identity.adopt_committed_id(s, entries)
         while s.tickets and s.tickets[0].index <= s.applying_index:
-            waiting = s.tickets.popleft()
-            s.tickets_bytes -= waiting.size
-            s.answer(waiting.ticket, waiting.index)
+            proposal = s.tickets.popleft()
+            s.tickets_bytes -= proposal.size
+            s.answer(proposal.ticket, proposal.index)
         s.log.trim(s.applying_index)
         return entries
 
@@ -416,8 +416,8 @@ class Raft:
             return LeadershipTransferInProgress()
         if s.restoring:
             return RestoredWhileCommitting()
-        full = len(s.tickets) >= s.config.proposals_max or s.tickets_bytes + size > s.config.proposals_bytes_max
-        return EnqueueTimeout() if full and s.tickets else None
+        is_full = len(s.tickets) >= s.config.proposals_max or s.tickets_bytes + size > s.config.proposals_bytes_max
+        return EnqueueTimeout() if is_full and s.tickets else None
 
     # -- read-only views ----------------------------------------------------------------------------------------
     @property
@@ -428,11 +428,11 @@ class Raft:
             return None
         if s.role is not Role.LEADER:
             return s.timer_at if s.forget_at is None else min(s.timer_at, s.forget_at)
-        due = replication.quorum_contact(s, float("inf")) + s.config.leader_lease_timeout_s
+        due_at = replication.quorum_contact(s, float("inf")) + s.config.leader_lease_timeout_s
         if s.transfer is not None:
-            due = min(due, s.transfer.until)
-        due = min(due, replication.deadline(s))
-        return None if due == float("inf") else due
+            due_at = min(due_at, s.transfer.until)
+        due_at = min(due_at, replication.deadline(s))
+        return None if due_at == float("inf") else due_at
 
     @property
     def role(self) -> Role:
@@ -581,8 +581,8 @@ class Raft:
         s = self._s
         if s.role is not Role.LEADER:
             return None
-        heard = [now - s.peers[server.id].contact for server in s.current_voters() if server.id in s.peers]
-        return max((gap for gap in heard if gap <= s.config.leader_lease_timeout_s), default=None)
+        contact_ages_s = [now - s.peers[server.id].contact for server in s.current_voters() if server.id in s.peers]
+        return max((gap for gap in contact_ages_s if gap <= s.config.leader_lease_timeout_s), default=None)
 
     @property
     def is_transferring(self) -> bool:

@@ -186,12 +186,12 @@ def _is_quorum(s: State, server_ids: set[str], weak: Mapping[str, int]) -> bool:
     would stop the cluster forever. A lone voter proves nothing that way: it may be replaying an old configuration.
     """
     electors = _voters(s)
-    needed = len(electors) if s.recovering else quorum_size(len(electors))
+    quorum = len(electors) if s.recovering else quorum_size(len(electors))
     logs = {**weak, s.me.id: s.log_state}
     states = [logs.get(server.id, LogState.COMPLETE) for server in electors if server.id in server_ids]
-    if len(states) < needed:
+    if len(states) < quorum:
         return False
-    if states.count(LogState.COMPLETE) > len(electors) - needed:
+    if states.count(LogState.COMPLETE) > len(electors) - quorum:
         return True
     return len(states) == len(electors) > 1 and LogState.LOST not in states
 
@@ -200,22 +200,22 @@ def _request_pre_votes(s: State) -> None:
     message = RequestPreVoteRequest(
         **messages.header(s), term=s.term + 1, last_log_index=s.log.last, last_log_term=s.log.last_term
     )
-    others = (server for server in _voters(s) if server.id != s.me.id)
-    s.pre_vote = PreVote({s.me.id}, {s.request(server, message): server.id for server in others})
+    other_voters = (server for server in _voters(s) if server.id != s.me.id)
+    s.pre_vote = PreVote({s.me.id}, {s.request(server, message): server.id for server in other_voters})
 
 
 def handle_pre_vote_reply(
     s: State, pre_vote: PreVote, sequence: int, reply: RaftResponse | str | None, now: float
 ) -> None:
     """Count a response in this pre-vote round. Any response from a voter without pre-vote support counts as a grant."""
-    voter, asked = pre_vote.requests.pop(sequence), s.term + 1
+    voter, proposed_term = pre_vote.requests.pop(sequence), s.term + 1
     if isinstance(reply, RequestPreVoteResponse):
         if reply.weak_vote:
             pre_vote.weak_votes[voter] = reply.weak_vote
-            s.refusals[voter] = VoteRejection(asked, reply.term, is_weak=True)
+            s.refusals[voter] = VoteRejection(proposed_term, reply.term, is_weak=True)
         elif not reply.granted:
-            s.refusals[voter] = VoteRejection(asked, reply.term)
-            if reply.term > asked:
+            s.refusals[voter] = VoteRejection(proposed_term, reply.term)
+            if reply.term > proposed_term:
                 _adopt_term(s, reply.term, now)
             return
     elif not (isinstance(reply, RequestVoteResponse) or (isinstance(reply, str) and UNEXPECTED_COMMAND in reply)):
@@ -228,9 +228,9 @@ def handle_pre_vote_reply(
 
 def _adopt_term(s: State, term: int, now: float) -> None:
     """Adopt a higher term. That term may have no leader either, so campaign again soon if pre-vote is enabled."""
-    again = s.config.pre_vote and _is_campaigning(s)
+    was_campaigning = s.config.pre_vote and _is_campaigning(s)
     become_follower(s, now, term)
-    if again:
+    if was_campaigning:
         s.timer_at = _quick_retry_deadline(s, now)
 
 
@@ -297,14 +297,16 @@ def handle_vote_request(s: State, token: int, request: RequestVoteRequest, now: 
     candidate = request.addr or request.candidate or b""
     candidate_id = (request.id or b"").decode("utf-8", "replace")
     _record_missing_configuration(s, request)
-    granted, durable = _decide_vote(s, request, candidate, candidate_id, now)
-    if granted:
+    is_granted, durable = _decide_vote(s, request, candidate, candidate_id, now)
+    if is_granted:
         s.trusted_contact = s.last_contact = now
         s.pre_vote = None
-    weak = _log_state_for_vote(s, request) if granted else LogState.COMPLETE
-    if granted and not weak:
+    log_state = _log_state_for_vote(s, request) if is_granted else LogState.COMPLETE
+    if is_granted and not log_state:
         s.complete_log()
-    response = RequestVoteResponse(**messages.header(s), term=s.term, granted=granted and not weak, weak_vote=weak)
+    response = RequestVoteResponse(
+        **messages.header(s), term=s.term, granted=is_granted and not log_state, weak_vote=log_state
+    )
     s.reply(token, response, wait=not durable)
 
 
@@ -319,8 +321,8 @@ def _decide_vote(
 ) -> tuple[bool, bool]:
     """Decide on a vote. Return whether it is granted, and whether the response can be sent without a disk write."""
     address = candidate.decode("utf-8", "replace")
-    known = _find_candidate(s, candidate_id) if candidate_id else None
-    if not candidate or (candidate_id and servers_of(s.latest) and known is None):
+    candidate_server = _find_candidate(s, candidate_id) if candidate_id else None
+    if not candidate or (candidate_id and servers_of(s.latest) and candidate_server is None):
         # A vote for an empty address is stored like no vote at all, so we could vote twice in this term.
         return _deny_vote(s, address, "the candidate is not in the configuration")
     if not request.leadership_transfer and (has_recent_leader(s, address, now) or is_bound_by_lease(s, address, now)):
@@ -332,7 +334,7 @@ def _decide_vote(
         return False, True
     if request.term > s.term:
         _adopt_term(s, request.term, now)
-    if known is not None and known.suffrage != Suffrage.VOTER:
+    if candidate_server is not None and candidate_server.suffrage != Suffrage.VOTER:
         return _deny_vote(s, address, "the candidate is not a voter")
     if s.vote_term == s.term and s.voted_for:
         if s.voted_for == candidate and s.voted_id == candidate_id:
@@ -352,8 +354,8 @@ def _find_candidate(s: State, candidate_id: str) -> Server | None:
     A former leader may have replicated the candidate's removal only to us. If another voter is down, this candidate may
     be the only one that can win, and it needs our vote.
     """
-    found = (find_server(configuration, candidate_id) for _, configuration in reversed(s.configurations))
-    return next((server for server in found if server is not None), None)
+    matches = (find_server(configuration, candidate_id) for _, configuration in reversed(s.configurations))
+    return next((server for server in matches if server is not None), None)
 
 
 def _deny_vote(s: State, address: str, reason: str) -> tuple[bool, bool]:
@@ -383,33 +385,35 @@ def handle_pre_vote_request(s: State, token: int, request: RequestPreVoteRequest
     """Respond whether we would vote for the candidate, without changing our term or vote."""
     address = (request.addr or b"").decode("utf-8", "replace")
     candidate_id = (request.id or b"").decode("utf-8", "replace")
-    known = _find_candidate(s, candidate_id)
+    candidate_server = _find_candidate(s, candidate_id)
     _record_missing_configuration(s, request)
-    configured = bool(servers_of(s.latest))
-    granted = (
-        (known is not None or not configured)
+    is_configured = bool(servers_of(s.latest))
+    is_granted = (
+        (candidate_server is not None or not is_configured)
         and not has_recent_leader(s, address, now)
         and not is_bound_by_lease(s, address, now)
         and request.term >= s.term
-        and (known is None or known.suffrage == Suffrage.VOTER)
+        and (candidate_server is None or candidate_server.suffrage == Suffrage.VOTER)
         and _log_is_up_to_date(s, request.last_log_term, request.last_log_index)
     )
-    weak = _log_state_for_vote(s, request) if granted else LogState.COMPLETE
+    log_state = _log_state_for_vote(s, request) if is_granted else LogState.COMPLETE
     term = max(s.term, request.term)
-    response = RequestPreVoteResponse(**messages.header(s), term=term, granted=granted and not weak, weak_vote=weak)
+    response = RequestPreVoteResponse(
+        **messages.header(s), term=term, granted=is_granted and not log_state, weak_vote=log_state
+    )
     s.reply(token, response)
-    if s.quick_tries and not s.leader_address and known is not None:
-        _avoid_split_vote(s, request, known.id, now, granted=granted)
+    if s.quick_tries and not s.leader_address and candidate_server is not None:
+        _avoid_split_vote(s, request, candidate_server.id, now, granted=is_granted)
 
 
 def _avoid_split_vote(s: State, request: RequestPreVoteRequest, rival: str, now: float, *, granted: bool) -> None:
     """Avoid a split vote between two candidates: the newer log campaigns first, and the lower ID breaks a tie."""
-    theirs, ours = (request.last_log_term, request.last_log_index), (s.log.last_term, s.log.last)
+    rival_position, own_position = (request.last_log_term, request.last_log_index), (s.log.last_term, s.log.last)
     if granted:
         s.timer_at = max(s.timer_at, _quick_retry_deadline(s, now))
-        if s.pre_vote is not None and (theirs > ours or rival < s.me.id):
+        if s.pre_vote is not None and (rival_position > own_position or rival < s.me.id):
             s.pre_vote.requests.clear()
-    elif theirs < ours and s.role is Role.FOLLOWER:
+    elif rival_position < own_position and s.role is Role.FOLLOWER:
         s.timer_at = min(s.timer_at, max(now, s.lease_bound_until))
 
 
@@ -421,8 +425,8 @@ def handle_timeout_now(s: State, token: int, request: TimeoutNowRequest, now: fl
         return
     # A delayed request from an earlier leader must not depose the current one. Raft 1.3 omits the sender, so we obey
     # it.
-    outdated = bool(sender and s.leader_address and sender != s.leader_address)
-    if s.role is not Role.LEADER and can_campaign(s) and not outdated:
+    is_outdated = bool(sender and s.leader_address and sender != s.leader_address)
+    if s.role is not Role.LEADER and can_campaign(s) and not is_outdated:
         if request.stalls > 0:
             s.stalls, s.stalled_at = min(request.stalls, STALLS_MAX), now
         _campaign(s, now, last_leader=s.leader_address, from_transfer=True)

@@ -51,23 +51,23 @@ def append_entries(s: State, token: int, request: AppendEntriesRequest, now: flo
         record_leader_contact(s, now)
         s.reply(token, _append_response(s, last, success=False), lost_writes.CONFLICT_ERROR)
         return
-    shared = _leader_has_restore(s, request, entries) if s.unproven else True
-    if shared is False:
+    has_restore = _leader_has_restore(s, request, entries) if s.unproven else True
+    if has_restore is False:
         _revert_restore(s, now)
         s.reply(token, _append_response(s, last, success=False, no_retry_backoff=True))
         return
     if not _has(s, request.prev_log_entry, request.prev_log_term):
         s.reply(token, _append_response(s, last, success=False, no_retry_backoff=True))
         return
-    if shared is None:
+    if has_restore is None:
         # Our log before the snapshot may differ from the leader's. Accepting would acknowledge entries that we lack.
         s.reply(token, _append_response(s, last, success=False), UNCOMMITTED_RESTORE_ERROR)
         return
     if not _append_entries(s, entries, configurations):
         s.reply(token, _append_response(s, last, success=False), lost_writes.CONFLICT_ERROR)
         return
-    vouched = request.prev_log_entry + len(entries)
-    commit = min(request.leader_commit_index, vouched, s.log.last)
+    last_new_index = request.prev_log_entry + len(entries)
+    commit = min(request.leader_commit_index, last_new_index, s.log.last)
     identity.adopt_log_id(s, request.log_id)
     is_behind = not s.caught_up_at or s.log_state != LogState.COMPLETE
     if is_behind and commit == request.leader_commit_index and s.log.term(commit) == s.term:
@@ -80,7 +80,7 @@ def append_entries(s: State, token: int, request: AppendEntriesRequest, now: flo
         s.commit_index = commit
         membership.on_commit(s)
     record_leader_contact(s, now)
-    s.reply(token, _append_response(s, last, success=True), wait=min(vouched, s.log.last) > s.log.stable)
+    s.reply(token, _append_response(s, last, success=True), wait=min(last_new_index, s.log.last) > s.log.stable)
 
 
 def _accept_leader(s: State, term: int, address: bytes, server_id: bytes, now: float) -> bool:
@@ -271,8 +271,8 @@ def finish_snapshot_install(s: State, done: CompletedWork, now: float) -> None:
     s.configurations = [(meta.configuration_index, meta.configuration)]
     s.commit_index = s.applying_index = meta.index
     s.unproven, s.settle = meta.index if unproven else 0, False
-    for waiting in s.tickets:
-        s.answer(waiting.ticket, waiting.index, LeadershipLost())
+    for proposal in s.tickets:
+        s.answer(proposal.ticket, proposal.index, LeadershipLost())
     s.tickets.clear()
     s.tickets_bytes = 0
     s.reply(token, _install_response(s, success=True))

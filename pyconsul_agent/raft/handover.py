@@ -67,8 +67,8 @@ def _stalled_s(s: State, now: float) -> float:
 
 def _successors(s: State, now: float) -> list[Peer]:
     """Return the other voters that respond, and whose votes count fully."""
-    others = [s.peers[server.id] for server in s.current_voters() if server.id != s.me.id]
-    responding = [peer for peer in others if replication.is_following(s, peer.server.id, now)]
+    voter_peers = [s.peers[server.id] for server in s.current_voters() if server.id != s.me.id]
+    responding = [peer for peer in voter_peers if replication.is_following(s, peer.server.id, now)]
     return [peer for peer in responding if peer.log_state == LogState.COMPLETE]
 
 
@@ -108,8 +108,10 @@ def _slow_writes_s(s: State, now: float) -> float:
 
 def _is_unreachable(s: State, now: float) -> bool:
     voters = s.current_voters()
-    others = [s.peers[server.id] for server in voters if server.id != s.me.id]
-    complaining = [peer for peer in others if peer.cannot_connect and replication.is_following(s, peer.server.id, now)]
+    voter_peers = [s.peers[server.id] for server in voters if server.id != s.me.id]
+    complaining = [
+        peer for peer in voter_peers if peer.cannot_connect and replication.is_following(s, peer.server.id, now)
+    ]
     s.fitness.has_complaints = bool(complaining)
     return len(complaining) >= quorum_size(len(voters))
 

@@ -81,8 +81,8 @@ def adopt_log_id(s: State, log_id: bytes | None) -> None:
 # -- refusing others --------------------------------------------------------------------------------------------
 def entry_digest(entry: LogEntry) -> EntryDigest:
     """Return a digest that distinguishes two entries with the same index and term."""
-    at = entry.appended_at
-    time_ns = 0 if at.is_zero else at.unix_seconds * NANOSECONDS_PER_SECOND + at.nanoseconds
+    appended_at = entry.appended_at
+    time_ns = 0 if appended_at.is_zero else appended_at.unix_seconds * NANOSECONDS_PER_SECOND + appended_at.nanoseconds
     return EntryDigest(checksum=zlib.crc32(entry.data or b"", entry.type), time_ns=time_ns)
 
 
@@ -118,12 +118,12 @@ def _has_diverged(s: State, request: AppendEntriesRequest) -> bool:
     This detects divergence in logs that have no ID yet, and between the two halves of a cluster that continued
     separately after a recovery. Consul before 1.10 drops entry timestamps, so a missing time is not compared.
     """
-    theirs, index = request.prev_log_digest, request.prev_log_entry
-    ours = stored_digest(s, index) if s.log.term(index) == request.prev_log_term else None
-    if theirs is None or ours is None:
+    leader_digest, index = request.prev_log_digest, request.prev_log_entry
+    own_digest = stored_digest(s, index) if s.log.term(index) == request.prev_log_term else None
+    if leader_digest is None or own_digest is None:
         return False
-    times_differ = bool(ours.time_ns and theirs.time_ns) and ours.time_ns != theirs.time_ns
-    return times_differ or ours.checksum != theirs.checksum
+    times_differ = bool(own_digest.time_ns and leader_digest.time_ns) and own_digest.time_ns != leader_digest.time_ns
+    return times_differ or own_digest.checksum != leader_digest.checksum
 
 
 def _has_live_leader(s: State, now: float) -> bool:
@@ -139,12 +139,12 @@ def _is_known_voter(s: State, request: AppendEntriesRequest | InstallSnapshotReq
     If a real leader is unknown here because we lag, we follow it as soon as the former leader is silent.
     """
     sender, address = _sender(request), (request.addr or request.leader or b"").decode("utf-8", "replace")
-    known = [server for _, configuration in s.configurations for server in voters(configuration)]
-    if not known:
+    known_voters = [server for _, configuration in s.configurations for server in voters(configuration)]
+    if not known_voters:
         return True
     if sender:
-        return any(server.id in (sender, address) for server in known)  # protocol 2 uses addresses as IDs
-    return any(server.address == address for server in known)
+        return any(server.id in (sender, address) for server in known_voters)  # protocol 2 uses addresses as IDs
+    return any(server.address == address for server in known_voters)
 
 
 def _sender(request: RaftRequest) -> str:

@@ -49,10 +49,10 @@ def _expires_at(s: State, now: float) -> float:
     """Return when the lease expires, given the heartbeats accepted so far. Later heartbeats can only extend it."""
     if _is_only_voter(s):
         return math.inf
-    since = quorum_value(
+    leased_at = quorum_value(
         [now if server.id == s.me.id else s.peers[server.id].leased_at for server in s.current_voters()]
     )
-    return since + min(s.config.read_lease_s, s.config.heartbeat_timeout_s)
+    return leased_at + min(s.config.read_lease_s, s.config.heartbeat_timeout_s)
 
 
 def step(s: State) -> None:
@@ -60,14 +60,14 @@ def step(s: State) -> None:
     if not s.pending_verifications or not own_entry_committed(s):
         return
     top = s.sequence
-    proved = quorum_value(
+    quorum_ack = quorum_value(
         [top if server.id == s.me.id else s.peers[server.id].acknowledged for server in s.current_voters()]
     )
-    while s.pending_verifications and (s.pending_verifications[0][1] < proved or _is_only_voter(s)):
+    while s.pending_verifications and (s.pending_verifications[0][1] < quorum_ack or _is_only_voter(s)):
         ticket, _ = s.pending_verifications.popleft()
         s.answer(ticket, s.commit_index)
 
 
 def _is_only_voter(s: State) -> bool:
-    voting = s.current_voters()
-    return len(voting) == 1 and voting[0].id == s.me.id
+    voters = s.current_voters()
+    return len(voters) == 1 and voters[0].id == s.me.id

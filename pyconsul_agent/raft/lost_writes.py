@@ -19,13 +19,13 @@ def should_reject_leader(s: State, request: AppendEntriesRequest | InstallSnapsh
     if s.lost_writes is not None and s.lost_writes.term == request.term:
         return True
     s.lost_writes = None
-    committed = max(s.commit_index, s.committed_before_start)
+    commit_index = max(s.commit_index, s.committed_before_start)
     if s.unproven or not any(
-        _contradicts_committed(s, committed, *position) for position in _leader_positions(request, committed)
+        _contradicts_committed(s, commit_index, *position) for position in _leader_positions(request, commit_index)
     ):
         return False
     is_own_cluster = bool(s.log_id) and request.log_id == s.log_id
-    s.lost_writes = LostWrites(term=request.term, committed=committed, is_own_cluster=is_own_cluster)
+    s.lost_writes = LostWrites(term=request.term, committed=commit_index, is_own_cluster=is_own_cluster)
     return True
 
 

@@ -45,8 +45,8 @@ def on_commit(s: State) -> None:
 
 def committed_configuration(s: State) -> tuple[int, Configuration]:
     """Return the index and value of the newest committed configuration, or 0 and an empty one."""
-    known = [pair for pair in s.configurations if pair[0] <= s.commit_index]
-    return known[-1] if known else (0, Configuration())
+    committed_pairs = [pair for pair in s.configurations if pair[0] <= s.commit_index]
+    return committed_pairs[-1] if committed_pairs else (0, Configuration())
 
 
 def validate(configuration: Configuration) -> None:
@@ -103,11 +103,11 @@ def queue_change(s: State, wanted: Change, now: float) -> int:
 def step(s: State, now: float) -> None:
     """Start the next membership change once the previous one is committed."""
     while s.changes and _may_start_change(s):
-        ticket, wanted, until = s.changes[0]
+        ticket, change, deadline = s.changes[0]
         try:
-            configuration = next_configuration(s.latest, s.latest_index, wanted)
+            configuration = next_configuration(s.latest, s.latest_index, change)
             if len(voters(configuration)) < len(s.current_voters()) and not _has_active_quorum(s, configuration, now):
-                if now < until:
+                if now < deadline:
                     return
                 raise CannotBeSpared
         except RaftError as error:
@@ -124,8 +124,8 @@ def step(s: State, now: float) -> None:
 
 
 def _may_start_change(s: State) -> bool:
-    settled = s.latest_index <= s.commit_index
-    return settled and lease.own_entry_committed(s) and s.transfer is None and not s.restoring
+    is_committed = s.latest_index <= s.commit_index
+    return is_committed and lease.own_entry_committed(s) and s.transfer is None and not s.restoring
 
 
 def _has_active_quorum(s: State, configuration: Configuration, now: float) -> bool:
@@ -134,9 +134,11 @@ def _has_active_quorum(s: State, configuration: Configuration, now: float) -> bo
     A removal takes effect as soon as it is appended. If the new quorum needs a server that is down, the cluster has to
     wait for it, even if the removed server returns and would have completed the old quorum.
     """
-    voting = voters(configuration)
-    there = [server for server in voting if server.id == s.me.id or replication.is_following(s, server.id, now)]
-    return len(there) >= quorum_size(len(voting))
+    all_voters = voters(configuration)
+    active_voters = [
+        server for server in all_voters if server.id == s.me.id or replication.is_following(s, server.id, now)
+    ]
+    return len(active_voters) >= quorum_size(len(all_voters))
 
 
 def leave_if_removed(s: State, now: float) -> None:
@@ -150,19 +152,19 @@ def next_configuration(current: Configuration, current_index: int, wanted: Chang
     if wanted.previous_index and wanted.previous_index != current_index:
         raise RaftError(f"configuration changed since {wanted.previous_index} (latest is {current_index})")
     servers = list(servers_of(current))
-    place = next((i for i, server in enumerate(servers) if server.id == wanted.server.id), None)
+    position = next((i for i, server in enumerate(servers) if server.id == wanted.server.id), None)
     if wanted.kind == "add_voter":
-        _add_server(servers, place, wanted.server, Suffrage.VOTER, keep=(Suffrage.VOTER,))
+        _add_server(servers, position, wanted.server, Suffrage.VOTER, keep=(Suffrage.VOTER,))
     elif wanted.kind == "add_nonvoter":
-        _add_server(servers, place, wanted.server, Suffrage.NONVOTER, keep=(Suffrage.VOTER, Suffrage.STAGING))
+        _add_server(servers, position, wanted.server, Suffrage.NONVOTER, keep=(Suffrage.VOTER, Suffrage.STAGING))
     elif wanted.kind == "demote_voter":
-        if place is not None:
-            servers[place] = replace(servers[place], suffrage=int(Suffrage.NONVOTER))
+        if position is not None:
+            servers[position] = replace(servers[position], suffrage=int(Suffrage.NONVOTER))
     elif wanted.kind == "move_servers":
         servers = [replace(server, address=wanted.addresses.get(server.id, server.address)) for server in servers]
     elif wanted.kind == "remove_server":
-        if place is not None:
-            del servers[place]
+        if position is not None:
+            del servers[position]
     else:
         raise RaftError(f"unknown configuration change {wanted.kind!r}")
     result = Configuration(servers=tuple(servers))

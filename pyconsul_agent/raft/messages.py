@@ -102,9 +102,9 @@ def configuration_in(entry: LogEntry) -> Configuration | None:
 
 def decode_legacy_peers(data: bytes) -> Configuration:
     """Decode a peer list of protocols 0 and 1: an array of "ip:port", which are also the IDs. Raises DecodeError."""
-    listed = msgpack.decode(list[str], data)
-    if not isinstance(listed, list):
+    addresses = msgpack.decode(list[str], data)
+    if not isinstance(addresses, list):
         raise DecodeError("peer list is not an array")
     return Configuration(
-        servers=tuple(Server(suffrage=Suffrage.VOTER, id=address, address=address) for address in listed)
+        servers=tuple(Server(suffrage=Suffrage.VOTER, id=address, address=address) for address in addresses)
     )

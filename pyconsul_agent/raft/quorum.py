@@ -37,8 +37,8 @@ def quorum_size(count: int) -> int:
 
 def quorum_value(values: Iterable[N]) -> N:
     """Return the highest value that a majority has reached. `values` must not be empty."""
-    ordered = sorted(values, reverse=True)
-    return ordered[quorum_size(len(ordered)) - 1]
+    sorted_values = sorted(values, reverse=True)
+    return sorted_values[quorum_size(len(sorted_values)) - 1]
 
 
 def can_elect(voter_count: int, *, complete: int, incomplete: int) -> bool:
@@ -46,5 +46,5 @@ def can_elect(voter_count: int, *, complete: int, incomplete: int) -> bool:
 
     They must be a quorum, and those with complete logs must intersect every quorum (see `election._is_quorum`).
     """
-    needed = quorum_size(voter_count)
-    return complete + incomplete >= needed and complete > voter_count - needed
+    quorum = quorum_size(voter_count)
+    return complete + incomplete >= quorum and complete > voter_count - quorum

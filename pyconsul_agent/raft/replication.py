@@ -92,10 +92,10 @@ def sync_peers(s: State, now: float, appended: int = 0) -> None:
 
 def advance_commit(s: State) -> bool:
     """Commit up to the highest entry of our term that a quorum has stored. Return whether anything was committed."""
-    voting = s.current_voters()
-    if not voting:
+    voters = s.current_voters()
+    if not voters:
         return False
-    index = quorum_value([s.log.stable if server.id == s.me.id else s.peers[server.id].match for server in voting])
+    index = quorum_value([s.log.stable if server.id == s.me.id else s.peers[server.id].match for server in voters])
     if s.unproven and index >= max(s.unproven, s.term_start):
         s.unproven, s.settle = 0, True
         s.commit_index = max(s.commit_index, index)
@@ -123,14 +123,14 @@ def release_entries(s: State) -> None:
 
 def flush(s: State, now: float) -> None:
     """Send each peer the heartbeats and entries that are due."""
-    wanted = s.pending_verifications[-1][1] if s.pending_verifications else -1
+    verify_sequence = s.pending_verifications[-1][1] if s.pending_verifications else -1
     _choose_batched_voters(s, now)
     for peer in list(s.peers.values()):
         if peer.leaving_index and (_knows_removal(peer) or now >= peer.leaving_until):
             _remove_peer(s, peer)
             continue
         if not peer.leaving_index:
-            _flush_heartbeat(s, peer, -1 if peer.idle_until else wanted, now)
+            _flush_heartbeat(s, peer, -1 if peer.idle_until else verify_sequence, now)
         if not peer.idle_until:
             _flush_entries(s, peer, now)
 
@@ -147,13 +147,13 @@ def _choose_batched_voters(s: State, now: float) -> None:
         peer.idle_until = 0.0
     if now >= s.busy_at + config.spare_pause_s or s.transfer is not None:
         return
-    voting = s.current_voters()
-    others = [s.peers[server.id] for server in voting if server.id != s.me.id]
-    others.sort(key=attrgetter("match", "acknowledged"))
-    for peer in others[: len(voting) - quorum_size(len(voting))]:
-        until = peer.served_at + config.spare_pause_s
-        if peer.pipelining and now < until and s.released - peer.next + 1 < config.append_entries_max:
-            peer.idle_until = until
+    voters = s.current_voters()
+    voter_peers = [s.peers[server.id] for server in voters if server.id != s.me.id]
+    voter_peers.sort(key=attrgetter("match", "acknowledged"))
+    for peer in voter_peers[: len(voters) - quorum_size(len(voters))]:
+        idle_until = peer.served_at + config.spare_pause_s
+        if peer.pipelining and now < idle_until and s.released - peer.next + 1 < config.append_entries_max:
+            peer.idle_until = idle_until
 
 
 def _knows_removal(peer: Peer) -> bool:
@@ -165,11 +165,11 @@ def _knows_removal(peer: Peer) -> bool:
 
 
 def _flush_heartbeat(s: State, peer: Peer, wanted: int, now: float) -> None:
-    due = now >= peer.heartbeat_at and len(peer.heartbeats) < HEARTBEATS_IN_FLIGHT_MAX
+    is_due = now >= peer.heartbeat_at and len(peer.heartbeats) < HEARTBEATS_IN_FLIGHT_MAX
     # To confirm leadership, send an extra heartbeat now, unless one was already sent after the `verify` call.
     newest = max(peer.heartbeats, default=peer.acknowledged)
     proof = newest <= wanted and not peer.heartbeats and peer.heartbeat_failures == 0
-    if not (due or proof):
+    if not (is_due or proof):
         return
     sequence = s.request(peer.server, messages.heartbeat(s, with_claim=peer.is_foreign), heartbeat=True)
     peer.heartbeats[sequence] = now
@@ -182,8 +182,10 @@ def _flush_entries(s: State, peer: Peer, now: float) -> None:
     while peer.snapshot_sequence == 0:
         if not peer.pipelining and (peer.appends or now < peer.retry_at):
             return
-        full = len(peer.appends) >= s.config.inflight_requests_max or peer.appends_bytes >= s.config.inflight_bytes_max
-        if full:
+        is_full = (
+            len(peer.appends) >= s.config.inflight_requests_max or peer.appends_bytes >= s.config.inflight_bytes_max
+        )
+        if is_full:
             return
         if peer.next > s.released and not _commit_is_due(s, peer, now):
             return
@@ -214,13 +216,13 @@ def _send_entries(s: State, peer: Peer, now: float) -> bool:
         assert entries, f"stored entry {peer.next} is missing"
     digest = None if peer.pipelining else identity.stored_digest(s, previous)
     sequence = s.request(peer.server, messages.append(s, previous, previous_term, entries, digest))
-    sent = InflightRequest(previous, previous + len(entries), s.committed, now, log.bytes_of(entries))
-    peer.appends[sequence] = sent
-    peer.appends_bytes += sent.size
+    inflight = InflightRequest(previous, previous + len(entries), s.committed, now, log.bytes_of(entries))
+    peer.appends[sequence] = inflight
+    peer.appends_bytes += inflight.size
     peer.served_at = now
-    peer.commit_sent, peer.commit_at = max(peer.commit_sent, min(sent.commit, sent.last)), None
+    peer.commit_sent, peer.commit_at = max(peer.commit_sent, min(inflight.commit, inflight.last)), None
     if peer.pipelining:
-        peer.next = sent.last + 1
+        peer.next = inflight.last + 1
     return peer.pipelining
 
 
@@ -264,7 +266,7 @@ def _drop_if_refused(s: State, peer: Peer, reply: RaftResponse | str | None, now
 
 
 def _on_heartbeat_response(s: State, peer: Peer, sequence: int, reply: RaftResponse | str | None, now: float) -> None:
-    at = peer.heartbeats.pop(sequence)
+    sent_at = peer.heartbeats.pop(sequence)
     if reply is None:
         peer.heartbeat_failures += 1
         peer.heartbeat_at = max(peer.heartbeat_at, now + backoff(s, peer.heartbeat_failures))
@@ -274,7 +276,7 @@ def _on_heartbeat_response(s: State, peer: Peer, sequence: int, reply: RaftRespo
         return
     record_contact(peer, now)
     if isinstance(reply, AppendEntriesResponse) and reply.success:
-        lease.record_ack(peer, sequence, at)
+        lease.record_ack(peer, sequence, sent_at)
         peer.log_state, peer.cannot_connect = reply.log_state, reply.cannot_connect
         peer.last_log = reply.last_log
         s.fitness.has_complaints |= reply.cannot_connect
@@ -283,15 +285,15 @@ def _on_heartbeat_response(s: State, peer: Peer, sequence: int, reply: RaftRespo
 
 
 def _on_append_reply(s: State, peer: Peer, sequence: int, reply: RaftResponse | str | None, now: float) -> None:
-    sent = peer.appends.pop(sequence)
-    peer.appends_bytes -= sent.size
+    inflight = peer.appends.pop(sequence)
+    peer.appends_bytes -= inflight.size
     was_snapshot = sequence == peer.snapshot_sequence
     if was_snapshot:
         peer.snapshot_sequence = 0
     if reply is None or isinstance(reply, str):
         if reply is not None:
             peer.contact = now
-        _on_append_failed(s, peer, sent, now)
+        _on_append_failed(s, peer, inflight, now)
         return
     if isinstance(reply, AppendEntriesResponse | InstallSnapshotResponse) and reply.term > s.term:
         _on_higher_term(s, reply.term, now)
@@ -299,18 +301,18 @@ def _on_append_reply(s: State, peer: Peer, sequence: int, reply: RaftResponse | 
     peer.contact = now
     _on_heartbeats_resumed(peer, now)
     if isinstance(reply, InstallSnapshotResponse) and was_snapshot and reply.success:
-        _on_append_accepted(s, peer, sequence, sent, now)
+        _on_append_accepted(s, peer, sequence, inflight, now)
     elif isinstance(reply, AppendEntriesResponse) and not was_snapshot and reply.success:
-        _on_append_accepted(s, peer, sequence, sent, now)
-        peer.commit_known = max(peer.commit_known, min(sent.commit, sent.last))
+        _on_append_accepted(s, peer, sequence, inflight, now)
+        peer.commit_known = max(peer.commit_known, min(inflight.commit, inflight.last))
         if not peer.pipelining:
             peer.pipelining = True
             _on_logs_match(s, peer, reply)
             s.event("raft_pipelining", peer_id=peer.server.id, address=peer.server.address)
     elif isinstance(reply, AppendEntriesResponse) and not was_snapshot:
-        _on_append_rejected(s, peer, sent, reply, now)
+        _on_append_rejected(s, peer, inflight, reply, now)
     else:
-        _on_append_failed(s, peer, sent, now)
+        _on_append_failed(s, peer, inflight, now)
 
 
 def _on_logs_match(s: State, peer: Peer, reply: AppendEntriesResponse) -> None:
@@ -325,9 +327,9 @@ def _on_higher_term(s: State, term: int, now: float) -> None:
 
     If our lease still holds, campaign immediately: the followers will re-elect us, and cannot elect another server yet.
     """
-    stands = lease.has_no_rival(s, now)
+    has_no_rival = lease.has_no_rival(s, now)
     become_follower(s, now, term)
-    if stands:
+    if has_no_rival:
         s.trusted_contact, s.timer_at = None, now
 
 
@@ -400,8 +402,8 @@ def on_peer_request(s: State, request: RaftRequest, now: float) -> None:
     """End the backoff of a peer that sent us a request. Raft 1.3 sends no ID, so the address is matched too."""
     address = request.addr or getattr(request, "candidate", None) or getattr(request, "leader", None) or b""
     for peer in s.peers.values():
-        same = peer.server.address.encode() == address or peer.server.id.encode() == request.id
-        if same and (peer.failures or peer.heartbeat_failures):
+        is_sender = peer.server.address.encode() == address or peer.server.id.encode() == request.id
+        if is_sender and (peer.failures or peer.heartbeat_failures):
             on_peer_reachable(peer, now)
 
 
@@ -423,29 +425,29 @@ def backoff(s: State, failures: int) -> float:
 
 def deadline(s: State) -> float:
     """Return the next time at which `flush` has work to do."""
-    due = float("inf")
+    due_at = float("inf")
     for peer in s.peers.values():
         if peer.leaving_index:
-            due = min(due, peer.leaving_until)
+            due_at = min(due_at, peer.leaving_until)
         elif len(peer.heartbeats) < HEARTBEATS_IN_FLIGHT_MAX:
-            due = min(due, peer.heartbeat_at)
+            due_at = min(due_at, peer.heartbeat_at)
         if peer.snapshot_sequence:
             continue
         if peer.idle_until:
-            due = min(due, peer.idle_until)
+            due_at = min(due_at, peer.idle_until)
         elif not peer.pipelining and not peer.appends and peer.retry_at > 0 and peer.next <= s.released:
-            due = min(due, peer.retry_at)
+            due_at = min(due_at, peer.retry_at)
         elif peer.commit_at is not None:
-            due = min(due, peer.commit_at if peer.pipelining else max(peer.commit_at, peer.retry_at))
-    return due
+            due_at = min(due_at, peer.commit_at if peer.pipelining else max(peer.commit_at, peer.retry_at))
+    return due_at
 
 
 def quorum_contact(s: State, now: float) -> float:
     """Return the time of the last contact with a quorum of voters, using `now` for this server."""
-    voting = s.current_voters()
-    if not voting:
+    voters = s.current_voters()
+    if not voters:
         return now
-    return quorum_value([now if server.id == s.me.id else s.peers[server.id].contact for server in voting])
+    return quorum_value([now if server.id == s.me.id else s.peers[server.id].contact for server in voters])
 
 
 def check_quorum(s: State, now: float) -> None:

@@ -30,8 +30,8 @@ def set_leader(s: State, address: bytes, server_id: bytes) -> None:
     text = address.decode("utf-8", "replace")
     if text != s.leader_address or not s.leader_id:
         s.leader_address = text
-        known = next((server.id for server in servers_of(s.latest) if server.address == text), "")
-        s.leader_id = server_id.decode("utf-8", "replace") if server_id else known
+        configured_id = next((server.id for server in servers_of(s.latest) if server.address == text), "")
+        s.leader_id = server_id.decode("utf-8", "replace") if server_id else configured_id
 
 
 def record_leader_contact(s: State, now: float) -> None:
@@ -71,13 +71,13 @@ def _end_leadership(s: State) -> None:
     s.peers.clear()
     # A committed entry is applied only once it is durable here. Callers must not wait for a disk that may never return.
     last_kept = min(s.commit_index, s.log.stable) if s.fitness.is_handing_over else s.commit_index
-    kept = [waiting for waiting in s.tickets if waiting.index <= last_kept]
-    for waiting in s.tickets:
-        if waiting.index > last_kept:
-            s.answer(waiting.ticket, waiting.index, LeadershipLost())
+    kept_proposals = [proposal for proposal in s.tickets if proposal.index <= last_kept]
+    for proposal in s.tickets:
+        if proposal.index > last_kept:
+            s.answer(proposal.ticket, proposal.index, LeadershipLost())
     s.tickets.clear()
-    s.tickets.extend(kept)  # these are committed, and succeed when their entries are handed out
-    s.tickets_bytes = sum(waiting.size for waiting in kept)
+    s.tickets.extend(kept_proposals)  # these are committed, and succeed when their entries are handed out
+    s.tickets_bytes = sum(proposal.size for proposal in kept_proposals)
     for ticket, *_ in s.changes:
         s.answer(ticket, 0, NotLeader())
     s.changes.clear()

@@ -61,8 +61,8 @@ def finish_restore(s: State, meta: SnapshotMeta | None) -> bool:
     if meta is None:
         return False
     assert meta.index > s.log.last and meta.term == s.term, (meta.index, s.log.last)
-    for waiting in s.tickets:
-        s.answer(waiting.ticket, waiting.index, RestoredWhileCommitting())
+    for proposal in s.tickets:
+        s.answer(proposal.ticket, proposal.index, RestoredWhileCommitting())
     s.tickets.clear()
     s.tickets_bytes = 0
     s.log.reset(meta.index, meta.term)
@@ -91,11 +91,11 @@ def load(s: State, initial: InitialState) -> None:
 def on_restore_reverted(s: State, initial: InitialState) -> None:
     """Reload the state from `initial`, after storage has discarded the restored snapshot."""
     s.reverting = s.revert_dispatched = s.settle = False
-    lost = s.unproven
+    restore_index = s.unproven
     s.log = Log(s.config, initial, s.log.reader)
     load(s, initial)
-    for waiting in s.tickets:
-        s.answer(waiting.ticket, waiting.index, LeadershipLost())
+    for proposal in s.tickets:
+        s.answer(proposal.ticket, proposal.index, LeadershipLost())
     s.tickets.clear()
     s.tickets_bytes = 0
-    s.event("raft_restore_undone", index=lost, last_index=s.log.last)
+    s.event("raft_restore_undone", index=restore_index, last_index=s.log.last)

@@ -22,19 +22,19 @@ def start(s: State, target: str, now: float) -> int:
     if s.transfer is not None:
         s.answer(ticket, 0, LeadershipTransferInProgress())
         return ticket
-    target, *others = [target] if target else _rank_targets(s) or [""]
+    target, *fallbacks = [target] if target else _rank_targets(s) or [""]
     if target == s.me.id:
         s.answer(ticket, 0, RaftError("cannot transfer leadership to itself"))
     elif target not in s.peers or not is_voter(s.latest, target):
         s.answer(ticket, 0, RaftError("cannot find peer"))
     else:
-        s.transfer = Transfer(ticket, target, now + s.config.election_timeout_s, others=others)
+        s.transfer = Transfer(ticket, target, now + s.config.election_timeout_s, others=fallbacks)
     return ticket
 
 
 def _rank_targets(s: State) -> list[str]:
-    others = [s.peers[server.id] for server in voters(s.latest) if server.id != s.me.id]
-    return [peer.server.id for peer in sorted(others, key=lambda peer: (peer.heartbeat_failures > 0, -peer.match))]
+    voter_peers = [s.peers[server.id] for server in voters(s.latest) if server.id != s.me.id]
+    return [peer.server.id for peer in sorted(voter_peers, key=lambda peer: (peer.heartbeat_failures > 0, -peer.match))]
 
 
 def step(s: State, now: float) -> None:
@@ -68,9 +68,13 @@ def handle_reply(s: State, sequence: int, error: str | None, now: float) -> bool
 
 
 def _try_next_target(s: State, transfer: Transfer, now: float) -> None:
-    able = [other for other in transfer.others if is_voter(s.latest, other) and replication.is_following(s, other, now)]
-    if able:
-        s.transfer = Transfer(transfer.ticket, able[0], transfer.until, others=able[1:], stalls=transfer.stalls)
+    candidates = [
+        other for other in transfer.others if is_voter(s.latest, other) and replication.is_following(s, other, now)
+    ]
+    if candidates:
+        s.transfer = Transfer(
+            transfer.ticket, candidates[0], transfer.until, others=candidates[1:], stalls=transfer.stalls
+        )
     else:
         _fail(s, f"cannot transfer leadership to {transfer.target}: {LEAVING_ERROR}", NoSuccessor)
 
