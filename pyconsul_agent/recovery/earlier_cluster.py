@@ -36,8 +36,8 @@ async def yield_to_older_cluster(
     while len(identity_store.trust.servers) == 1 and any(
         identity_store.now < token.ends for token in identity.join_tokens
     ):
-        for server, greeted in (await census.probe_servers(voucher, with_seeds=True)).greetings.items():
-            if greeted.greeting.begins < identity_store.trust.begins:
+        for server, handshake in (await census.probe_servers(voucher, with_seeds=True)).greetings.items():
+            if handshake.greeting.begins < identity_store.trust.begins:
                 fatal(ConsulError(cluster_exists_message(server, identity.name)))
                 return
         await sleep(POLL_INTERVAL_S)

@@ -71,8 +71,8 @@ class LeaderRecord:
     def _extend_span(self, now_ms: int) -> None:
         # Drop spans that start in the future. They were recorded while the clock was ahead.
         spans = [span for span in self.spans if span.first_ms <= now_ms]
-        continues = self._has_own_span and len(spans) == len(self.spans)
-        if spans and now_ms - spans[-1].last_ms < (IGNORED_GAP_MS if continues else 0):
+        is_continuation = self._has_own_span and len(spans) == len(self.spans)
+        if spans and now_ms - spans[-1].last_ms < (IGNORED_GAP_MS if is_continuation else 0):
             spans[-1] = replace(spans[-1], last_ms=now_ms)
         else:
             spans.append(Span(first_ms=now_ms, last_ms=now_ms))

@@ -53,9 +53,9 @@ class RecoveryOperation:
         """
         reports = {} if stopped is None else {stopped.id: stopped}
         missing: dict[str, str] = {}
-        asked = set() if stopped is None else {stopped.address}
-        while addresses := sorted(self._known_addresses(list(reports.values())) - asked):
-            asked.update(addresses)
+        asked_addresses = set() if stopped is None else {stopped.address}
+        while addresses := sorted(self._known_addresses(list(reports.values())) - asked_addresses):
+            asked_addresses.update(addresses)
             for address, result in zip(
                 addresses, await asyncio.gather(*map(self._call_server, addresses)), strict=True
             ):
@@ -114,16 +114,18 @@ class RecoveryOperation:
 
     async def wait_for_machines(self, plan: Plan, wait_s: float) -> list[MachineProgress] | None:
         """Wait for the clients and the running servers to join. Return the absent machines, or None if unknown."""
-        running = {report.name for report in plan.reports if not report.is_stopped}
-        deadline, absent = self._now() + wait_s, None
+        running_names = {report.name for report in plan.reports if not report.is_stopped}
+        deadline, absent_machines = self._now() + wait_s, None
         while True:
             result = await self._call_server(plan.server.address)
             if isinstance(result, ServerReport) and result.machines:
-                absent = [machine for machine in result.machines if not machine.is_current and not machine.ends]
-                if not any(machine.role == CLIENT or machine.name in running for machine in absent):
-                    return absent
+                absent_machines = [
+                    machine for machine in result.machines if not machine.is_current and not machine.ends
+                ]
+                if not any(machine.role == CLIENT or machine.name in running_names for machine in absent_machines):
+                    return absent_machines
             if self._now() >= deadline:
-                return absent
+                return absent_machines
             await sleep(POLL_S)
 
     async def _call_server(self, address: str, request: RecoveryRequest | None = None) -> ServerReport | ConsulError:

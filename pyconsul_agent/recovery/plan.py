@@ -30,8 +30,8 @@ class Plan(Record, kw_only=True):
 
 def make_plan(reports: Sequence[ServerReport], missing: Mapping[str, str]) -> Plan:
     """Return the plan for a cluster whose reachable servers sent these reports."""
-    if led := [report for report in reports if report.has_leader]:
-        return _plan_with_leader(led, reports, missing)
+    if reports_with_leader := [report for report in reports if report.has_leader]:
+        return _plan_with_leader(reports_with_leader, reports, missing)
     # Servers that missed an earlier recovery have a log that the operator has already given up.
     newest = max((report.restored for report in reports), default=0)
     current = [report for report in reports if report.restored == newest]
@@ -61,8 +61,8 @@ def _plan_with_leader(led: Sequence[ServerReport], reports: Sequence[ServerRepor
     server = min(led, key=lambda report: (report.restored, not report.machines))
     has_stragglers = any(report.restored < server.restored and not report.is_stopped for report in reports)
     # A server that found its predecessors down needs no confirmation, but a machine that cannot tell still does.
-    awaited = {name for report in led if report.restored == server.restored for name in report.awaited}
-    has_absentees = any(machine.name.lower() in awaited and not machine.is_current for machine in server.machines)
+    awaited_names = {name for report in led if report.restored == server.restored for name in report.awaited}
+    has_absentees = any(machine.name.lower() in awaited_names and not machine.is_current for machine in server.machines)
     is_incomplete = has_stragglers or has_absentees or not server.is_authorized
     is_unconfirmed = server.restored and not server.is_confirmed and is_incomplete
     state = ClusterState.UNCONFIRMED if is_unconfirmed else ClusterState.HAS_LEADER

@@ -59,5 +59,5 @@ async def inspect_open_storage(storage: RaftStorage, log_state: int) -> Recovera
     if log_state == LogState.LOST:
         copies += await storage.damaged_copies()
     best = max(copies, key=lambda copy: copy.position)
-    reached = max(copy.reached for copy in copies)
-    return RecoverableData(replace(best, reached=reached), is_complete=log_state == LogState.COMPLETE)
+    highest_index = max(copy.reached for copy in copies)
+    return RecoverableData(replace(best, reached=highest_index), is_complete=log_state == LogState.COMPLETE)

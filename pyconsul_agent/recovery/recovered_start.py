@@ -43,8 +43,8 @@ async def prepare(
     """
     unlock = lock_data_dir(env.files, options.data_dir)
     try:
-        own = await recoverable_data.inspect_stopped_server(storage)
-        await _prepare(options, env, log, key, census, lacks_log=not own.is_complete)
+        own_data = await recoverable_data.inspect_stopped_server(storage)
+        await _prepare(options, env, log, key, census, lacks_log=not own_data.is_complete)
     except OSError as error:
         raise ConfigError(f"cannot recover: {format_os_error(error)}; fix this and restart the agent") from None
     finally:
@@ -66,22 +66,24 @@ async def _prepare(
     count = await census.probe_servers(
         certificates.ca_fingerprints(trust.succession), identity.servers, with_seeds=True
     )
-    running = {
-        server: greeted.greeting
-        for server, greeted in count.greetings.items()
-        if greeted.greeting.begins == trust.begins
+    greetings = {
+        server: handshake.greeting
+        for server, handshake in count.greetings.items()
+        if handshake.greeting.begins == trust.begins
     }
-    given_up = [running[server].lacks_log for server in running.keys() - {survivor.address for survivor in survivors}]
+    given_up = [
+        greetings[server].lacks_log for server in greetings.keys() - {survivor.address for survivor in survivors}
+    ]
     # Running servers whose logs are damaged are no reason to cancel, unless they can elect a leader with this one.
     is_needless = 2 * len(given_up) > len(trust.servers) and rules.have_quorum(
         len(trust.servers), [*given_up, lacks_log]
     )
-    if is_needless or any(greeting.has_leader for greeting in running.values()):
+    if is_needless or any(greeting.has_leader for greeting in greetings.values()):
         files.rename(path, f"{path}.refused")
         files.sync_dir(f"{data_dir}/raft")
         log.error(
             "The recovery was cancelled because the cluster has a quorum. This server starts with its data unchanged",
-            servers=" ".join(running),
+            servers=" ".join(greetings),
         )
         return
     unreachable = set(count.unreachable) - {survivor.address for survivor in survivors}

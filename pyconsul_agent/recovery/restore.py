@@ -72,49 +72,54 @@ async def restore_from_archive(
 
     `raft_server` returns this server's Raft ID and address, given its node ID. Raises ConfigError.
     """
-    saved, name = await _read(env, asked), options.node_name.lower()
-    if (saved.trust.datacenter, saved.trust.domain) != (options.datacenter, options.domain.strip(".")):
+    saved_cluster, name = await _read(env, asked), options.node_name.lower()
+    if (saved_cluster.trust.datacenter, saved_cluster.trust.domain) != (options.datacenter, options.domain.strip(".")):
         raise ConfigError(
-            f"-restore: the archive needs -datacenter={saved.trust.datacenter} -domain={saved.trust.domain}"
+            f"-restore: the archive needs -datacenter={saved_cluster.trust.datacenter} "
+            f"-domain={saved_cluster.trust.domain}"
         )
-    if name in saved.machines and saved.machines[name].role != SERVER:
+    if name in saved_cluster.machines and saved_cluster.machines[name].role != SERVER:
         raise ConfigError(f"-restore: {name} is a client in the archive: choose another name with -node")
-    survivors, found_down = ([], False) if asked.is_trial else await _probe_survivors(saved, census)
+    survivors, found_down = ([], False) if asked.is_trial else await _probe_survivors(saved_cluster, census)
     now_ms, public = env.clock.wall_ns() // 10**6, key.public_key()
     now = now_ms // 1000
-    if now < certificates.valid_from(saved.trust.authorities[0].certificate):
+    if now < certificates.valid_from(saved_cluster.trust.authorities[0].certificate):
         raise ConfigError(
             "-restore: this machine's clock is set to before the archive's cluster was created: correct the clock"
         )
-    others = {node_name: node.address for node_name, node in saved.nodes.items() if node_name != name}
-    awaited = AwaitedMachines(until=now + AWAIT_MACHINES_S, names=tuple(others), hosts=tuple(others.values()))
+    other_addresses = {node_name: node.address for node_name, node in saved_cluster.nodes.items() if node_name != name}
+    awaited_machines = AwaitedMachines(
+        until=now + AWAIT_MACHINES_S, names=tuple(other_addresses), hosts=tuple(other_addresses.values())
+    )
     if asked.is_trial:
-        awaited = AwaitedMachines()
+        awaited_machines = AwaitedMachines()
     try:
-        env.files.write_atomic(f"{options.data_dir}/{RESTORE_FILE}", gojson.encode(awaited))
+        env.files.write_atomic(f"{options.data_dir}/{RESTORE_FILE}", gojson.encode(awaited_machines))
         # Reuse the node ID, or the catalog would treat the name as belonging to another node.
-        if name in saved.nodes and saved.nodes[name].id:
-            env.files.write_atomic(f"{options.data_dir}/node-id", saved.nodes[name].id.encode())
+        if name in saved_cluster.nodes and saved_cluster.nodes[name].id:
+            env.files.write_atomic(f"{options.data_dir}/node-id", saved_cluster.nodes[name].id.encode())
         own_id = node_id(env, options.data_dir, options.node_id, of_host=not options.disable_host_node_id)
-        await saved.write_to_storage(storage(options), raft_server(own_id), now_ms)
+        await saved_cluster.write_to_storage(storage(options), raft_server(own_id), now_ms)
     except (OSError, StorageError, DecodeError) as error:
         reason = format_os_error(error) if isinstance(error, OSError) else error
         raise ConfigError(f"-restore: cannot store the state: {reason}; fix this and start again") from None
-    when = format_time(GoTime(saved.saved_ms // 1000))
-    log.warn("Restoring an archive: it does not include later writes, removals or rotations", saved=when)
-    if saved.saved_ms > now_ms + CLOCK_TOLERANCE_MS:
-        log.warn("The archive is dated in the future: a clock was or is wrong, so it may not be the newest", saved=when)
+    saved_time = format_time(GoTime(saved_cluster.saved_ms // 1000))
+    log.warn("Restoring an archive: it does not include later writes, removals or rotations", saved=saved_time)
+    if saved_cluster.saved_ms > now_ms + CLOCK_TOLERANCE_MS:
+        log.warn(
+            "The archive is dated in the future: a clock was or is wrong, so it may not be the newest", saved=saved_time
+        )
     if survivors:
         log.warn("Surviving servers may have newer writes, and will set their data aside", servers=" ".join(survivors))
-    if saved.lacks_connect_ca:
+    if saved_cluster.lacks_connect_ca:
         log.warn("The Connect CA is encrypted in the archive: run `snapshot restore -ca-key-file` to restore it")
-    trust = saved.restored_trust(name, certificates.fingerprint(public), now, found_down=found_down)
-    servers = tuple(server.address for server in saved.meta.configuration.servers or ())
+    trust = saved_cluster.restored_trust(name, certificates.fingerprint(public), now, found_down=found_down)
+    servers = tuple(server.address for server in saved_cluster.meta.configuration.servers or ())
     if asked.is_trial:
         trust, servers = rules.trial_trust(trust, env.token_bytes(grants.SECRET_BYTES)), ()
     elif not found_down:
         log.warn(rules.UNCONFIRMED_WARNING)
-    elif others:
+    elif other_addresses:
         log.warn(
             "The earlier servers are down, so their machines will join this server. If this is a rehearsal, stop it "
             "now, empty the data directory, and use -trial"
@@ -161,23 +166,23 @@ async def _probe_survivors(saved: SavedCluster, census: ServerProber) -> tuple[l
     await sleep(SETTLE_S)
     servers = saved.meta.configuration.servers or ()
     count = await census.probe_servers(saved.authorities, [server.address for server in servers], with_seeds=True)
-    greetings = {server: greeted.greeting for server, greeted in count.greetings.items()}
-    found = {server: greeting for server, greeting in greetings.items() if greeting.begins == saved.trust.begins}
+    greetings = {server: handshake.greeting for server, handshake in count.greetings.items()}
+    survivors = {server: greeting for server, greeting in greetings.items() if greeting.begins == saved.trust.begins}
     voters = [server.address for server in servers if server.suffrage == Suffrage.VOTER]
-    running = [found[voter].lacks_log for voter in voters if voter in found]
-    if any(greeting.has_leader for greeting in found.values()) or rules.have_quorum(len(voters), running):
+    lacks_log_flags = [survivors[voter].lacks_log for voter in voters if voter in survivors]
+    if any(greeting.has_leader for greeting in survivors.values()) or rules.have_quorum(len(voters), lacks_log_flags):
         raise ConfigError(
-            f"-restore: the archive's cluster has a quorum ({', '.join(found)}): enroll this machine with a join "
+            f"-restore: the archive's cluster has a quorum ({', '.join(survivors)}): enroll this machine with a join "
             "token instead, or add -trial to rehearse; `snapshot restore` replaces the data of a running cluster"
         )
-    for server, greeting in found.items():
+    for server, greeting in survivors.items():
         if ca_fingerprints(greeting.succession[-1:])[0] not in saved.authorities:
             raise ConfigError(
                 "-restore: the CA was replaced after this archive, so no machine would rejoin: restore the newest "
                 f"backup from the server at {server}, and then this one with `snapshot restore` if you need its data"
             )
     unreachable = [False for voter in voters if voter in count.unreachable]
-    return list(found), not rules.have_quorum(len(voters), running + unreachable)
+    return list(survivors), not rules.have_quorum(len(voters), lacks_log_flags + unreachable)
 
 
 def clear_unfinished(files: Files, data_dir: str) -> None:

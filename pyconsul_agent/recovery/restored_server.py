@@ -126,15 +126,19 @@ class RestoreRejoin:
         return replace(self._takeover_status(is_client), removed_rival=self._removed_rival if is_recent else "")
 
     def _takeover_status(self, is_client: Callable[[str], bool]) -> TakeoverStatus:
-        awaited = self._awaited_machines
+        awaited_machines = self._awaited_machines
         rival = self._contested_by if self._env.clock.monotonic() < self._contested_until else ""
-        if self._identity_store.now >= awaited.until or not (awaited.names or awaited.is_unlisted):
+        if self._identity_store.now >= awaited_machines.until or not (
+            awaited_machines.names or awaited_machines.is_unlisted
+        ):
             return TakeoverStatus(rival=rival)
         if not rules.is_authorized(self._identity_store.trust.takeover):
             return TakeoverStatus(rival=rival, is_unconfirmed=True)
-        returned = {member.name.lower() for member in self._returned_members()}
-        absent = tuple(name for name in awaited.names if name not in returned and is_client(name))
-        return TakeoverStatus(rival=rival, absent_clients=absent)
+        returned_names = {member.name.lower() for member in self._returned_members()}
+        absent_clients = tuple(
+            name for name in awaited_machines.names if name not in returned_names and is_client(name)
+        )
+        return TakeoverStatus(rival=rival, absent_clients=absent_clients)
 
     def leader_spans(self) -> tuple[Span, ...]:
         """Return the time spans during which this server had a leader."""
@@ -142,8 +146,8 @@ class RestoreRejoin:
 
     async def refuse_if_alive(self) -> None:
         """Raise RPCError if a server in the previous cluster has a leader."""
-        if rival := await self._earlier_leader():
-            raise RPCError(f"this server was restored, but the earlier cluster still has a leader at {rival}")
+        if rival_address := await self._earlier_leader():
+            raise RPCError(f"this server was restored, but the earlier cluster still has a leader at {rival_address}")
 
     async def admit(self) -> None:
         """Raise RPCError unless a machine from the previous cluster may be taken over.
@@ -184,7 +188,7 @@ class RestoreRejoin:
             servers = [endpoint(host, self._options.ports.server) for host in hosts]
             count = await self._prober.probe_servers([], servers, pinned=trust.removed)
             self._rival_addresses = [
-                server for server, greeted in count.greetings.items() if greeted.greeting.has_leader
+                server for server, handshake in count.greetings.items() if handshake.greeting.has_leader
             ]
             await run_all(
                 [self._prompt_machine(parse_address(server)[0], merges=False) for server in self._rival_addresses]
@@ -199,8 +203,8 @@ class RestoreRejoin:
         named_at, rounds = clock() + NAMED_AFTER_S, 0
         while self._identity_store.now < self._awaited_machines.until and not self._is_complete():
             self._update_awaited(hosts)
-            if rival := await self._earlier_leader():
-                self._on_rival_cluster(f"at {rival}")
+            if rival_address := await self._earlier_leader():
+                self._on_rival_cluster(f"at {rival_address}")
             else:
                 await self._prompt_all(merges=rounds >= CONTACT_ROUNDS)
             await self._store()
@@ -213,19 +217,19 @@ class RestoreRejoin:
             await self._env.blocking(lambda: self._env.files.remove(self._path))
 
     def _is_complete(self) -> bool:
-        awaited = self._awaited_machines
-        return awaited.has_followers and not awaited.names and not awaited.is_unlisted
+        awaited_machines = self._awaited_machines
+        return awaited_machines.has_followers and not awaited_machines.names and not awaited_machines.is_unlisted
 
     async def _pause(self, seconds: float) -> None:
         """Sleep, but wake up early if the takeover conditions change."""
-        own, terms = self._identity_store, self._identity_store.trust.takeover
-        await own.changed.until(lambda: own.trust.takeover != terms, self._env.clock.monotonic() + seconds)
+        store, terms = self._identity_store, self._identity_store.trust.takeover
+        await store.changed.until(lambda: store.trust.takeover != terms, self._env.clock.monotonic() + seconds)
 
     def _returned_members(self) -> list[Member]:
         """Return the other members that have stored this cluster's trust record."""
         trust = self._identity_store.trust
-        others = (member for member in self._lan.members() if member.name != self._options.node_name)
-        generations = ((member, generation_in(trust, member)) for member in others)
+        other_members = (member for member in self._lan.members() if member.name != self._options.node_name)
+        generations = ((member, generation_in(trust, member)) for member in other_members)
         return [
             member
             for member, generation in generations
@@ -233,30 +237,35 @@ class RestoreRejoin:
         ]
 
     def _update_awaited(self, hosts: Callable[[], Mapping[str, str]]) -> None:
-        awaited = self._awaited_machines
-        left = dict(zip(awaited.names, awaited.hosts, strict=False))
-        if awaited.is_unlisted and (listed := hosts()):
-            left, awaited = dict(listed), replace(awaited, is_unlisted=False)
-        returned = self._returned_members()
-        for name in (self._options.node_name, *(member.name for member in returned)):
-            left.pop(name.lower(), None)
-        has_followers = awaited.has_followers or bool(returned)
+        awaited_machines = self._awaited_machines
+        pending_hosts = dict(zip(awaited_machines.names, awaited_machines.hosts, strict=False))
+        if awaited_machines.is_unlisted and (listed_hosts := hosts()):
+            pending_hosts, awaited_machines = dict(listed_hosts), replace(awaited_machines, is_unlisted=False)
+        returned_members = self._returned_members()
+        for name in (self._options.node_name, *(member.name for member in returned_members)):
+            pending_hosts.pop(name.lower(), None)
+        has_followers = awaited_machines.has_followers or bool(returned_members)
         self._awaited_machines = replace(
-            awaited, names=tuple(left), hosts=tuple(left.values()), has_followers=has_followers
+            awaited_machines,
+            names=tuple(pending_hosts),
+            hosts=tuple(pending_hosts.values()),
+            has_followers=has_followers,
         )
 
     async def _store(self) -> None:
         async with self._store_lock:
-            if (awaited := self._awaited_machines) == self._stored:
+            if (awaited_machines := self._awaited_machines) == self._stored:
                 return
             try:
-                await self._env.blocking(lambda: self._env.files.write_atomic(self._path, gojson.encode(awaited)))
+                await self._env.blocking(
+                    lambda: self._env.files.write_atomic(self._path, gojson.encode(awaited_machines))
+                )
             except OSError as error:
                 self._throttled_log.emit(
                     self._log.warn, f"cannot write {RESTORE_FILE}, trying again", error=format_os_error(error)
                 )
             else:
-                self._stored = awaited
+                self._stored = awaited_machines
 
     def _log_absent_machines(self) -> None:
         if not self._awaited_machines.names:
@@ -285,12 +294,12 @@ class RestoreRejoin:
             self._fatal(Removed(f"{cause}, so this server will remain stopped: {fix}"))
 
     async def _prompt_all(self, *, merges: bool) -> None:
-        taken = {member.address for member in self._returned_members() if member.status is MemberStatus.ALIVE}
-        taken.add(self._options.resolved.advertise)
-        hosts = [host for host in self._awaited_machines.hosts if host and host not in taken]
+        live_addresses = {member.address for member in self._returned_members() if member.status is MemberStatus.ALIVE}
+        live_addresses.add(self._options.resolved.advertise)
+        hosts = [host for host in self._awaited_machines.hosts if host and host not in live_addresses]
         merges = merges and rules.is_authorized(self._identity_store.trust.takeover)
-        for at in range(0, len(hosts), CALLS_AT_ONCE):
-            await run_all([self._prompt_machine(host, merges) for host in hosts[at : at + CALLS_AT_ONCE]])
+        for start in range(0, len(hosts), CALLS_AT_ONCE):
+            await run_all([self._prompt_machine(host, merges) for host in hosts[start : start + CALLS_AT_ONCE]])
 
     async def _prompt_machine(self, host: str, merges: bool) -> None:
         """Prompt a machine to contact this server. A 0.3.0 machine only contacts members of its own gossip pool."""
@@ -318,12 +327,12 @@ class RestoreRejoin:
 
     async def _earlier_leader(self) -> str:
         """Return a server from before the restore that has a leader, or "" if none responds."""
-        own, now = self._identity_store, self._env.clock.monotonic
+        store, now = self._identity_store, self._env.clock.monotonic
         async with self._poll_lock:
             if now() >= self._reused_until:
-                authorities = ca_fingerprints(own.trust.succession)
-                count = await self._prober.probe_servers(authorities, own.identity.servers, with_seeds=True)
-                rivals = (server for server, greeted in count.greetings.items() if self._is_rival(greeted))
+                authorities = ca_fingerprints(store.trust.succession)
+                count = await self._prober.probe_servers(authorities, store.identity.servers, with_seeds=True)
+                rivals = (server for server, handshake in count.greetings.items() if self._is_rival(handshake))
                 self._rival, self._reused_until = next(rivals, ""), now() + PROBE_CACHE_S
             return self._rival
 

@@ -57,8 +57,8 @@ def trial_trust(trust: Trust, gossip_key: bytes) -> Trust:
 
 def have_quorum(server_count: int, lacks_log: Iterable[bool]) -> bool:
     """Return whether some of a cluster's servers can elect a leader. `lacks_log` has one item for each of them."""
-    lacking = list(lacks_log)
-    return can_elect(server_count, complete=lacking.count(False), incomplete=lacking.count(True))
+    flags = list(lacks_log)
+    return can_elect(server_count, complete=flags.count(False), incomplete=flags.count(True))
 
 
 def is_authorized(terms: Takeover) -> bool:
@@ -97,7 +97,7 @@ class Verdict(enum.Enum):
 def decide_takeover(offer: ServerGreeting, evidence: Evidence) -> Verdict:
     """Decide whether a machine leaves its cluster for the restored one that sent `offer`."""
     terms = offer.greeting.takeover
-    if evidence.has_leader or any(greeted.greeting.has_leader for greeted in evidence.running):
+    if evidence.has_leader or any(handshake.greeting.has_leader for handshake in evidence.running):
         return Verdict.OBJECT
     if terms.began and _had_leader(evidence, _to_local_clock(offer, terms.began), math.inf):
         return Verdict.OBJECT
@@ -138,7 +138,8 @@ def _had_leader(evidence: Evidence, first_ms: float, last_ms: float) -> bool:
     """Return whether this machine, or a server that responded, had a leader at any time in this period."""
     witnesses = [(evidence.spans, 0, evidence.has_leader)]
     witnesses += [
-        (greeted.greeting.leader_spans, greeted.ahead_ms, greeted.greeting.has_leader) for greeted in evidence.running
+        (handshake.greeting.leader_spans, handshake.ahead_ms, handshake.greeting.has_leader)
+        for handshake in evidence.running
     ]
     for spans, ahead_ms, has_leader in witnesses:
         for span in spans:

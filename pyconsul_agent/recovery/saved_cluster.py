@@ -51,23 +51,23 @@ class Archive:
 
     def _decrypted_archive(self) -> Iterator[bytes]:
         """Return the snapshot archive, decrypted if the file is a backup."""
-        pieces = read_chunks(self._files, self._path)
-        first = next(pieces, b"")
-        pieces = itertools.chain([first], pieces)
+        chunks = read_chunks(self._files, self._path)
+        first = next(chunks, b"")
+        chunks = itertools.chain([first], chunks)
         if first.startswith(backup.MAGIC):
-            pieces = backup.decrypt_backup(pieces, self._keys)
+            chunks = backup.decrypt_backup(chunks, self._keys)
         elif not first.startswith(GZIP_MAGIC):
             raise DecodeError(
                 "the file is neither a backup nor a snapshot: specify a file from a server's backups directory"
             )
-        return pieces
+        return chunks
 
     def state(self) -> Iterator[bytes]:
         """Yield the saved state. `meta` is set once all of it has been read and verified."""
-        pieces = self._decrypted_archive()
+        chunks = self._decrypted_archive()
         state: list[bytes] = []
         reader = ArchiveReader(state.append)
-        parts = (piece[at : at + FEED_BYTES] for piece in pieces for at in range(0, len(piece), FEED_BYTES))
+        parts = (chunk[offset : offset + FEED_BYTES] for chunk in chunks for offset in range(0, len(chunk), FEED_BYTES))
         for part in itertools.chain(parts, [b""]):
             try:
                 if part:
@@ -107,15 +107,15 @@ class SavedCluster(Archive):
 
     def _decrypt_ca(self, key_path: str) -> Callable[[], Iterator[bytes]] | None:
         """Return a function that reads the state with its Connect CA decrypted, or None if it has a newer CA."""
-        archived = sealed_ca.ArchivedCA(io.BytesIO(b"".join(self._decrypted_archive())))
-        if not archived.is_sealed:
+        archived_ca = sealed_ca.ArchivedCA(io.BytesIO(b"".join(self._decrypted_archive())))
+        if not archived_ca.is_sealed:
             return None
         try:
             key = sealed_ca.parse_key(self._files.read(key_path, bytes_max=sealed_ca.KEY_FILE_BYTES_MAX), key_path)
-            archived.decrypted_state(key)
+            archived_ca.decrypted_state(key)
         except ValueError as error:
             raise DecodeError(f"{error}: replace {key_path}, or move it away to get a new Connect CA") from None
-        return partial(archived.decrypted_state, key)
+        return partial(archived_ca.decrypted_state, key)
 
     @property
     def authorities(self) -> list[str]:
@@ -125,9 +125,9 @@ class SavedCluster(Archive):
     def restored_trust(self, name: str, fingerprint: str, now: int, *, found_down: bool) -> Trust:
         """Return the trust record for the restored cluster. Its first server replaces any server of the same name."""
         old = self.trust
-        replaced = [machine.fingerprint for key, machine in self.machines.items() if key == name.lower()]
-        servers = (*(server for server in old.servers if server not in replaced), fingerprint)
-        trust = replace(old, servers=servers, removed=(*old.removed, *replaced))
+        old_fingerprints = [machine.fingerprint for key, machine in self.machines.items() if key == name.lower()]
+        servers = (*(server for server in old.servers if server not in old_fingerprints), fingerprint)
+        trust = replace(old, servers=servers, removed=(*old.removed, *old_fingerprints))
         return rules.restored_trust(trust, fingerprint, now, found_down=found_down)
 
     async def write_to_storage(self, storage: RaftStorage, server: Server, now_ms: int) -> None:

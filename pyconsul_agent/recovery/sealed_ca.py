@@ -96,7 +96,7 @@ class ArchivedCA:
             raise ValueError("the archive was saved with another key") from None
 
     def _record_values(self, kind: int) -> list[Any]:
-        return [value for found, value, _ in self._records if found == kind]
+        return [value for record_kind, value, _ in self._records if record_kind == kind]
 
     def _archive_with_records(self, records: bytes) -> Iterator[bytes]:
         """Return the archive with `records` in place of the CA's first record, and its other records removed."""
@@ -105,36 +105,40 @@ class ArchivedCA:
         return write_archive(replace(self._meta, size=size), state, int(os.fstat(self._file.fileno()).st_mtime))
 
     def _state_with_records(self, records: bytes) -> Iterator[bytes]:
-        once = iter([records])
-        return (next(once, b"") if is_ca else part for is_ca, part in self._flagged_chunks())
+        pending_records = iter([records])
+        return (next(pending_records, b"") if is_ca else part for is_ca, part in self._flagged_chunks())
 
     def _flagged_chunks(self) -> Iterator[tuple[bool, bytes]]:
         """Yield the state in chunks, each with a flag that says whether it is part of the CA's records."""
         offset = 0
-        for piece in self._read_state():
+        for chunk in self._read_state():
             done = 0
             for _, _, span in self._records:
-                begin, end = max(span.start - offset, 0), min(span.stop - offset, len(piece))
+                begin, end = max(span.start - offset, 0), min(span.stop - offset, len(chunk))
                 if begin < end:
-                    yield False, piece[done:begin]
-                    yield True, piece[begin:end]
+                    yield False, chunk[done:begin]
+                    yield True, chunk[begin:end]
                     done = end
-            yield False, piece[done:]
-            offset += len(piece)
+            yield False, chunk[done:]
+            offset += len(chunk)
 
     def _read_state(self) -> Iterator[bytes]:
-        pieces: list[bytes] = []
-        reader = ArchiveReader(pieces.append)
+        chunks: list[bytes] = []
+        reader = ArchiveReader(chunks.append)
         self._file.seek(0)
         while data := self._file.read(PIECE_BYTES):
             reader.feed(data)
-            yield from pieces
-            pieces.clear()
+            yield from chunks
+            chunks.clear()
         self._meta = reader.finish()
-        yield from pieces
+        yield from chunks
 
 
 def _without_key(config: CAConfiguration) -> CAConfiguration:
-    given = ("privatekey", "rootcert")
-    kept = {name: value for name, value in (config.config or {}).items() if name.replace("_", "").lower() not in given}
-    return replace(config, config=kept)
+    key_settings = ("privatekey", "rootcert")
+    other_settings = {
+        name: value
+        for name, value in (config.config or {}).items()
+        if name.replace("_", "").lower() not in key_settings
+    }
+    return replace(config, config=other_settings)

@@ -60,11 +60,11 @@ class RecoveryService:
         return report
 
     async def _build_report(self) -> ServerReport:
-        raft, trust, me = self._raft, self._identity_store.trust, self._config.raft_server
+        raft, trust, own_server = self._raft, self._identity_store.trust, self._config.raft_server
         report = ServerReport(
             name=self._config.node_name,
-            id=me.id,
-            address=me.address,
+            id=own_server.id,
+            address=own_server.address,
             has_leader=bool(raft.leader_address),
             restored=trust.restored,
             is_authorized=rules.is_authorized(trust.takeover),
@@ -74,13 +74,13 @@ class RecoveryService:
         if report.has_leader:
             machines = await self._confirmation.machines() if raft.is_leader else ()
             return replace(report, machines=machines, awaited=self._awaited_names())
-        found = await recoverable_data.inspect_open_storage(raft.storage, raft.log_state)
+        log_data = await recoverable_data.inspect_open_storage(raft.storage, raft.log_state)
         backup, problem = await self._env.blocking(self._newest_backup)
         return replace(
             report,
-            is_complete=found.is_complete,
-            reached=found.best.reached,
-            log=found.log,
+            is_complete=log_data.is_complete,
+            reached=log_data.best.reached,
+            log=log_data.log,
             backup=backup,
             backup_problem=problem,
         )

@@ -60,20 +60,20 @@ async def inspect_data_dir(env: Env, data_dir: str, log: Log) -> Survivor:
     unlock = lock_data_dir(files, data_dir)
     storage = SqliteRaftStorage(directory, blocking=env.blocking.worker("raft log"), wall_ns=env.clock.wall_ns, log=log)
     try:
-        found = await recoverable_data.inspect_stopped_server(storage)
+        log_data = await recoverable_data.inspect_stopped_server(storage)
     finally:
         unlock()
-    servers = found.best.configuration.servers or ()
+    servers = log_data.best.configuration.servers or ()
     return Survivor(
         data_dir=data_dir,
         node_id=files.read(f"{data_dir}/node-id").decode("ascii", "replace").strip().lower(),
-        last_term=found.best.term,
-        last_index=found.best.index,
+        last_term=log_data.best.term,
+        last_index=log_data.best.index,
         voters={server.id: server.address for server in servers if server.suffrage == Suffrage.VOTER},
-        recovering=found.is_recovering,
-        log=found.log,
-        is_complete=found.is_complete,
-        reached=found.best.reached,
+        recovering=log_data.is_recovering,
+        log=log_data.log,
+        is_complete=log_data.is_complete,
+        reached=log_data.best.reached,
         is_enrolled=files.exists(f"{data_dir}/{IDENTITY_FILE}"),
     )
 
@@ -87,16 +87,18 @@ async def report(env: Env, data_dir: str, identity: Identity, log: Log) -> Serve
         env.files.lock(f"{data_dir}/{LOCK_FILE}")()
     except BlockingIOError:
         return None
-    found = await inspect_data_dir(env, data_dir, log)
+    survivor = await inspect_data_dir(env, data_dir, log)
     return ServerReport(
         name=identity.name,
-        id=found.node_id,
-        address=found.address,
+        id=survivor.node_id,
+        address=survivor.address,
         restored=identity.grant.trust.restored,
         is_stopped=True,
-        is_complete=found.is_complete,
-        reached=found.reached,
-        log=found.log if found.address else DataCopy(),  # a server that was no voter has no address to recover with
+        is_complete=survivor.is_complete,
+        reached=survivor.reached,
+        log=survivor.log
+        if survivor.address
+        else DataCopy(),  # a server that was no voter has no address to recover with
     )
 
 
@@ -113,5 +115,5 @@ def have_quorum(voters: Collection[str], survivors: Sequence[Survivor], others: 
 
 def request_recovery(env: Env, data_dir: str, servers: Mapping[str, str]) -> None:
     """Write a request for a server to form a cluster of only `servers` (Raft ID to address). Raises OSError."""
-    rows = [{"id": name, "address": at, "non_voter": False} for name, at in sorted(servers.items())]
+    rows = [{"id": name, "address": address, "non_voter": False} for name, address in sorted(servers.items())]
     env.files.write_atomic(f"{data_dir}/raft/peers.json", json.dumps(rows, indent=2).encode())

@@ -85,35 +85,37 @@ class SurvivingNode:
 
     async def run(self) -> None:
         """Search for a restored cluster until cancelled. In a healthy cluster, there are no candidates to contact."""
-        clock, due, searches, callers = self._env.clock.monotonic, 0.0, 0, set[str]()
+        clock, due_at, searches, callers = self._env.clock.monotonic, 0.0, 0, set[str]()
         while True:
             await sleep(TICK_S)
             earlier_callers, callers = callers, self._restore_candidates()
             is_recovering = self._identity_store.identity.is_recovering
-            if clock() >= due or is_recovering or callers - earlier_callers:
+            if clock() >= due_at or is_recovering or callers - earlier_callers:
                 with_seeds = not self._leader_record.has_leader and searches % SEARCHES_PER_LOOKUP == 1
                 await self._find_restored_cluster(callers | self._missing_servers(), with_seeds)
-                due, searches = clock() + SEARCH_INTERVAL_S, searches + 1
+                due_at, searches = clock() + SEARCH_INTERVAL_S, searches + 1
 
     def _restore_candidates(self) -> set[str]:
         """Return the servers that may have been restored.
 
         These either connected with an unknown gossip key, or advertise a much later trust generation.
         """
-        found = {endpoint(host, self._options.ports.server) for host in self._lan.wrong_keys(0.0)}
-        own = self._identity_store.trust.generation
-        return found | {
-            server for server, generation in self._live_generations().items() if is_after_restore(generation, own)
+        wrong_key_servers = {endpoint(host, self._options.ports.server) for host in self._lan.wrong_keys(0.0)}
+        own_generation = self._identity_store.trust.generation
+        return wrong_key_servers | {
+            server
+            for server, generation in self._live_generations().items()
+            if is_after_restore(generation, own_generation)
         }
 
     def _live_generations(self) -> dict[str, int]:
         """Return the trust record generation of each other server that is alive in gossip."""
-        found = {}
+        generations = {}
         for member in self._lan.members():
             if member.status is MemberStatus.ALIVE and (info := parse_server(member)) is not None:
-                found[endpoint(info.address, info.port)] = member_generation(member)
-        found.pop(self._own_address(), None)
-        return found
+                generations[endpoint(info.address, info.port)] = member_generation(member)
+        generations.pop(self._own_address(), None)
+        return generations
 
     def _own_address(self) -> str:
         return endpoint(self._options.resolved.advertise, self._options.ports.server)
@@ -124,11 +126,14 @@ class SurvivingNode:
         On a server it matters even if there is a leader, because several removed servers that return together can elect
         one.
         """
-        known, living = set(self._identity_store.identity.servers) - {self._own_address()}, self._live_generations()
+        known_servers, live_generations = (
+            set(self._identity_store.identity.servers) - {self._own_address()},
+            self._live_generations(),
+        )
         if self._identity_store.identity.is_recovering:
-            return known
-        is_short = self._options.server and len(living) + 1 < len(self._identity_store.trust.servers)
-        return known - living.keys() if is_short or not self._leader_record.has_leader else set()
+            return known_servers
+        is_short = self._options.server and len(live_generations) + 1 < len(self._identity_store.trust.servers)
+        return known_servers - live_generations.keys() if is_short or not self._leader_record.has_leader else set()
 
     def _trusted_cas(self) -> list[str]:
         """Return the CAs used to verify servers.
@@ -149,16 +154,16 @@ class SurvivingNode:
         count = await self._prober.probe_servers(
             self._trusted_cas(), servers, pinned=trust.servers, with_seeds=with_seeds
         )
-        for server, greeted in count.greetings.items():
-            if self._identity_store.trust != trust or not accepts_server(trust, greeted.fingerprint):
+        for server, handshake in count.greetings.items():
+            if self._identity_store.trust != trust or not accepts_server(trust, handshake.fingerprint):
                 continue
             try:
-                if is_recovering and greeted.greeting.takeover.recovery == trust.takeover.recovery:
-                    await self._adopt_newer_trust(server, greeted)
-                elif greeted.was_restored_after(trust):
-                    await self._evaluate_offer(server, greeted)
-                elif self._options.server and greeted.is_vouched and not is_recovering:
-                    await self._stop_if_removed(server, greeted)
+                if is_recovering and handshake.greeting.takeover.recovery == trust.takeover.recovery:
+                    await self._adopt_newer_trust(server, handshake)
+                elif handshake.was_restored_after(trust):
+                    await self._evaluate_offer(server, handshake)
+                elif self._options.server and handshake.is_vouched and not is_recovering:
+                    await self._stop_if_removed(server, handshake)
             except ConsulError as error:
                 self._throttled_log.emit(self._log.warn, "cannot query a server", server=server, error=str(error))
 
@@ -217,10 +222,10 @@ class SurvivingNode:
         trust = self._identity_store.trust
         servers = {*self._identity_store.identity.servers, *self._live_generations()} - {self._own_address()}
         count = await self._prober.probe_servers(self._trusted_cas(), servers, pinned=trust.servers)
-        running = [
-            greeted
-            for greeted in count.greetings.values()
-            if not greeted.was_restored_after(trust) and accepts_server(trust, greeted.fingerprint)
+        running_servers = [
+            handshake
+            for handshake in count.greetings.values()
+            if not handshake.was_restored_after(trust) and accepts_server(trust, handshake.fingerprint)
         ]
         return Evidence(
             now_ms=self._env.clock.wall_ns() // 10**6,
@@ -228,8 +233,8 @@ class SurvivingNode:
             has_leader=self._leader_record.has_leader,
             is_server=self._options.server,
             servers=len(trust.servers),
-            running=running,
-            gone=len(servers) - len(running) - len(count.unreachable),
+            running=running_servers,
+            gone=len(servers) - len(running_servers) - len(count.unreachable),
             unreachable=len(count.unreachable),
             lacks_log=self._lacks_log(),
         )
@@ -250,17 +255,17 @@ class SurvivingNode:
 
         A server restarts first: the new CA must never be used with its old Raft log.
         """
-        own = self._identity_store
-        servers = tuple(dict.fromkeys((server, *own.identity.servers)))[:SERVERS_KEPT_MAX]
+        store = self._identity_store
+        servers = tuple(dict.fromkeys((server, *store.identity.servers)))[:SERVERS_KEPT_MAX]
         if not self._options.server:
             self._log.warn("joining the restored cluster", server=server)
-            own.set_identity(replace(own.identity, servers=servers))
-            own.accept_grant(grant)
+            store.set_identity(replace(store.identity, servers=servers))
+            store.accept_grant(grant)
             self._lan.forget_wrong_key(parse_address(server)[0])  # its connection attempts were not a misconfiguration
             with suppress(NetError):  # the restored server also contacts this machine through gossip
                 await self._lan.contact(parse_address(server)[0])
             return
-        identity = replace(own.identity, grant=grant, servers=servers, founding=False, is_recovering=False)
+        identity = replace(store.identity, grant=grant, servers=servers, founding=False, is_recovering=False)
         try:
             write_identity(self._env.files, f"{self._options.data_dir}/{NEXT_FILE}", identity)
         except OSError as error:
