@@ -126,12 +126,12 @@ class TokenSource:
         # A replicated role may still link to deleted policies, for which the primary refuses requests. So use it only
         # if policies are replicated too, and resolve its links from those alone.
         copied_role = copies.role if copies and copies.has_policies() else lambda each: None
-        wanted = [link.id for link in token.roles or () if not copied_role(link.id)]
-        roles = await self._rows(self._roles, wanted, ask_roles)
+        ids_to_fetch = [link.id for link in token.roles or () if not copied_role(link.id)]
+        roles = await self._rows(self._roles, ids_to_fetch, ask_roles)
         owners: list[ACLToken | ACLRole] = [token, *roles.values()]
-        linked = [link.id for owner in owners for link in owner.policies or ()]
-        wanted = [row_id for row_id in linked if not (copies and copies.policy(row_id))]
-        return TokenLinks(roles, await self._rows(self._policies, wanted, ask_policies))
+        policy_ids = [link.id for owner in owners for link in owner.policies or ()]
+        ids_to_fetch = [row_id for row_id in policy_ids if not (copies and copies.policy(row_id))]
+        return TokenLinks(roles, await self._rows(self._policies, ids_to_fetch, ask_policies))
 
     async def _rows(
         self, known: RowCache[RowT], ids: Iterable[str], ask: Callable[[tuple[str, ...]], Awaitable[Sequence[RowT]]]
@@ -140,9 +140,9 @@ class TokenSource:
 
         A row missing from the reply is deleted or not yet on that server.
         """
-        now, wanted = self._clock.monotonic(), dict.fromkeys(ids)
-        rows = {row_id: row for row_id in wanted if (row := known.get_fresh(row_id, now)) is not None}
-        if missing := tuple(row_id for row_id in wanted if row_id not in rows):
+        now, unique_ids = self._clock.monotonic(), dict.fromkeys(ids)
+        rows = {row_id: row for row_id in unique_ids if (row := known.get_fresh(row_id, now)) is not None}
+        if missing := tuple(row_id for row_id in unique_ids if row_id not in rows):
             for row in await ask(missing):
                 rows[row.id] = row
                 known.put(row.id, row, now)

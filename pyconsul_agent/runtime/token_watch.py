@@ -62,8 +62,8 @@ class TokenWatch:
         return result
 
     def _remove_waiter(self, secret: str, end: Callable[[], None]) -> None:
-        waits = self._waiters_by_secret.get(secret, {})
-        if waits.pop(end, None) is not None and not waits:
+        waiters = self._waiters_by_secret.get(secret, {})
+        if waiters.pop(end, None) is not None and not waiters:
             del self._waiters_by_secret[secret]
 
     async def _resolve(self, secret: str) -> ResolvedToken | None:
@@ -97,7 +97,7 @@ class TokenWatch:
             self._resolving.discard(secret)
 
     def _cancel_unauthorized(self, secret: str, caller: ResolvedToken | None) -> None:
-        for end, holds in list(self._waiters_by_secret.get(secret, {}).items()):
-            if caller is None or not holds(caller):
+        for end, is_authorized in list(self._waiters_by_secret.get(secret, {}).items()):
+            if caller is None or not is_authorized(caller):
                 self._remove_waiter(secret, end)
                 end()

@@ -89,17 +89,17 @@ class RemoteTokens:
 
     def resolve_nowait(self, secret: str) -> ResolvedToken | None:
         """Resolve a secret without waiting for a server, or return None if that is not possible."""
-        wanted, now = effective_secret(secret), self._clock.monotonic()
+        cache_key, now = effective_secret(secret), self._clock.monotonic()
         if now < self._acls_off_until:
             return UNRESTRICTED
-        known = self._token_cache.get_fresh(wanted, now)
+        cached_token = self._token_cache.get_fresh(cache_key, now)
         if (
-            known is None
+            cached_token is None
             and self._down_policy == ASYNC_CACHE_POLICY
-            and (known := self._token_cache.get(wanted)) is not None
+            and (cached_token := self._token_cache.get(cache_key)) is not None
         ):
-            self._start_lookup(wanted)
-        return None if known is None else self._unwrap_outcome(known)
+            self._start_lookup(cache_key)
+        return None if cached_token is None else self._unwrap_outcome(cached_token)
 
     async def resolve(self, secret: str) -> ResolvedToken:
         """Resolve a secret, applying the down policy if the servers are unreachable. Raises TokenNotFound."""
@@ -111,16 +111,16 @@ class RemoteTokens:
         """Resolve a secret for a request that must keep working during an outage (see
         `TokenResolver.resolve_promptly`).
         """
-        if (found := self.resolve_nowait(secret)) is not None:
-            return found
-        wanted = effective_secret(secret)
-        answer, since = self._start_lookup(wanted)
-        stand_in = self._token_cache.get(wanted) if self._down_policy in CACHE_EXTENDING_POLICIES else None
+        if (caller := self.resolve_nowait(secret)) is not None:
+            return caller
+        cache_key = effective_secret(secret)
+        answer, started_at = self._start_lookup(cache_key)
+        stand_in = self._token_cache.get(cache_key) if self._down_policy in CACHE_EXTENDING_POLICIES else None
         stand_in = self._down_policy_token if self._down_policy == "allow" else stand_in
         if stand_in is None:
             return self._unwrap_outcome(await asyncio.shield(answer))
         with suppress(TimeoutError):
-            async with timeout(max(0.0, since + RECHECK_TIMEOUT_S - self._clock.monotonic())):
+            async with timeout(max(0.0, started_at + RECHECK_TIMEOUT_S - self._clock.monotonic())):
                 return self._unwrap_outcome(await asyncio.shield(answer))
         return self._unwrap_outcome(stand_in)
 
@@ -177,8 +177,8 @@ class RemoteTokens:
             return UNRESTRICTED
         text = "cannot resolve a token, applying the down policy"
         self._throttled_log.emit(self._log.error, text, policy=self._down_policy, error=str(error))
-        known = self._token_cache.get(secret)
-        if known is None or self._down_policy not in CACHE_EXTENDING_POLICIES:
+        cached_token = self._token_cache.get(secret)
+        if cached_token is None or self._down_policy not in CACHE_EXTENDING_POLICIES:
             return self._down_policy_token
-        self._cache_token(secret, known)
-        return known
+        self._cache_token(secret, cached_token)
+        return cached_token

@@ -86,25 +86,25 @@ def sign(trust: Trust, role: str, key: PublicKey, ends: int, extra_names: Sequen
 def read_peer_identity(der: bytes) -> tuple[str, list[str]]:
     """Return the key fingerprint and the DNS names of a peer's certificate."""
     try:
-        found = x509.load_der_x509_certificate(der)
-        names = issuing.find_extension(found, x509.SubjectAlternativeName)
-        return fingerprint(found.public_key()), names.get_values_for_type(x509.DNSName) if names else []
+        certificate = x509.load_der_x509_certificate(der)
+        names = issuing.find_extension(certificate, x509.SubjectAlternativeName)
+        return fingerprint(certificate.public_key()), names.get_values_for_type(x509.DNSName) if names else []
     except issuing.PARSE_ERRORS:
         raise ValueError("the certificate is malformed") from None
 
 
 def is_signed_by_known_ca(der: bytes, succession: Sequence[str], known: Collection[str]) -> bool:
     """Return whether a certificate was signed by a `known` CA or one of its successors, ignoring dates."""
-    vouched: list[x509.Certificate] = []
+    trusted_cas: list[x509.Certificate] = []
     for certificate in map(issuing.load_certificate, succession[-CA_SUCCESSION_MAX:]):
         constraints = issuing.find_extension(certificate, x509.BasicConstraints)
         if (
             constraints
             and constraints.ca
-            and (fingerprint(certificate.public_key()) in known or _is_signed_by(certificate, vouched))
+            and (fingerprint(certificate.public_key()) in known or _is_signed_by(certificate, trusted_cas))
         ):
-            vouched.append(certificate)
-    return _is_signed_by(x509.load_der_x509_certificate(der), vouched)
+            trusted_cas.append(certificate)
+    return _is_signed_by(x509.load_der_x509_certificate(der), trusted_cas)
 
 
 def ca_fingerprints(succession: Sequence[str]) -> list[str]:
@@ -125,14 +125,14 @@ def create_signing_request(key: issuing.Key, server: str) -> str:
 def verify_signing_request(request: str, server: str) -> PublicKey:
     """Verify that a signing request is addressed to `server` and signed by its key, and return that key."""
     try:
-        found = x509.load_pem_x509_csr(issuing.pem_bytes(request))
-        names = issuing.find_extension(found, x509.SubjectAlternativeName)
+        csr = x509.load_pem_x509_csr(issuing.pem_bytes(request))
+        names = issuing.find_extension(csr, x509.SubjectAlternativeName)
         if not names or names.get_values_for_type(x509.UniformResourceIdentifier) != [AUDIENCE_URI_PREFIX + server]:
             problem = "is for another server or connection"
-        elif not found.is_signature_valid:
+        elif not csr.is_signature_valid:
             problem = "is not signed by its key"
         else:
-            return found.public_key()
+            return csr.public_key()
     except issuing.PARSE_ERRORS:
         problem = "is malformed"
     raise ValueError(f"the certificate request {problem}")

@@ -100,20 +100,20 @@ class EnrollmentClient:
         fingerprint. A server that was restored after the request's generation is used only if `restored` names that
         restore. Raises Unfit or another ConsulError.
         """
-        async with self._connect_and_greet(host, port, authorities, pinned) as (streams, greeted):
-            greeting = greeted.greeting
-            if not accepts(greeted.fingerprint):
+        async with self._connect_and_greet(host, port, authorities, pinned) as (streams, handshake):
+            greeting = handshake.greeting
+            if not accepts(handshake.fingerprint):
                 raise Unfit("the server has been removed from the cluster")
             if 0 < request.generation < greeting.restored != restored:
                 raise Unfit("the server was restored or recovered, and this machine has not joined it")
-            if abs(ahead_s := greeted.ahead_ms // 1000) > CLOCKS_APART_S_MAX:
+            if abs(ahead_s := handshake.ahead_ms // 1000) > CLOCKS_APART_S_MAX:
                 side = "ahead of" if ahead_s > 0 else "behind"
                 wrong_clock(
                     f"the clock of this machine is {abs(ahead_s)} s {side} that of the server at {host}: "
                     "check both clocks, and correct the one that is wrong"
                 )
             proof = certificates.create_signing_request(
-                self._key, certificates.audience(greeted.fingerprint, greeting.nonce)
+                self._key, certificates.audience(handshake.fingerprint, greeting.nonce)
             )
             async with timeout(ANSWER_TIMEOUT_S + request.wait_ms / 1000):
                 reply = await _call(*streams, GRANT, replace(request, csr=proof))
@@ -124,14 +124,14 @@ class EnrollmentClient:
     async def recover(self, host: str, port: int, request: RecoveryRequest, trust: Trust) -> ServerReport:
         """Send a step of `cluster recover` to a server of the cluster with this trust record. Raises ConsulError."""
         authorities = certificates.ca_fingerprints(trust.succession)
-        async with self._connect_and_greet(host, port, authorities, trust.servers) as (streams, greeted):
-            greeting = greeted.greeting
-            if greeted.fingerprint in trust.removed or greeting.begins != trust.begins:
+        async with self._connect_and_greet(host, port, authorities, trust.servers) as (streams, handshake):
+            greeting = handshake.greeting
+            if handshake.fingerprint in trust.removed or greeting.begins != trust.begins:
                 raise Foreign("the server has been removed, or belongs to another cluster")
             if not greeting.can_recover:
                 raise OlderServer(greeting.has_leader)
             proof = certificates.create_signing_request(
-                self._key, certificates.audience(greeted.fingerprint, greeting.nonce)
+                self._key, certificates.audience(handshake.fingerprint, greeting.nonce)
             )
             async with timeout(RECOVERY_TIMEOUT_S):
                 return await _call(*streams, RECOVER, replace(request, csr=proof))
@@ -140,8 +140,8 @@ class EnrollmentClient:
         self, host: str, port: int, authorities: Collection[str], pinned: Collection[str] = ()
     ) -> ServerGreeting:
         """Return a server's greeting without sending a request. Verifies the server and raises like `ask`."""
-        async with self._connect_and_greet(host, port, authorities, pinned) as (_, greeted):
-            return greeted
+        async with self._connect_and_greet(host, port, authorities, pinned) as (_, handshake):
+            return handshake
 
     @asynccontextmanager
     async def _connect_and_greet(
@@ -178,9 +178,9 @@ class EnrollmentClient:
                 "the server belongs to another cluster: check -retry-join, and which cluster issued the join token"
             )
         if self._server_name not in names:
-            shown = names[0] if names else "no name"
+            peer_name = names[0] if names else "no name"
             raise Unfit(
-                f"the server's certificate is for {shown}, not {self._server_name}: check -datacenter and -domain"
+                f"the server's certificate is for {peer_name}, not {self._server_name}: check -datacenter and -domain"
             )
         return ServerGreeting(greeting, server, is_vouched, self._clock.wall_ns() // 10**6 - greeting.now * 1000)
 

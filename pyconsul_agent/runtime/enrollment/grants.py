@@ -72,18 +72,18 @@ def make_grant(
     trust: Trust, role: str, key: PublicKey, now: int, lifetime_s: int, extra_names: Sequence[str] = ()
 ) -> Grant:
     """Issue a machine's credentials with a new certificate. `trust` must include the CA's private keys."""
-    ends = now + lifetime_s
+    expires_at = now + lifetime_s
     trust = replace(
         trust,
         authorities=tuple(
-            _extend_authority(authority, now, ends) for authority in with_valid_cas(trust, now).authorities
+            _extend_authority(authority, now, expires_at) for authority in with_valid_cas(trust, now).authorities
         ),
     )
     return Grant(
         role=role,
-        certificate=certificates.sign(trust, role, key, ends, extra_names),
+        certificate=certificates.sign(trust, role, key, expires_at, extra_names),
         lifetime_s=lifetime_s,
-        ends=ends,
+        ends=expires_at,
         agent_token=token_secret(trust.seeds[-1], certificates.fingerprint(key)),
         dns_token=token_secret(trust.seeds[-1], DNS),
         trust=trust if role == SERVER else _trust_for_clients(trust),
@@ -105,8 +105,8 @@ def with_valid_cas(trust: Trust, now: int) -> Trust:
     authorities = []
     for authority in trust.authorities:
         if certificates.valid_from(authority.certificate) > now:
-            created = certificates.expiry_time(authority.certificate) - certificates.AUTHORITY_LIFE_S
-            authority = certificates.make_authority(now - BACKDATED_S, created, issuing.load_key(authority.key))
+            created_at = certificates.expiry_time(authority.certificate) - certificates.AUTHORITY_LIFE_S
+            authority = certificates.make_authority(now - BACKDATED_S, created_at, issuing.load_key(authority.key))
         authorities.append(authority)
     return replace(trust, authorities=tuple(authorities))
 

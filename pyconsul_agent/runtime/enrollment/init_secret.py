@@ -36,19 +36,22 @@ def generate_init_secret(
 ) -> InitSecret:
     """Generate the contents of a new `init.secret`."""
     authority = certificates.make_authority(now, now)
-    pinned = certificates.ca_fingerprint(authority)
-    tokens = tuple(JoinToken(role, pinned, token_bytes(SECRET_BYTES)).text() for role in (SERVER, CLIENT))
+    ca_fingerprint = certificates.ca_fingerprint(authority)
+    tokens = tuple(JoinToken(role, ca_fingerprint, token_bytes(SECRET_BYTES)).text() for role in (SERVER, CLIENT))
     return InitSecret(datacenter=datacenter, domain=domain, ends=now + ttl_s, authority=authority, tokens=tokens)
 
 
 def parse_init_secret(data: bytes) -> InitSecret:
     """Parse and verify an `init.secret`. Raises DecodeError, which never quotes the data."""
     try:
-        found = decode(InitSecret, parse(normalize_text(data).encode()))
-        pinned = certificates.fingerprint(issuing.load_key(found.authority.key).public_key())
-        tokens = [(token.role, token.authority) for token in map(parse_join_token, found.tokens)]
-        if tokens == [(SERVER, pinned), (CLIENT, pinned)] and certificates.ca_fingerprint(found.authority) == pinned:
-            return found
+        init_secret = decode(InitSecret, parse(normalize_text(data).encode()))
+        key_fingerprint = certificates.fingerprint(issuing.load_key(init_secret.authority.key).public_key())
+        tokens = [(token.role, token.authority) for token in map(parse_join_token, init_secret.tokens)]
+        if (
+            tokens == [(SERVER, key_fingerprint), (CLIENT, key_fingerprint)]
+            and certificates.ca_fingerprint(init_secret.authority) == key_fingerprint
+        ):
+            return init_secret
     except (ValueError, DecodeError):
         pass
     raise DecodeError("is damaged, or is not an init.secret from `cluster prepare`")

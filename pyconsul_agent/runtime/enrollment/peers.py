@@ -61,8 +61,8 @@ class PeerAuthorizer:
             return False
         if len(self._open) >= self._tracked_max:
             self._open = {
-                other_transport: known
-                for other_transport, known in self._open.items()
+                other_transport: accept_check
+                for other_transport, accept_check in self._open.items()
                 if not other_transport.is_closing()
             }
             self._tracked_max = max(TRACKED_MIN, 2 * len(self._open))

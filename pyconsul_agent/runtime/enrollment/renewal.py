@@ -90,11 +90,11 @@ class Seeds:
     async def addresses(self, failed: Callable[[str, ConsulError], None]) -> AsyncGenerator[Address, None]:
         """Yield the servers' addresses with this machine's server port, since a join address has the gossip port."""
         try:
-            found = await self._resolve_cloud_joins(self._joins)
+            join_addresses = await self._resolve_cloud_joins(self._joins)
         except NetError as error:
             failed("retry_join", error)
             return
-        for text in dict.fromkeys(found):
+        for text in dict.fromkeys(join_addresses):
             try:
                 hosts = await self._resolver.resolve(parse_join_address(text, self._port).host)
             except NetError as error:
@@ -145,23 +145,23 @@ class Renewal:
             self.error = ""
 
     async def _until_taken_over(self) -> None:
-        own = self._identity_store
+        store = self._identity_store
         # A client's trust record has no `restored` field, so detect a restore by the jump in generations.
-        before = own.trust.generation
-        await own.changed.until(lambda: is_after_restore(own.trust.generation, before))
+        before = store.trust.generation
+        await store.changed.until(lambda: is_after_restore(store.trust.generation, before))
 
     async def _follow_servers(self) -> None:
         failures, is_fresh = 0, False
         while True:
             # If the clock is ahead, every certificate looks due. Wait after each renewal, instead of renewing in a
             # loop.
-            waits = is_fresh or self._identity_store.renewal_in_s > 0
+            can_wait = is_fresh or self._identity_store.renewal_in_s > 0
             wait_s = min(
                 WAIT_S, self._identity_store.renewal_in_s or self._identity_store.identity.grant.lifetime_s / 4
             )
             if failures:
                 wait_s = min(wait_s, PAUSE_S)  # the error is reported until a response arrives
-            reply = await (self._wait_for_grant(wait_s) if waits else self.ask())
+            reply = await (self._wait_for_grant(wait_s) if can_wait else self.ask())
             is_fresh = reply is not None and reply.grant is not None
             failures = failures + 1 if reply is None else 0
             self.error = _summarize_errors(self._errors_by_server) if failures else ""
@@ -222,7 +222,7 @@ class Renewal:
         self._errors_by_server = {}
         async with aclosing(self._server_addresses()) as addresses:
             async for host, port in addresses:
-                trust, failed = identity_store.trust, partial(self._record_failure, endpoint(host, port))
+                trust, record_failure = identity_store.trust, partial(self._record_failure, endpoint(host, port))
                 request = replace(identity_store.request(), wait_ms=int(wait_s * 1000))
                 try:
                     reply = await self._enrollment_client.ask(
@@ -234,7 +234,7 @@ class Renewal:
                         accepts=partial(accepts_server, trust),
                     )
                 except ConsulError as error:
-                    failed(error)
+                    record_failure(error)
                     continue
                 if reply.is_removed:
                     self._removed(Removed(reply.refusal))
@@ -243,7 +243,7 @@ class Renewal:
                     self._removed(WasRetired(reply.refusal))
                     return None
                 if reply.refusal:
-                    failed(ConsulError(reply.refusal))
+                    record_failure(ConsulError(reply.refusal))
                     continue
                 if reply.grant is not None:
                     if only_later and reply.grant.trust.generation <= trust.generation:
@@ -256,10 +256,10 @@ class Renewal:
         """Store each change and the servers' addresses, and announce the stored generation, until cancelled."""
         identity_store = self._identity_store
         while True:
-            if living := tuple(sorted(endpoint(*server) for server in self._live_servers())):
-                before = (server for server in identity_store.identity.servers if server not in living)
+            if live_servers := tuple(sorted(endpoint(*server) for server in self._live_servers())):
+                before = (server for server in identity_store.identity.servers if server not in live_servers)
                 identity_store.set_identity(
-                    replace(identity_store.identity, servers=(*living, *before)[:SERVERS_KEPT_MAX])
+                    replace(identity_store.identity, servers=(*live_servers, *before)[:SERVERS_KEPT_MAX])
                 )
             try:
                 await identity_store.store()
@@ -278,31 +278,31 @@ class Renewal:
             )
 
     async def _publish_tags(self, trust: Trust) -> None:
-        tags, shown = self._lan.local_member().tags, {GENERATION_TAG: str(trust.generation)}
+        tags, new_tags = self._lan.local_member().tags, {GENERATION_TAG: str(trust.generation)}
         if trust.generation >= GENERATIONS_SKIPPED:
-            shown[AUTHORITY_TAG] = certificates.ca_fingerprint(trust.authorities[0])[:AUTHORITY_TAG_CHARACTERS]
-        if not shown.items() <= tags.items():
+            new_tags[AUTHORITY_TAG] = certificates.ca_fingerprint(trust.authorities[0])[:AUTHORITY_TAG_CHARACTERS]
+        if not new_tags.items() <= tags.items():
             try:
-                await self._lan.set_tags({**tags, **shown, PROOF_TAG: "nonce"})
+                await self._lan.set_tags({**tags, **new_tags, PROOF_TAG: "nonce"})
             except NetTimeout as error:  # the tag is set, and gossip keeps spreading it
                 self._log.debug("the generation tag has not been gossiped yet", error=str(error))
 
     def _live_servers(self) -> list[Address]:
-        found = (parse_server(member) for member in self._lan.members() if member.status is MemberStatus.ALIVE)
-        own = self._identity_store.identity.name
-        return [(info.address, info.port) for info in found if info is not None and info.name != own]
+        server_infos = (parse_server(member) for member in self._lan.members() if member.status is MemberStatus.ALIVE)
+        own_name = self._identity_store.identity.name
+        return [(info.address, info.port) for info in server_infos if info is not None and info.name != own_name]
 
     async def _server_addresses(self) -> AsyncGenerator[Address, None]:
         """Yield live servers, then those seen earlier, and last the configured ones, which may need a cloud lookup."""
-        living = self._live_servers()
-        self._random.shuffle(living)
-        earlier = (parse_join_address(text, 0) for text in self._identity_store.identity.servers)
-        known = dict.fromkeys([*living, *((server.host, server.port) for server in earlier)])
-        for address in known:
+        live_servers = self._live_servers()
+        self._random.shuffle(live_servers)
+        stored_servers = (parse_join_address(text, 0) for text in self._identity_store.identity.servers)
+        known_addresses = dict.fromkeys([*live_servers, *((server.host, server.port) for server in stored_servers)])
+        for address in known_addresses:
             yield address
-        async with aclosing(self._seeds.addresses(self._record_failure)) as configured:
-            async for address in configured:
-                if address not in known:
+        async with aclosing(self._seeds.addresses(self._record_failure)) as seed_addresses:
+            async for address in seed_addresses:
+                if address not in known_addresses:
                     yield address
 
     def _record_failure(self, server: str, error: ConsulError) -> None:

@@ -32,8 +32,8 @@ def parse_join_address(text: str, default_port: int) -> JoinTarget:
 
 def _split_host_port(text: str, default_port: int) -> tuple[str, int]:
     if text.startswith("["):
-        host, closed, tail = text[1:].partition("]")
-        if not closed or (tail and not tail.startswith(":")):
+        host, bracket, tail = text[1:].partition("]")
+        if not bracket or (tail and not tail.startswith(":")):
             raise NetError(f"address {text}: malformed IPv6 address")
         return host, _port(text, tail[1:]) if tail else default_port
     if text.count(":") != 1:  # no port, or a bare IPv6 address

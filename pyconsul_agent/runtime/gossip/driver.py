@@ -153,19 +153,19 @@ class GossipDriver:
         packets, self._packets = self._packets, []
         if not packets or self._ended:
             return
-        opened = []
+        unpacked_packets = []
         for data, source in packets:
             try:
-                opened.append((self._encryption.unpack(data), source))
+                unpacked_packets.append((self._encryption.unpack(data), source))
             except DecodeError as error:
                 self._log.debug("packet ignored", from_=endpoint(*source), error=error.reason)
         now = self._env.clock.monotonic()
         try:
             self._report_lag(now, self._timer_due)
-            self.swim.receive(opened, now)
+            self.swim.receive(unpacked_packets, now)
             self.perform(now)
         except Exception as error:  # no input from a peer may stop the pool
-            peers = sorted({endpoint(*source) for _, source in opened})[:8]
+            peers = sorted({endpoint(*source) for _, source in unpacked_packets})[:8]
             self._log.error("gossip: error while handling packets", from_=peers, error=repr(error))
             self._set_timer()
 
@@ -239,10 +239,10 @@ class GossipDriver:
         """Report an event loop stall to Swim, before it suspects members whose packets are still unread."""
         if self._timer is None:
             return
-        fresh = self._env.clock.lag(due) - self._lag_reported
-        if fresh > 0 and self.swim.note_lag(fresh, now):
-            self._lag_reported += fresh
-            self._log.debug("gossip: the event loop stalled", seconds=round(fresh, 3))
+        new_lag_s = self._env.clock.lag(due) - self._lag_reported
+        if new_lag_s > 0 and self.swim.note_lag(new_lag_s, now):
+            self._lag_reported += new_lag_s
+            self._log.debug("gossip: the event loop stalled", seconds=round(new_lag_s, 3))
 
     # --- effects --------------------------------------------------------------------------------------------------
 
@@ -254,10 +254,10 @@ class GossipDriver:
         try:
             for _ in range(EFFECT_ROUNDS_MAX):
                 effects = self.swim.take()
-                told = self.serf.take()
-                if not effects and not told:
+                serf_effects = self.serf.take()
+                if not effects and not serf_effects:
                     break
-                for serf_effect in told:
+                for serf_effect in serf_effects:
                     self._perform_serf_effect(serf_effect)
                 for effect in effects:
                     self._perform_effect(effect, now)
@@ -290,8 +290,8 @@ class GossipDriver:
                 elif isinstance(effect, DeliverUserMessage):
                     self._meter.messages.add(len(effect.data))
                 self.serf.handle(effect, now)
-                for told in self.serf.take():
-                    self._perform_serf_effect(told)
+                for serf_effect in self.serf.take():
+                    self._perform_serf_effect(serf_effect)
 
     def _perform_serf_effect(self, effect: SerfEffect) -> None:
         match effect:
@@ -346,7 +346,9 @@ class GossipDriver:
     def _set_timer(self) -> None:
         if self._ended:
             return
-        deadlines = [due for due in (self.swim.next_deadline(), self.serf.next_deadline()) if due is not None]
+        deadlines = [
+            deadline for deadline in (self.swim.next_deadline(), self.serf.next_deadline()) if deadline is not None
+        ]
         if not deadlines:
             return
         self._arm(min(deadlines))

@@ -70,23 +70,23 @@ class DuplicateWatch:
         """Check a peer's push/pull member list for another member with this node's ID."""
         if self._established:
             return
-        twin = self._find_duplicate(members)
-        if twin is None:
+        duplicate = self._find_duplicate(members)
+        if duplicate is None:
             self._established = not all(map(self._has_our_id, members))
         elif we_asked and not self._suspected_duplicates.full():
-            self._suspected_duplicates.put_nowait(twin)
+            self._suspected_duplicates.put_nowait(duplicate)
             self._cleared.clear()
 
     async def wait(self) -> Duplicate:
         """Wait until another member is confirmed to have this node's ID, and return that member."""
         while True:
-            twin = await self._suspected_duplicates.get()
+            duplicate = await self._suspected_duplicates.get()
             for _ in range(CONFIRMATIONS):
-                if not await self._confirm_duplicate(twin):
+                if not await self._confirm_duplicate(duplicate):
                     break
                 await sleep(INTERVAL_S)
             else:
-                return twin
+                return duplicate
             if self._suspected_duplicates.empty():
                 self._cleared.set()
 
@@ -103,13 +103,13 @@ class DuplicateWatch:
         return node_tags(member.meta or b"").get("id") == self._node_id
 
     def _find_duplicate(self, members: Sequence[PushNodeState]) -> Duplicate | None:
-        own = self._own_endpoint()
+        own_endpoint = self._own_endpoint()
         for member in members:
             if member.state == NodeState.ALIVE and self._has_our_id(member):
                 try:
-                    endpoint = address_text(member.address), member.port or own[1]
+                    endpoint = address_text(member.address), member.port or own_endpoint[1]
                 except DecodeError:
                     continue  # the merge logs such a member
-                if endpoint != own:
+                if endpoint != own_endpoint:
                     return Duplicate(member.name, endpoint)
         return None

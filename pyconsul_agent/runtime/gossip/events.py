@@ -27,13 +27,13 @@ class Subscription:
 
     def put(self, event: PoolEvent) -> bool:
         """Queue an event from the pool. Return False if an older event was dropped to make room."""
-        room = len(self._events) < EVENTS_MAX
-        if not room:
+        has_room = len(self._events) < EVENTS_MAX
+        if not has_room:
             self._events.popleft()
             self.dropped += 1
         self._events.append(event)
         self._wake.set()
-        return room
+        return has_room
 
     def close(self) -> None:
         """End the subscription. Queued events can still be read."""

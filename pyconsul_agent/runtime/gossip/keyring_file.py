@@ -36,10 +36,10 @@ class KeyringFile:
         if not self._path:
             return configured
         if self._files.exists(self._path):
-            kept = self._read()
-            if configured is not None and (kept is None or configured.primary not in kept.keys):
+            stored_keyring = self._read()
+            if configured is not None and (stored_keyring is None or configured.primary not in stored_keyring.keys):
                 self._log.warn("keyring doesn't include key provided with -encrypt, using keyring", keyring=self._path)
-            return kept
+            return stored_keyring
         if configured is not None:
             self._files.make_dirs(self._path.rpartition("/")[0])
             self._files.write_atomic(self._path, json.dumps(_keys_as_base64(configured)).encode(), mode=MODE)

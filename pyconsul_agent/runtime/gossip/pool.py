@@ -193,32 +193,32 @@ class GossipPool:
         """
         errors: list[str] = []
         count = 0
-        looking = {
+        lookups = {
             asyncio.get_running_loop().create_task(self._resolve_address(address)): address for address in addresses
         }
         self._driver.serf.begin_join()
         try:
             for patience_s in LOOKUP_TIMEOUTS_S:
-                if looking:
-                    await asyncio.wait(looking, timeout=patience_s)
+                if lookups:
+                    await asyncio.wait(lookups, timeout=patience_s)
                 targets: list[tuple[str, Address]] = []
-                for task in [task for task in looking if task.done()]:
-                    address = looking.pop(task)
+                for task in [task for task in lookups if task.done()]:
+                    address = lookups.pop(task)
                     try:
                         targets += task.result()
                     except NetError as error:
                         errors.append(f"Failed to resolve {address}: {error}")
                 count += await self._join(targets, errors)
-            errors += [f"Failed to resolve {address}: i/o timeout" for address in looking.values()]
+            errors += [f"Failed to resolve {address}: i/o timeout" for address in lookups.values()]
         finally:
-            for task in looking:
+            for task in lookups:
                 task.cancel()
             now = self._now()
             self._driver.serf.finish_join(count, now)
             self._driver.perform(now)
         if not count and errors:
-            twin = self._driver.serf.duplicate_member
-            is_copy = twin is not None and await self._driver.name_responds_at(*twin)
+            duplicate = self._driver.serf.duplicate_member
+            is_copy = duplicate is not None and await self._driver.name_responds_at(*duplicate)
             raise (IDTaken if is_copy else NetError)(errors_text(errors))
         owner = self._driver.serf.name_taken_by
         if owner is not None and not await self._driver.name_responds_at(self._options.name, owner):
@@ -242,11 +242,11 @@ class GossipPool:
         count = 0
         for start in range(0, len(targets), JOIN_PARALLEL_MAX):
             batch = targets[start : start + JOIN_PARALLEL_MAX]
-            for (_, to), reason in zip(batch, await self._push_pull(batch), strict=True):
+            for (_, address), reason in zip(batch, await self._push_pull(batch), strict=True):
                 if reason is None:
                     count += 1
                 else:
-                    errors.append(f"Failed to join {endpoint(*to)}: {reason}")
+                    errors.append(f"Failed to join {endpoint(*address)}: {reason}")
         return count
 
     async def _push_pull(self, targets: Sequence[tuple[str, Address]]) -> list[str | None]:
@@ -258,10 +258,10 @@ class GossipPool:
             futures.append(future)
         self._driver.perform(now)
         timeout_s = self._options.swim.stream_timeout_s + JOIN_GRACE_S
-        _, late = await asyncio.wait(futures, timeout=timeout_s)
-        for future in late:
+        _, late_futures = await asyncio.wait(futures, timeout=timeout_s)
+        for future in late_futures:
             future.cancel()
-        return ["i/o timeout" if future in late else future.result() for future in futures]
+        return ["i/o timeout" if future in late_futures else future.result() for future in futures]
 
     async def _rejoin(self, alive: Mapping[str, str]) -> None:
         """Rejoin the pool through the members in the snapshot."""
@@ -283,20 +283,22 @@ class GossipPool:
         This node's own address is skipped, since it may once have been the other agent's. With `is_news`, the addresses
         of all live members are skipped too.
         """
-        me = self.local_member()
-        known = {(me.address, me.port)}
+        local_member = self.local_member()
+        known_endpoints = {(local_member.address, local_member.port)}
         if is_news:
-            known |= {(member.address, member.port) for member in self.members() if member.status is MemberStatus.ALIVE}
+            known_endpoints |= {
+                (member.address, member.port) for member in self.members() if member.status is MemberStatus.ALIVE
+            }
         targets = await self._resolve_target(parse_join_address(address, self.local_address[1]))
-        others = [(name, to) for _, to in targets if to not in known]
-        return bool(others) and None in await self._push_pull(others)
+        new_targets = [(name, target) for _, target in targets if target not in known_endpoints]
+        return bool(new_targets) and None in await self._push_pull(new_targets)
 
     async def _reconnect(self, order: Reconnect) -> None:
-        where = endpoint(*order.to)
-        self._log.info("attempting reconnect", node=order.name, address=where)
+        address = endpoint(*order.to)
+        self._log.info("attempting reconnect", node=order.name, address=address)
         (error,) = await self._push_pull([(order.name, order.to)])
         if error is not None:
-            self._log.debug("reconnect failed", node=order.name, address=where, error=error)
+            self._log.debug("reconnect failed", node=order.name, address=address, error=error)
 
     async def leave(self) -> None:
         """Leave gracefully: broadcast the intent, then memberlist's leave, then wait. The pool keeps responding."""
@@ -342,9 +344,9 @@ class GossipPool:
     def respond(self, query: QueryReceived, payload: bytes) -> bool:
         """Respond to a query. Return False if it has expired. Raises ValueError if the payload is too long."""
         now = self._now()
-        answered = self._driver.serf.respond(query.ltime, query.id, payload, now)
+        was_answered = self._driver.serf.respond(query.ltime, query.id, payload, now)
         self._driver.perform(now)
-        return answered
+        return was_answered
 
     def _send_report(self, to: Address, data: bytes) -> None:
         self._driver.swim.send_user(to, data)
@@ -461,8 +463,8 @@ class GossipPool:
 
     async def wait_for_duplicate_id(self) -> str:
         """Wait until another live member is proven to own this node's ID, and return its name and address."""
-        twin = await self._driver.duplicate_watch.wait()
-        return f"'{twin.name}' at {endpoint(*twin.endpoint)}"
+        duplicate = await self._driver.duplicate_watch.wait()
+        return f"'{duplicate.name}' at {endpoint(*duplicate.endpoint)}"
 
     def coordinate(self) -> VivaldiCoordinate:
         """Return this node's network coordinate."""

@@ -35,8 +35,8 @@ async def rejoin(
     interval_s: float,
 ) -> None:
     """Try the previously live members every `interval_s`, until one responds or another member contacts us."""
-    known = sorted((name, address) for name, address in alive.items() if name != own_name)
-    while known and not await _attempt(known, contact, rng, log, pool):
+    known_members = sorted((name, address) for name, address in alive.items() if name != own_name)
+    while known_members and not await _attempt(known_members, contact, rng, log, pool):
         log.warn("Failed to re-join any previously known node")
         await sleep(interval_s)
         if has_company():
@@ -49,30 +49,30 @@ async def _attempt(known: list[tuple[str, str]], contact: Contact, rng: random.R
     The next one is tried when one has responded or failed, or after a second, because an unused address gives no error.
     """
     rng.shuffle(known)
-    waiting = list(known)
+    untried_members = list(known)
     contacts: set[asyncio.Task[bool]] = set()
-    where: dict[asyncio.Task[bool], tuple[str, str]] = {}
-    answered = 0
+    member_by_task: dict[asyncio.Task[bool], tuple[str, str]] = {}
+    answer_count = 0
     try:
-        while (waiting or contacts) and answered < REJOIN_CONTACTS:
-            if waiting:
-                whom = waiting.pop(0)
-                task = asyncio.get_running_loop().create_task(_contact_member(*whom, contact, log, pool))
+        while (untried_members or contacts) and answer_count < REJOIN_CONTACTS:
+            if untried_members:
+                member = untried_members.pop(0)
+                task = asyncio.get_running_loop().create_task(_contact_member(*member, contact, log, pool))
                 contacts.add(task)
-                where[task] = whom
-            timeout_s = REJOIN_STAGGER_S if waiting else None
+                member_by_task[task] = member
+            timeout_s = REJOIN_STAGGER_S if untried_members else None
             done, contacts = await asyncio.wait(contacts, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
             for task in done:
                 if task.result():
-                    answered += 1
-                    if answered == 1:
-                        name, address = where[task]
+                    answer_count += 1
+                    if answer_count == 1:
+                        name, address = member_by_task[task]
                         log.event("rejoined", pool=pool, name=name, address=address)
     finally:
         for task in contacts:
             task.cancel()
         await asyncio.gather(*contacts, return_exceptions=True)
-    return answered > 0
+    return answer_count > 0
 
 
 async def _contact_member(name: str, address: str, contact: Contact, log: Log, pool: str) -> bool:

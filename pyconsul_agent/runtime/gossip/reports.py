@@ -94,7 +94,7 @@ class Reports:
         claim that it is healthy.
         """
         self._own_report_expires_at = self._clock.monotonic() + valid_s
-        own = Report(
+        report = Report(
             sender=self._name,
             is_answer=True,
             leads=leads,
@@ -105,9 +105,9 @@ class Reports:
             certificate_ends=certificate_ends,
             has_probes=True,
         )
-        while own.faults and len(msgpack.encode(own)) >= REPORT_BYTES_MAX:
-            own = replace(own, faults=own.faults[:-1], omitted=own.omitted + 1)
-        self._own_report = own
+        while report.faults and len(msgpack.encode(report)) >= REPORT_BYTES_MAX:
+            report = replace(report, faults=report.faults[:-1], omitted=report.omitted + 1)
+        self._own_report = report
 
     async def ask(self, members: Sequence[Member]) -> None:
         """Request a report from each member, and wait until all have responded or `RESPONSE_TIMEOUT_S` has passed."""
@@ -116,10 +116,12 @@ class Reports:
             member.name: self._request_outcomes.get(member.name) or BoundedCache(REQUEST_OUTCOMES_KEPT)
             for member in members
         }
-        for answered in self._request_outcomes.values():
-            answered.put(stamp, False)
+        for outcomes in self._request_outcomes.values():
+            outcomes.put(stamp, False)
         self._awaited_members = set(self._request_outcomes)
-        self.received = {name: heard for name, heard in self.received.items() if name in self._request_outcomes}
+        self.received = {
+            name: received_report for name, received_report in self.received.items() if name in self._request_outcomes
+        }
         if not members:
             return
         self._all_reported.clear()
@@ -132,21 +134,21 @@ class Reports:
 
     async def responds(self, member: Member) -> bool:
         """Return whether one member responds within `RESPONSE_TIMEOUT_S`. It may run at the same time as `ask`."""
-        stamp, responded = self._clock.monotonic(), asyncio.Event()
-        self._probes[responded] = member.name, stamp
+        stamp, response_event = self._clock.monotonic(), asyncio.Event()
+        self._probes[response_event] = member.name, stamp
         try:
             question = REPORT_TYPE + msgpack.encode(Report(sender=self._name, stamp=stamp))
             self._send((member.address, member.port), question)
             with suppress(TimeoutError):
                 async with timeout(RESPONSE_TIMEOUT_S):
-                    await responded.wait()
+                    await response_event.wait()
         finally:
-            del self._probes[responded]
-        return responded.is_set()
+            del self._probes[response_event]
+        return response_event.is_set()
 
     def certificate_expiries(self) -> dict[str, int]:
         """Return each member's certificate expiry, from this agent's report and the last ones received."""
-        reports = [self._own_report, *(received.report for received in self.received.values())]
+        reports = [self._own_report, *(entry.report for entry in self.received.values())]
         return {report.sender: report.certificate_ends for report in reports if report and report.certificate_ends}
 
     def lapses(self, name: str) -> int:
@@ -170,23 +172,23 @@ class Reports:
             self._store_report(report)
         elif self._own_report is None or self._clock.monotonic() >= self._own_report_expires_at:
             return
-        elif (asker := self._member(report.sender)) is not None:
+        elif (requester := self._member(report.sender)) is not None:
             # Respond to the member's known address, so that a forged source cannot direct responses at a third party.
             answer = replace(self._own_report, stamp=report.stamp, wall_ns=self._clock.wall_ns())
-            self._send((asker.address, asker.port), REPORT_TYPE + msgpack.encode(answer))
+            self._send((requester.address, requester.port), REPORT_TYPE + msgpack.encode(answer))
 
     def _store_report(self, report: Report) -> None:
-        for responded, awaited in self._probes.items():
-            if awaited == (report.sender, report.stamp):
-                responded.set()
+        for response_event, probe_key in self._probes.items():
+            if probe_key == (report.sender, report.stamp):
+                response_event.set()
         round_trip_s = self._clock.monotonic() - report.stamp
         if report.sender not in self._request_outcomes or not 0 <= round_trip_s <= ROUND_TRIP_S_MAX:
             return
         self.received[report.sender] = ReceivedReport(
             report, (report.wall_ns - self._clock.wall_ns()) / 1e9 + round_trip_s / 2
         )
-        if report.stamp in (answered := self._request_outcomes[report.sender]):
-            answered[report.stamp] = True
+        if report.stamp in (outcomes := self._request_outcomes[report.sender]):
+            outcomes[report.stamp] = True
         self._awaited_members.discard(report.sender)
         if not self._awaited_members:
             self._all_reported.set()

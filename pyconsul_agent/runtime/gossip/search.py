@@ -153,25 +153,25 @@ class ServerSearch:
     async def _run(self) -> None:
         while True:
             self._changed.clear()
-            found = self._search.plan_round(
+            plan = self._search.plan_round(
                 self._pool.members(), self._env.clock.monotonic(), is_settled=self._is_settled()
             )
             await self._save_known_servers()
             # Before the first successful join, `retry_join` handles a stranded agent.
-            if found.missing or (found.is_stranded and self._pool.is_joined):
-                await self._run_round(found.missing, found.places)
+            if plan.missing or (plan.is_stranded and self._pool.is_joined):
+                await self._run_round(plan.missing, plan.places)
             with suppress(TimeoutError):
-                async with timeout(found.pause_s):
+                async with timeout(plan.pause_s):
                     await self._changed.wait()
 
     async def _run_round(self, missing: Sequence[KnownServer], places: Sequence[str]) -> None:
         """Run one round of the search."""
-        works = [self._contact(place) for place in (*places, *self._options.joins)]
+        contacts = [self._contact(address) for address in (*places, *self._options.joins)]
         if self._options.on_network and missing:
-            works += [self._contact_by_name(server.name) for server in missing]
+            contacts += [self._contact_by_name(server.name) for server in missing]
             self._send_query(missing)
-        tasks = [asyncio.ensure_future(work) for work in works[:CONTACTS_MAX]]
-        for work in works[CONTACTS_MAX:]:
+        tasks = [asyncio.ensure_future(work) for work in contacts[:CONTACTS_MAX]]
+        for work in contacts[CONTACTS_MAX:]:
             work.close()
         try:
             if tasks:
@@ -194,12 +194,12 @@ class ServerSearch:
         Public addresses, which a search domain may yield, are ignored.
         """
         try:
-            found = await self._env.resolver.resolve(name)
+            ips = await self._env.resolver.resolve(name)
         except NetError as error:
             self._log.debug("cannot resolve a known server's name", name=name, error=str(error))
             return
         port = self._options.address[1]
-        for ip in (ip for ip in found if ipaddress.ip_address(ip).is_private):
+        for ip in (ip for ip in ips if ipaddress.ip_address(ip).is_private):
             await self._contact(endpoint(ip, port))
 
     # --- the local network ----------------------------------------------------------------------------------------

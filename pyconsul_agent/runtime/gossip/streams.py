@@ -72,8 +72,8 @@ class GossipStreams:
     def wrong_keys(self, lasting_s: float) -> dict[str, str]:
         """Return the hosts that have been using a wrong gossip key for at least `lasting_s`, with their errors."""
         oldest = asyncio.get_running_loop().time() - WRONG_KEY_KEPT_S
-        noted = sorted(self._wrong_key_hosts.items())
-        return {host: reason for host, (reason, first, last) in noted if last > oldest and last - first >= lasting_s}
+        entries = sorted(self._wrong_key_hosts.items())
+        return {host: reason for host, (reason, first, last) in entries if last > oldest and last - first >= lasting_s}
 
     def forget_wrong_key(self, host: str) -> None:
         """Drop a host from `wrong_keys`, until it tries again."""
@@ -130,11 +130,11 @@ class GossipStreams:
             await _close(writer)
 
     async def _serve_one(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, peer: Address) -> None:
-        received = await reader.read(READ_BYTES)
-        if not received:  # a port check, such as the one by `troubleshoot`
+        first_bytes = await reader.read(READ_BYTES)
+        if not first_bytes:  # a port check, such as the one by `troubleshoot`
             return
         try:
-            message = await self._read(reader, opened=False, received=received)
+            message = await self._read(reader, opened=False, received=first_bytes)
         except StreamRefused as refused:
             self._track_wrong_key(peer[0], refused.reason)
             self._write(writer, error_reply(refused), opens=False)
@@ -150,17 +150,17 @@ class GossipStreams:
 
     async def exchange(self, order: OpenStream) -> StreamMessage:
         """Connect, send the request and read the response. Raises NetError (with Go's texts) or DecodeError."""
-        where = endpoint(*order.to)
+        address = endpoint(*order.to)
         if self._outgoing_count >= OUTGOING_STREAMS_MAX:
             raise NetError("too many streams are open")
         self._outgoing_count += 1
         try:
             async with timeout_at(order.deadline):
-                return await self._exchange(order, where)
+                return await self._exchange(order, address)
         except TimeoutError as error:
-            raise NetTimeout(f"read tcp {where}: i/o timeout") from error
+            raise NetTimeout(f"read tcp {address}: i/o timeout") from error
         except OSError as error:
-            raise ConnectionLost(f"read tcp {where}: {error.strerror or error}") from error
+            raise ConnectionLost(f"read tcp {address}: {error.strerror or error}") from error
         finally:
             self._outgoing_count -= 1
 

@@ -180,7 +180,7 @@ class Applier:
             self._on_room()
 
     async def _apply(self, entries: tuple[LogEntry, ...]) -> None:
-        started_at, count, applied = self._clock.monotonic(), 0, self.bytes
+        started_at, count, applied_bytes = self._clock.monotonic(), 0, self.bytes
         for entry in entries:
             if entry.index <= self.index:
                 # The leader's entries may overlap a snapshot that was just installed.
@@ -188,9 +188,9 @@ class Applier:
                 continue
             if entry.type == EntryType.COMMAND:
                 result = self._fsm.apply(entry)
-                applied.total += len(entry.data or b"")
-                if applied.total >= applied.next_mark:
-                    applied.mark(entry.index)
+                applied_bytes.total += len(entry.data or b"")
+                if applied_bytes.total >= applied_bytes.next_mark:
+                    applied_bytes.mark(entry.index)
                 if self._proposals:
                     self._results[entry.index] = result
             elif entry.type in (EntryType.NOOP, EntryType.BARRIER):
@@ -211,9 +211,9 @@ class Applier:
             result = self._results.pop(answer.index, None)
             if not self._proposals:
                 self._results.clear()
-        ended = self._ticket_callbacks.pop(answer.ticket, None)
-        if ended is not None:
-            ended(answer, result)
+        callback = self._ticket_callbacks.pop(answer.ticket, None)
+        if callback is not None:
+            callback(answer, result)
 
     def skip_to_snapshot(self, index: int, term: int) -> None:
         """Record that a snapshot at (index, term) has replaced the state."""
@@ -228,7 +228,7 @@ class Applier:
         self._failure = error
         self._progress.set()
         tickets, self._ticket_callbacks = self._ticket_callbacks, {}
-        for ticket, ended in tickets.items():
-            ended(TicketResult(ticket, error=error), None)
+        for ticket, callback in tickets.items():
+            callback(TicketResult(ticket, error=error), None)
         self._proposals.clear()
         self._results.clear()

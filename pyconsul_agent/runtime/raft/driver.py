@@ -264,20 +264,20 @@ class RaftNode(RaftStatus):
     async def apply(self, kind: int, body: bytes) -> Any:
         """Commit a command and return the state machine's result, which may be an error value. Raises RaftError."""
         data = bytes((kind,)) + body
-        pieces = split_command(kind, data, self._random.getrandbits(64) if needs_chunking(kind, data) else 0)
-        clock, count, size = self._clock, len(pieces), len(data)
+        chunks = split_command(kind, data, self._random.getrandbits(64) if needs_chunking(kind, data) else 0)
+        clock, count, size = self._clock, len(chunks), len(data)
         started_at = clock.monotonic()
         self._meter.applied.add(count)
         if not self._proposal_limiter.reserve(count, size):
             await self._proposal_limiter.wait_and_take(count, size)
         try:
             self.check_running()
-            now, at = clock.boottime(), appended_at(clock)
+            now, timestamp = clock.boottime(), appended_at(clock)
             # All chunks are proposed by one leader without yielding. If all commit, they are consecutive entries of one
             # term, and the result of the last is the result of the command.
             futures = []
-            for piece, extensions in pieces:
-                ticket = self._raft.propose(EntryType.COMMAND, piece, now, extensions, at)
+            for chunk, extensions in chunks:
+                ticket = self._raft.propose(EntryType.COMMAND, chunk, now, extensions, timestamp)
                 futures.append(self._applier.expect(ticket, proposal=True))
             self._wakeup.set()
             for future in futures:
@@ -333,10 +333,10 @@ class RaftNode(RaftStatus):
 
     def _begin_verify_round(self) -> None:
         """Start one heartbeat round for all `verify` calls of this event loop iteration, after the last of them."""
-        waiting, self._pending_verifies = self._pending_verifies, []
+        pending_verifies, self._pending_verifies = self._pending_verifies, []
 
         def ended(answer: TicketResult, _: object) -> None:
-            for pending in waiting:
+            for pending in pending_verifies:
                 pending.set(answer)
 
         if self.running:
@@ -513,13 +513,13 @@ class RaftNode(RaftStatus):
 
     async def _storage_loop(self) -> None:
         while True:
-            ready, position, applies = await self._storage_queue.get()
+            ready, position, should_apply = await self._storage_queue.get()
             started_at = self._clock.monotonic()
             done = await self._disk.store(ready, self._applier, position)
             if ready.entries:
                 self._meter.record_store(len(ready.entries), self._clock.monotonic() - started_at, leads=self.is_leader)
             self._send(ready.after_sync)
-            if applies and ready.committed:
+            if should_apply and ready.committed:
                 self._applier.put(ready.committed, ())
             self._unstored_count -= 1
             self._stored.set()

@@ -23,22 +23,22 @@ CREATE TABLE IF NOT EXISTS standing (
 def write_hard_state(writer: sqlite3.Connection, state: HardState) -> None:
     """Write the hard state and standing rows, within the caller's transaction."""
     vote = (state.term, state.vote_term, state.voted_for)
-    standing = (state.log_id, int(state.log_state), int(state.yielded))
+    log_fields = (state.log_id, int(state.log_state), int(state.yielded))
     writer.execute("INSERT OR REPLACE INTO hard_state VALUES (1, ?, ?, ?)", vote)
-    writer.execute("INSERT OR REPLACE INTO standing VALUES (1, ?, ?, ?, ?)", (*standing, _crc(*standing)))
+    writer.execute("INSERT OR REPLACE INTO standing VALUES (1, ?, ?, ?, ?)", (*log_fields, _crc(*log_fields)))
 
 
 def read_hard_state(connection: sqlite3.Connection) -> HardState:
     """Return the stored hard state, or a new server's initial state if there is none. Raises StorageDamaged."""
     vote = connection.execute("SELECT term, vote_term, voted_for FROM hard_state").fetchone()
     state = HardState(*vote) if vote else HardState()
-    standing = connection.execute("SELECT log_id, log_state, yielded, crc FROM standing").fetchone()
-    if standing is None:
+    log_row = connection.execute("SELECT log_id, log_state, yielded, crc FROM standing").fetchone()
+    if log_row is None:
         return state
-    log_id, log_state, yielded, crc = standing
-    if crc != _crc(log_id, log_state, yielded):
+    log_id, log_state, has_yielded, crc = log_row
+    if crc != _crc(log_id, log_state, has_yielded):
         raise StorageDamaged("raft storage: the identity of the log is damaged")
-    return replace(state, log_id=log_id, log_state=log_state, yielded=bool(yielded))
+    return replace(state, log_id=log_id, log_state=log_state, yielded=bool(has_yielded))
 
 
 def _crc(log_id: object, log_state: object, yielded: object) -> int:

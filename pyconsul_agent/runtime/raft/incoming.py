@@ -147,38 +147,38 @@ class IncomingConnections:
     ) -> asyncio.Future[Reply]:
         sink: SnapshotSink | None = None
         error = ""
-        taken = False
+        was_submitted = False
         self._snapshots += 1
         try:
             if self._snapshots > SNAPSHOTS_MAX:
                 error = "too many concurrent snapshot transfers"
             else:
                 sink = self._receive_snapshot(_snapshot_meta(request))
-            left = request.size
-            while left:
-                chunk = decoder.take(left)
+            remaining_bytes = request.size
+            while remaining_bytes:
+                chunk = decoder.take(remaining_bytes)
                 if not chunk:
                     async with timeout(MESSAGE_TIMEOUT_S):
-                        chunk = await reader.read(min(left, READ_BYTES))
+                        chunk = await reader.read(min(remaining_bytes, READ_BYTES))
                 if not chunk:
                     raise ConnectionLost("short read")
-                left -= len(chunk)
+                remaining_bytes -= len(chunk)
                 if sink is not None and not error:
                     error = await self._write_chunk(sink, chunk)
             if sink is not None and not error:
                 await sink.finish()
-                taken = True
+                was_submitted = True
                 return self._submit(request, sink)
         except StorageError as failure:
             error = str(failure)
         finally:
             self._snapshots -= 1
-            if sink is not None and not taken:
+            if sink is not None and not was_submitted:
                 await sink.abort()
         self._log.error("cannot receive a snapshot", index=request.last_log_index, size=request.size, error=error)
-        refused: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
-        refused.set_result(Reply(0, InstallSnapshotResponse(), error))
-        return refused
+        error_reply: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
+        error_reply.set_result(Reply(0, InstallSnapshotResponse(), error))
+        return error_reply
 
     async def _write_chunk(self, sink: SnapshotSink, chunk: bytes) -> str:
         try:

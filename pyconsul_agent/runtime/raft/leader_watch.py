@@ -24,19 +24,19 @@ class LeadershipWatch:
 
         While `able` is False, this server is not reported as the leader.
         """
-        leads = raft.role is Role.LEADER
-        leading_in = raft.term if leads and able else None
+        is_leader = raft.role is Role.LEADER
+        leading_in = raft.term if is_leader and able else None
         if leading_in != self._leading_term:
             before, self._leading_term = self._leading_term, leading_in
             for callback in self.leadership if before is not None else ():
                 callback(False, before or 0)
             for callback in self.leadership if leading_in is not None else ():
                 callback(True, leading_in or 0)
-        leader = ("", "") if leads and not able else (raft.leader_address, raft.leader_id)
+        leader = ("", "") if is_leader and not able else (raft.leader_address, raft.leader_id)
         if leader != self._leader:
             self._leader = leader
-            for tell in self.leader:
-                tell(*leader)
+            for listener in self.leader:
+                listener(*leader)
 
     def end(self) -> None:
         """Report the loss of leadership on shutdown, if this server was the leader."""

@@ -49,8 +49,8 @@ def describe(
         term, index = entry.term, entry.index
         if not entry.appended_at.is_zero:
             written_s = entry.appended_at.unix_seconds
-        if (changed := configuration_in(entry)) is not None:
-            configuration, configuration_index = changed, index
+        if (new_configuration := configuration_in(entry)) is not None:
+            configuration, configuration_index = new_configuration, index
     return LogCopy(
         directory=directory,
         term=term,

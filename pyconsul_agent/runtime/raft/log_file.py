@@ -96,8 +96,16 @@ def insert(connection: sqlite3.Connection, entries: Sequence[LogEntry]) -> None:
     values: list[object] = []
     for entry in entries:
         index, term, kind, data, extensions = entry.index, entry.term, int(entry.type), entry.data, entry.extensions
-        appended = encode_time(entry.appended_at)
-        values += (index, term, kind, data, extensions, appended, _crc(index, term, kind, data, extensions, appended))
+        encoded_time = encode_time(entry.appended_at)
+        values += (
+            index,
+            term,
+            kind,
+            data,
+            extensions,
+            encoded_time,
+            _crc(index, term, kind, data, extensions, encoded_time),
+        )
     if entries:
         connection.execute(_INSERTS[len(entries)], values)
 
@@ -122,11 +130,11 @@ def is_intact(row: tuple[Any, ...]) -> bool:
 
 def row_to_entry(row: tuple[Any, ...]) -> LogEntry:
     """Convert a row of COLUMNS to an entry. Raises StorageDamaged if its checksum is wrong."""
-    index, term, kind, data, extensions, appended, _ = row
+    index, term, kind, data, extensions, encoded_time, _ = row
     if not is_intact(row):
         raise StorageDamaged(f"raft storage: log entry {index} is damaged")
     return LogEntry(
-        index=index, term=term, type=kind, data=data, extensions=extensions, appended_at=decode_time(appended)
+        index=index, term=term, type=kind, data=data, extensions=extensions, appended_at=decode_time(encoded_time)
     )
 
 

@@ -67,9 +67,9 @@ class HighWaterFile:
         """An index that is committed and durable. A new value is written when the mark next changes."""
         if data and not self.damaged:
             self._high_water = HighWater(*_LAYOUT.unpack_from(data))
-            committed = data[SIZE : SIZE + _COMMIT_INDEX_LAYOUT.size]
-            if data[SIZE + _COMMIT_INDEX_LAYOUT.size :] == _CRC.pack(zlib.crc32(data[: _LAYOUT.size] + committed)):
-                (self.committed,) = _COMMIT_INDEX_LAYOUT.unpack(committed)
+            commit_bytes = data[SIZE : SIZE + _COMMIT_INDEX_LAYOUT.size]
+            if data[SIZE + _COMMIT_INDEX_LAYOUT.size :] == _CRC.pack(zlib.crc32(data[: _LAYOUT.size] + commit_bytes)):
+                (self.committed,) = _COMMIT_INDEX_LAYOUT.unpack(commit_bytes)
 
     @property
     def reached(self) -> HighWater:
@@ -99,8 +99,8 @@ class HighWaterFile:
 
     def _write(self, reached: HighWater) -> None:
         fields = _LAYOUT.pack(reached.index, reached.term, reached.vote_term, reached.vote)
-        committed = _COMMIT_INDEX_LAYOUT.pack(self.committed)
-        data = fields + _CRC.pack(zlib.crc32(fields)) + committed + _CRC.pack(zlib.crc32(fields + committed))
+        commit_bytes = _COMMIT_INDEX_LAYOUT.pack(self.committed)
+        data = fields + _CRC.pack(zlib.crc32(fields)) + commit_bytes + _CRC.pack(zlib.crc32(fields + commit_bytes))
         if os.pwrite(self._file, data, 0) != len(data):
             raise OSError("short write")
         self._high_water = reached

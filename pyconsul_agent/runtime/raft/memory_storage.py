@@ -133,12 +133,12 @@ class SimRaftStorage:
                 mark = None
             if truncate_from is not None:
                 log = {index: entry for index, entry in log.items() if index < truncate_from}
-            added: dict[int, LogEntry] = {}
+            new_entries: dict[int, LogEntry] = {}
             for entry in entries:
-                if entry.index in log or entry.index in added:
+                if entry.index in log or entry.index in new_entries:
                     raise StorageError(f"raft storage: commit: entry {entry.index} already exists")
-                added[entry.index] = entry
-            log.update(added)  # usually in place, to avoid copying a long log; nothing can fail after this point
+                new_entries[entry.index] = entry
+            log.update(new_entries)  # usually in place, to avoid copying a long log; nothing can fail after this point
             if compact_to is not None:
                 log = {index: entry for index, entry in log.items() if index > compact_to}
             if clear_log or restored is not None:
@@ -156,7 +156,9 @@ class SimRaftStorage:
             disk = self._disk
             if disk.restored is not None:
                 disk.touch()
-                disk.snapshots = {name: kept for name, kept in disk.snapshots.items() if name != disk.restored[1]}
+                disk.snapshots = {
+                    name: snapshot for name, snapshot in disk.snapshots.items() if name != disk.restored[1]
+                }
             return self._load()
 
         return await self._blocking(work)
@@ -212,8 +214,8 @@ class SimRaftStorage:
         log = {i: entry for i, entry in disk.log.items() if not unproven or (snapshot and i > snapshot.index)}
         last = max(log, default=0)
         if snapshot is not None and disk.log and not unproven:
-            here = disk.log.get(snapshot.index)
-            if last < snapshot.index or (here is not None and here.term != snapshot.term):
+            local_entry = disk.log.get(snapshot.index)
+            if last < snapshot.index or (local_entry is not None and local_entry.term != snapshot.term):
                 disk.log = log = {}
                 last = 0
         if not log:
@@ -261,8 +263,10 @@ def _intact_log_prefix(name: str, disk: RaftDisk) -> LogCopy:
     while index < end and index in disk.log:
         entries.append(disk.log[index])
         index += 1
-    reached = max([*disk.log, *(meta.index for meta, _ in disk.snapshots.values())], default=0)
-    return describe(name, snapshot, lambda: [state], lambda: entries, reached=reached, log_id=disk.hard_state.log_id)
+    highest_index = max([*disk.log, *(meta.index for meta, _ in disk.snapshots.values())], default=0)
+    return describe(
+        name, snapshot, lambda: [state], lambda: entries, reached=highest_index, log_id=disk.hard_state.log_id
+    )
 
 
 class _Reader(Record):
@@ -327,10 +331,10 @@ class SimSink:
         self._disk.touch()
         self._meta = replace(self._meta, size=len(self.data))
         snapshots = {**self._disk.snapshots, self._meta.id: (self._meta, bytes(self.data))}
-        kept = sorted(snapshots, key=lambda name: (snapshots[name][0].term, snapshots[name][0].index, name))[
+        retained_names = sorted(snapshots, key=lambda name: (snapshots[name][0].term, snapshots[name][0].index, name))[
             -SNAPSHOTS_RETAINED:
         ]
-        self._disk.snapshots = {name: snapshots[name] for name in kept}
+        self._disk.snapshots = {name: snapshots[name] for name in retained_names}
         return self._meta
 
     async def abort(self) -> None:
@@ -352,9 +356,9 @@ class SimSource:
 
     async def read(self, count: int) -> bytes:
         """Read up to `count` bytes. Returns empty bytes at the end of the snapshot."""
-        piece = self._data[self._position : self._position + count]
-        self._position += len(piece)
-        return piece
+        chunk = self._data[self._position : self._position + count]
+        self._position += len(chunk)
+        return chunk
 
     def chunks(self) -> Iterable[bytes]:
         """Read the whole snapshot in chunks."""
@@ -368,7 +372,7 @@ class SimSource:
 
 
 def _chunks(data: bytes) -> Iterable[bytes]:
-    return (data[at : at + CHUNK_BYTES] for at in range(0, len(data), CHUNK_BYTES))
+    return (data[offset : offset + CHUNK_BYTES] for offset in range(0, len(data), CHUNK_BYTES))
 
 
 def _decode_configuration(entry: LogEntry) -> Configuration:

@@ -200,9 +200,9 @@ class Peers:
 
     def on_disconnected(self, server: Server) -> None:
         """Record that a connection with this server closed. After the last one, probe whether the server is alive."""
-        left = self._open.get(server.id, 0) - 1
-        if left > 0:
-            self._open[server.id] = left
+        open_count = self._open.get(server.id, 0) - 1
+        if open_count > 0:
+            self._open[server.id] = open_count
             return
         self._open.pop(server.id, None)
         if server.id not in self._probing and not self._closed:
@@ -251,7 +251,7 @@ class Peers:
         try:
             host, port = self._resolve(server)
             self._dialed_addresses[server.id] = host, port
-            dialed = await self._dialer.open(FirstByte.RAFT, host, port, timeout_s=timeout_s)
+            streams = await self._dialer.open(FirstByte.RAFT, host, port, timeout_s=timeout_s)
         except CONNECTION_ERRORS as error:
             self.dial_errors[server.id] = describe_error(error)
             if isinstance(error, DialRefused) and not self._open.get(server.id):
@@ -259,7 +259,7 @@ class Peers:
             raise
         if server.id not in self._mismatched_peers:
             self.dial_errors.pop(server.id, None)
-        return dialed
+        return streams
 
     def is_proven(self, server: Server, answer: RaftResponse | None) -> bool:
         """Return whether this response proves that we reached the right server. Raises AnotherServer for a wrong one.
@@ -271,10 +271,10 @@ class Peers:
         if answer is None:
             return False
         host, port = self._dialed_addresses[server.id]
-        who = (answer.id or b"").decode("utf-8", "replace")
-        is_right = who == server.id if who else self._was_seen_at(server.id, host, port)
+        peer_id = (answer.id or b"").decode("utf-8", "replace")
+        is_right = peer_id == server.id if peer_id else self._was_seen_at(server.id, host, port)
         if is_right or server.id == server.address:  # protocol 2 uses addresses as IDs
-            (self._peers_without_id.discard if who else self._peers_without_id.add)(server.id)
+            (self._peers_without_id.discard if peer_id else self._peers_without_id.add)(server.id)
             if server.id in self._mismatched_peers:
                 self._mismatched_peers.discard(server.id)
                 self.dial_errors.pop(server.id, None)
@@ -420,17 +420,17 @@ class Lane(MutableRecord, eq=False):
 
     def _on_connection_lost(self) -> None:
         """Retry the in-flight requests once if the connection had worked, and otherwise report them as lost."""
-        again: list[_PendingRequest] = []
-        lost: deque[_PendingRequest] = deque()
+        retries: list[_PendingRequest] = []
+        failed_requests: deque[_PendingRequest] = deque()
         while self._in_flight:
             item = self._in_flight.popleft()
             if self._answered and not item.repeated:
                 item.repeated = True
-                again.append(item)
+                retries.append(item)
             else:
-                lost.append(item)
-        self._queue.extendleft(reversed(again))
-        self._fail_requests(lost)
+                failed_requests.append(item)
+        self._queue.extendleft(reversed(retries))
+        self._fail_requests(failed_requests)
         if not self._answered:
             self._failures += 1
 
@@ -490,10 +490,10 @@ class Lane(MutableRecord, eq=False):
         if not self._in_flight:
             deadline.reschedule(None)
             return
-        due, armed = asyncio.get_running_loop().time() + ROUND_TRIP_TIMEOUT_S, deadline.when()
+        new_deadline, current_deadline = asyncio.get_running_loop().time() + ROUND_TRIP_TIMEOUT_S, deadline.when()
         # Avoid resetting the timer for every pipelined response. It does no harm if it fires slightly early.
-        if armed is None or armed < due - ROUND_TRIP_SLACK_S:
-            deadline.reschedule(due)
+        if current_deadline is None or current_deadline < new_deadline - ROUND_TRIP_SLACK_S:
+            deadline.reschedule(new_deadline)
 
 
 def presence_check(pre_vote: Request) -> Request:
@@ -501,9 +501,12 @@ def presence_check(pre_vote: Request) -> Request:
 
     It changes nothing on the peer, and its response shows that we reached the right server.
     """
-    asked = pre_vote.message
+    vote_request = pre_vote.message
     message = RequestVoteRequest(
-        protocol_version=asked.protocol_version, id=asked.id, addr=asked.addr, candidate=asked.addr
+        protocol_version=vote_request.protocol_version,
+        id=vote_request.id,
+        addr=vote_request.addr,
+        candidate=vote_request.addr,
     )
     return replace(pre_vote, message=message)
 

@@ -95,11 +95,11 @@ def needs_chunking(kind: int, data: bytes) -> bool:
 
 def split_command(kind: int, data: bytes, op_num: int) -> list[tuple[bytes, bytes | None]]:
     """Return (data, extensions) for each entry of a command. The first byte of `data` is the command's kind."""
-    actor, forgets = _ATTRIBUTION.get() if kind in _JOURNALED_TYPES else ("", b"")
-    if not forgets and not needs_chunking(kind, data):
+    actor, key_to_erase = _ATTRIBUTION.get() if kind in _JOURNALED_TYPES else ("", b"")
+    if not key_to_erase and not needs_chunking(kind, data):
         return [(data, single_chunk_extensions(actor) if actor else None)]
     count = -(-len(data) // CHUNK_BYTES)
-    notes = [b""] * (count - 1) + [encode_journal_note(actor, forgets) if actor or forgets else b""]
+    notes = [b""] * (count - 1) + [encode_journal_note(actor, key_to_erase) if actor or key_to_erase else b""]
     return [
         (
             data[position * CHUNK_BYTES : (position + 1) * CHUNK_BYTES],

@@ -97,29 +97,31 @@ async def recover(
     Do not reuse `storage` or `machine` afterwards. Raises StorageError, or RaftError if there is nothing to recover.
     """
     state = await _load_or_set_aside(storage)
-    snapshot, hard = state.snapshot, state.hard_state
-    if hard.log_state == LogState.LOST and (copy := await _best_damaged_log(storage, state)) is not None:
+    snapshot, hard_state = state.snapshot, state.hard_state
+    if hard_state.log_state == LogState.LOST and (copy := await _best_damaged_log(storage, state)) is not None:
         await _continue_from(copy, storage, state, machine, configuration, blocking)
         log.warn("raft recovered from the good part of a damaged log", directory=copy.directory, last_index=copy.index)
         return
-    if snapshot is None and not state.last_index and (not hard.term or hard.log_state == LogState.LOST):
+    if snapshot is None and not state.last_index and (not hard_state.term or hard_state.log_state == LogState.LOST):
         raise RaftError("refused to recover cluster with no initial state, this is probably an operator error")
-    if hard.yielded or hard.log_state != LogState.COMPLETE:  # the operator has declared this log authoritative
-        await storage.commit(hard_state=replace(hard, log_state=LogState.COMPLETE, yielded=False))
+    if (
+        hard_state.yielded or hard_state.log_state != LogState.COMPLETE
+    ):  # the operator has declared this log authoritative
+        await storage.commit(hard_state=replace(hard_state, log_state=LogState.COMPLETE, yielded=False))
     if snapshot is not None and state.last_index <= snapshot.index:
         # Amend the existing snapshot. An unproven one must stay unproven, and keep the log that a revert needs.
         if snapshot.recovered and state.last_index:  # an earlier recovery crashed between the two steps below
             await storage.commit(restored=snapshot)
         elif not state.unproven:
             await storage.commit(clear_log=True)
-        stored = replace(snapshot, configuration=configuration, configuration_index=1, recovered=True)
-        await storage.amend_snapshot(stored)
+        stored_meta = replace(snapshot, configuration=configuration, configuration_index=1, recovered=True)
+        await storage.amend_snapshot(stored_meta)
     else:
         index, term = await _replay(storage, state, machine, blocking)
         meta = SnapshotMeta(index=index, term=term, configuration=configuration, configuration_index=1, recovered=True)
-        stored = await storage.create_snapshot(meta, machine.snapshot())
-        await storage.commit(restored=stored)
-    log.warn("raft recovered from peers.json", snapshot=stored.id, servers=len(configuration.servers or ()))
+        stored_meta = await storage.create_snapshot(meta, machine.snapshot())
+        await storage.commit(restored=stored_meta)
+    log.warn("raft recovered from peers.json", snapshot=stored_meta.id, servers=len(configuration.servers or ()))
 
 
 async def _load_or_set_aside(storage: RaftStorage) -> InitialState:
@@ -152,18 +154,20 @@ async def _continue_from(
         index=copy.index, term=copy.term, configuration=configuration, configuration_index=1, recovered=True
     )
     if state.snapshot is not None and (state.snapshot.term, state.snapshot.index) == copy.position:
-        stored = replace(meta, id=state.snapshot.id, size=state.snapshot.size)
-        await storage.amend_snapshot(stored)
+        stored_meta = replace(meta, id=state.snapshot.id, size=state.snapshot.size)
+        await storage.amend_snapshot(stored_meta)
     else:
         if copy.state is not None and (switch := await blocking(partial(machine.restore, copy.state()))) is not None:
             switch()
         for entry in await blocking(lambda: list(copy.entries())):
             if entry.type == EntryType.COMMAND:
                 machine.apply(entry)
-        stored = await storage.create_snapshot(meta, machine.snapshot())
-    hard = state.hard_state
-    hard = replace(hard, log_id=hard.log_id or copy.log_id, log_state=LogState.COMPLETE, yielded=False)
-    await storage.commit(hard_state=hard, restored=stored)
+        stored_meta = await storage.create_snapshot(meta, machine.snapshot())
+    hard_state = state.hard_state
+    hard_state = replace(
+        hard_state, log_id=hard_state.log_id or copy.log_id, log_state=LogState.COMPLETE, yielded=False
+    )
+    await storage.commit(hard_state=hard_state, restored=stored_meta)
 
 
 async def _replay(

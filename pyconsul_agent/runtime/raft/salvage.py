@@ -29,10 +29,10 @@ def intact_log_prefix(directory: str, log_path: str, mark_path: str, snapshots: 
     """
     snapshot_directory = os.path.join(directory, "snapshots")
     snapshot = snapshots.newest() if os.path.isdir(snapshot_directory) else None
-    reached, log_id = max(snapshots.damaged.values(), default=0), b""
+    highest_index, log_id = max(snapshots.damaged.values(), default=0), b""
     if os.path.exists(mark_path):
         with storage_errors(f"read {mark_path}"), closing(HighWaterFile(mark_path)) as mark:
-            reached = max(reached, mark.reached.index)
+            highest_index = max(highest_index, mark.reached.index)
     if os.path.exists(log_path):
         with (
             suppress(StorageDamaged),
@@ -42,7 +42,7 @@ def intact_log_prefix(directory: str, log_path: str, mark_path: str, snapshots: 
             log_id = read_hard_state(connection).log_id
     state = partial(_read_chunks, os.path.join(snapshot_directory, snapshot.id if snapshot else "", "state.bin"))
     entries = partial(_intact_entries, log_path, snapshot or SnapshotMeta())
-    return describe(directory, snapshot, state, entries, reached=reached, log_id=log_id)
+    return describe(directory, snapshot, state, entries, reached=highest_index, log_id=log_id)
 
 
 def _open_read_only(path: str) -> sqlite3.Connection:

@@ -38,8 +38,8 @@ class Move(Record):
 def begin_move(raft_directory: str, term: int, prefix: str = DAMAGED_PREFIX) -> Move:
     """Choose the target directory and write the marker. Raises StorageError if there are too many already."""
     names = (f"{prefix}{number}" for number in range(1, DIRECTORIES_MAX + 1))
-    free = next((name for name in names if not os.path.exists(os.path.join(raft_directory, name))), None)
-    if free is None:
+    unused_name = next((name for name in names if not os.path.exists(os.path.join(raft_directory, name))), None)
+    if unused_name is None:
         raise StorageError(
             f"raft storage: the log is {prefix.rstrip('-')} again, after {DIRECTORIES_MAX} were set aside: check the "
             "disk, then "
@@ -47,12 +47,12 @@ def begin_move(raft_directory: str, term: int, prefix: str = DAMAGED_PREFIX) -> 
         )
     marker = os.path.join(raft_directory, MARKER_FILE)
     with open(f"{marker}.tmp", "w") as file:
-        file.write(f"{free} {term}\n")
+        file.write(f"{unused_name} {term}\n")
         file.flush()
         fsync(file.fileno())
     os.rename(f"{marker}.tmp", marker)
     sync_directory(raft_directory)
-    return Move(free, term)
+    return Move(unused_name, term)
 
 
 def unfinished_move(raft_directory: str) -> Move | None:

@@ -125,12 +125,12 @@ class SnapshotFiles:
             try:
                 for chunk in _coalesce(chunks()):
                     sink.write_now(chunk)
-                stored = sink.finish_now()
+                stored_meta = sink.finish_now()
                 sink.publish_now()
             except BaseException:
                 sink.abort_now()
                 raise
-            return stored
+            return stored_meta
 
         return await self._blocking(work)
 
@@ -183,12 +183,12 @@ class SnapshotFiles:
 
     def _list_snapshots(self) -> list[str]:
         """Return the snapshot names, newest first by term, index and name."""
-        found = []
+        snapshots = []
         for name in os.listdir(self._directory):
             parts = name.split("-")
             if len(parts) == 3 and all(part.isascii() and part.isdigit() for part in parts):
-                found.append((int(parts[0]), int(parts[1]), name))
-        return [name for _, _, name in sorted(found, reverse=True)]
+                snapshots.append((int(parts[0]), int(parts[1]), name))
+        return [name for _, _, name in sorted(snapshots, reverse=True)]
 
     def _verify_snapshot(self, name: str) -> SnapshotMeta:
         """Verify a snapshot's size and checksum, and return its metadata. Raises StorageError."""
@@ -207,8 +207,8 @@ class SnapshotFiles:
                     digest.update(chunk)
                     if not sums.sha256:
                         crc = crc64(chunk, crc)
-        good = sums.sha256 == digest.digest() if sums.sha256 else sums.crc64 == crc.to_bytes(8, "big")
-        if size != meta.size or not good:
+        is_intact = sums.sha256 == digest.digest() if sums.sha256 else sums.crc64 == crc.to_bytes(8, "big")
+        if size != meta.size or not is_intact:
             raise StorageError(f"raft snapshots: {name} is damaged")
         return replace(meta, id=name)
 
@@ -299,8 +299,8 @@ class FileSink:
     def _open(self) -> BinaryIO:
         if self._file is None:
             os.makedirs(self._temporary_path, mode=0o700)
-            free = os.statvfs(self._directory)
-            self._bytes_allowed = free.f_bavail * free.f_frsize // FREE_SPACE_SHARE
+            disk_stats = os.statvfs(self._directory)
+            self._bytes_allowed = disk_stats.f_bavail * disk_stats.f_frsize // FREE_SPACE_SHARE
             self._file = open(os.path.join(self._temporary_path, "state.bin"), "wb", opener=_open_private)  # noqa: SIM115
         return self._file
 
@@ -341,17 +341,17 @@ class FileSource:
 
 def _coalesce(pieces: Iterable[bytes]) -> Iterator[bytes]:
     """Join small pieces into larger chunks, to reduce the overhead of one write per record."""
-    held: list[bytes] = []
+    buffered_chunks: list[bytes] = []
     size = 0
-    for piece in pieces:
-        held.append(piece)
-        size += len(piece)
+    for chunk in pieces:
+        buffered_chunks.append(chunk)
+        size += len(chunk)
         if size >= CHUNK_BYTES:
-            yield b"".join(held)
-            held.clear()
+            yield b"".join(buffered_chunks)
+            buffered_chunks.clear()
             size = 0
-    if held:
-        yield b"".join(held)
+    if buffered_chunks:
+        yield b"".join(buffered_chunks)
 
 
 def _file_chunks(path: str) -> Iterator[bytes]:

@@ -109,10 +109,10 @@ class Snapshotter:
 
     def _log_bytes_max(self) -> int:
         newest = self._raft.snapshot
-        wanted = max(LOG_BYTES_THRESHOLD, newest.size if newest else 0)
+        threshold = max(LOG_BYTES_THRESHOLD, newest.size if newest else 0)
         if self.disk_free_bytes is None:
-            return wanted
-        return min(wanted, max(self.disk_free_bytes // FREE_SPACE_PARTS, MIB))
+            return threshold
+        return min(threshold, max(self.disk_free_bytes // FREE_SPACE_PARTS, MIB))
 
     def set_policy(self, policy: SnapshotPolicy) -> None:
         """Use a new policy, starting with the next check."""
@@ -131,10 +131,10 @@ class Snapshotter:
 
     async def run_by_size(self) -> None:
         """Take a snapshot as soon as the new entries are too large, until cancelled."""
-        grown = self._applier.bytes.mark_reached
+        mark_reached = self._applier.bytes.mark_reached
         while True:
-            await grown.wait()
-            grown.clear()
+            await mark_reached.wait()
+            mark_reached.clear()
             if self.log_bytes >= self._log_bytes_max() and not await self._try_to_take():
                 await sleep(RETRY_S)
 
@@ -173,19 +173,19 @@ class Snapshotter:
             now, meter = self._clock.monotonic, self._meter
             started_at = now()
             image, total = self._fsm.snapshot(), self._applier.bytes.total
-            frozen = now()
-            stored = await self._disk.storage.create_snapshot(meta, image)
+            frozen_at = now()
+            stored_meta = await self._disk.storage.create_snapshot(meta, image)
             self._bytes_at_last_snapshot = total
-            meter.record_duration("raft.fsm.snapshot", frozen - started_at)
-            meter.record_duration("raft.snapshot.persist", now() - frozen)
+            meter.record_duration("raft.fsm.snapshot", frozen_at - started_at)
+            meter.record_duration("raft.snapshot.persist", now() - frozen_at)
             meter.record_duration("raft.snapshot.takeSnapshot", now() - started_at)
             newest = self._raft.snapshot
-            if newest is None or newest.index < stored.index:
+            if newest is None or newest.index < stored_meta.index:
                 keep_after = self._applier.bytes.index_before(self._log_bytes_max())
-                self._raft.snapshot_taken(stored, self._clock.boottime(), keep_after)
+                self._raft.snapshot_taken(stored_meta, self._clock.boottime(), keep_after)
                 self._driver.kick()
-            self._log.info("raft snapshot taken", id=stored.id, index=stored.index, bytes=stored.size)
-            return stored
+            self._log.info("raft snapshot taken", id=stored_meta.id, index=stored_meta.index, bytes=stored_meta.size)
+            return stored_meta
 
     async def restore(self, chunks: Iterable[bytes], saved: SnapshotMeta) -> None:
         """Replace the state with a user-supplied snapshot (leader only). Raises RaftError, NotLeader or DecodeError."""
@@ -214,28 +214,28 @@ class Snapshotter:
     async def _replace_state(self, meta: SnapshotMeta, chunks: Iterable[bytes]) -> None:
         storage = self._disk.storage
         sink = storage.receive_snapshot(meta)
-        swapped = False
+        was_swapped = False
         try:
-            pieces = iter(chunks)
-            while (piece := await self._blocking(lambda: next(pieces, None))) is not None:
-                await sink.write(piece)
-            stored = await sink.finish()
+            chunk_iter = iter(chunks)
+            while (chunk := await self._blocking(lambda: next(chunk_iter, None))) is not None:
+                await sink.write(chunk)
+            stored_meta = await sink.finish()
             switch = await self._blocking(lambda: self._fsm.restore(sink.chunks()))
             await self._publish(sink)
-            swapped = self._driver.running and self._raft.restored(stored, self._clock.boottime())
-            if not swapped:
+            was_swapped = self._driver.running and self._raft.restored(stored_meta, self._clock.boottime())
+            if not was_swapped:
                 await storage.revert()
                 raise LeadershipLost
         finally:
-            if not swapped:
+            if not was_swapped:
                 if self._driver.running:
                     self._raft.restored(None, self._clock.boottime())
                 await sink.abort()
             self._driver.kick()
         if switch is not None:
             switch()
-        self._applier.skip_to_snapshot(stored.index, stored.term)
-        self._disk.stable_index = stored.index
+        self._applier.skip_to_snapshot(stored_meta.index, stored_meta.term)
+        self._disk.stable_index = stored_meta.index
 
     async def _publish(self, sink: SnapshotSink) -> None:
         """Publish the restored snapshot. After a crash, the server then has the restored state and can still revert it.

@@ -272,8 +272,8 @@ class SqliteRaftStorage:
                     writer.execute("DELETE FROM log")
                 elif truncate_from is not None:
                     writer.execute("DELETE FROM log WHERE idx >= ?", (truncate_from,))
-                for at in range(0, len(entries), ROWS_PER_STATEMENT):
-                    insert(writer, entries[at : at + ROWS_PER_STATEMENT])
+                for offset in range(0, len(entries), ROWS_PER_STATEMENT):
+                    insert(writer, entries[offset : offset + ROWS_PER_STATEMENT])
                 if compact_to is not None:
                     writer.execute("DELETE FROM log WHERE idx <= ?", (compact_to,))
             with storage_errors(self._commit):
@@ -388,8 +388,8 @@ class SqliteRaftStorage:
                 sync_directory(os.path.dirname(os.path.abspath(self._directory)))
             if (move := set_aside.unfinished_move(self._directory)) is not None:
                 set_aside.move_files(self._directory, move, RAFT_FILES)
-            fresh = not os.path.exists(self._path)
-            if fresh:
+            is_new = not os.path.exists(self._path)
+            if is_new:
                 self._refuse_log_of_consul()
                 os.close(os.open(self._path, os.O_CREAT | os.O_EXCL | os.O_RDWR, 0o600))
             mark = self._high_water_file = HighWaterFile(os.path.join(self._directory, HIGH_WATER_FILE))
@@ -412,13 +412,13 @@ class SqliteRaftStorage:
                 mark.raise_to(
                     _high_water_of(max(state.last_index, snapshot.index if snapshot else 0), state.hard_state)
                 )
-                if not fresh:
+                if not is_new:
                     self._rebuild_if_mostly_free(writer)
             except BaseException:
                 writer.close()
                 mark.close()
                 raise
-            if fresh:
+            if is_new:
                 sync_directory(self._directory)
             self._writer = writer
             return state
@@ -549,10 +549,11 @@ class SqliteRaftStorage:
             self._log.warn(
                 "cannot read the raft mark file, so lost log entries cannot be detected", file=HIGH_WATER_FILE
             )
-        here = _high_water_of(max(last, snapshot.index if snapshot else 0), hard_state)
-        if not here.covers(mark.reached):
+        high_water = _high_water_of(max(last, snapshot.index if snapshot else 0), hard_state)
+        if not high_water.covers(mark.reached):
             raise StorageDamaged(
-                f"raft storage: {self._path} is at {here}, but had already reached {mark.reached}: this server has "
+                f"raft storage: {self._path} is at {high_water}, but had already reached {mark.reached}: "
+                "this server has "
                 "lost what it had acknowledged. If it is the only server, restore a backup, or remove "
                 f"{HIGH_WATER_FILE} "
                 f"from {self._directory} to continue with what is left"
@@ -563,8 +564,8 @@ class SqliteRaftStorage:
         if snapshot is None:
             return
         (last,) = writer.execute("SELECT max(idx) FROM log").fetchone()
-        here = writer.execute("SELECT term FROM log WHERE idx = ?", (snapshot.index,)).fetchone()
-        if last is not None and (last < snapshot.index or (here is not None and here[0] != snapshot.term)):
+        term_row = writer.execute("SELECT term FROM log WHERE idx = ?", (snapshot.index,)).fetchone()
+        if last is not None and (last < snapshot.index or (term_row is not None and term_row[0] != snapshot.term)):
             self._log.warn("raft log ends before the newest snapshot, dropping it", last_index=last, id=snapshot.id)
             if self._high_water_file is not None:
                 self._high_water_file.lower_to(0)

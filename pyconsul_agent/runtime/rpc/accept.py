@@ -72,14 +72,16 @@ class Acceptor:
             first = (await reader.readexactly(1))[0]
         contexts = self._tls.now
         if first == FirstByte.TLS:
-            secured = await self._start_tls(self._tls.rpc_listener(), reader, writer, peer, timeout_s)
-            return None if secured is None else await self._accept_inside_tls(*secured, peer, timeout_s)
+            tls_streams = await self._start_tls(self._tls.rpc_listener(), reader, writer, peer, timeout_s)
+            return None if tls_streams is None else await self._accept_inside_tls(*tls_streams, peer, timeout_s)
         if first == FirstByte.TLS_INSECURE:
-            secured = await self._start_tls(contexts.rpc_anonymous, reader, writer, peer, timeout_s)
-            return None if secured is None else AcceptedConnection(FirstByte.CONSUL, *secured, anonymous=True)
+            tls_streams = await self._start_tls(contexts.rpc_anonymous, reader, writer, peer, timeout_s)
+            return None if tls_streams is None else AcceptedConnection(FirstByte.CONSUL, *tls_streams, anonymous=True)
         if first == HANDSHAKE_RECORD and contexts.rpc_native is not None:
-            secured = await self._start_tls(contexts.rpc_native, reader, writer, peer, timeout_s, first=bytes([first]))
-            return None if secured is None else self._accept_by_alpn(*secured, peer)
+            tls_streams = await self._start_tls(
+                contexts.rpc_native, reader, writer, peer, timeout_s, first=bytes([first])
+            )
+            return None if tls_streams is None else self._accept_by_alpn(*tls_streams, peer)
         if contexts.rpc_settings.verify_incoming:
             self._log_refusal("Non-TLS connection attempted with VerifyIncoming set", peer=peer)
             return None
@@ -175,18 +177,18 @@ class Acceptor:
         Otherwise an attacker with a client's certificate could become the leader.
         """
         settings = self._tls.now.rpc_settings
-        shown = writer.get_extra_info("ssl_object").getpeercert()
-        if any(map(is_of_connect, alternative_names(shown, "URI"))):
+        certificate = writer.get_extra_info("ssl_object").getpeercert()
+        if any(map(is_of_connect, alternative_names(certificate, "URI"))):
             self._log_refusal("refusing a raft connection with a certificate from the Connect CA", peer=peer)
             return False
         if not (settings.verify_incoming and settings.verify_server_hostname):
             return True
-        wanted = self._tls.server_name(self._datacenter)
-        names = alternative_names(shown, "DNS")
-        if any(dns_name_matches(name, wanted) for name in names):
+        expected_name = self._tls.server_name(self._datacenter)
+        names = alternative_names(certificate, "DNS")
+        if any(dns_name_matches(name, expected_name) for name in names):
             return True
         self._log_refusal(
-            f"AuthorizeServerConn failed certificate validation for certificate with a SAN.DNSName of {wanted}",
+            f"AuthorizeServerConn failed certificate validation for certificate with a SAN.DNSName of {expected_name}",
             peer=peer,
             names=", ".join(names) or "none",
         )

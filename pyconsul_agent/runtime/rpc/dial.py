@@ -51,10 +51,10 @@ class ServerDialer:
         streams = await open_stream(self._net, host, port, local_host=self._local_host, timeout_s=timeout_s, kind=kind)
         contexts = self._tls.now
         if contexts.rpc_calls is not None:
-            announced = FirstByte.TLS_INSECURE if protocol == FirstByte.TLS_INSECURE else FirstByte.TLS
-            streams[1].write(bytes([announced]))
-            named = contexts.rpc_settings.verify_server_hostname
-            name = self._tls.server_name(datacenter or self._datacenter) if named else None
+            first_byte = FirstByte.TLS_INSECURE if protocol == FirstByte.TLS_INSECURE else FirstByte.TLS
+            streams[1].write(bytes([first_byte]))
+            should_verify_name = contexts.rpc_settings.verify_server_hostname
+            name = self._tls.server_name(datacenter or self._datacenter) if should_verify_name else None
             try:
                 async with timeout(timeout_s):
                     streams = await upgrade_to_tls(
@@ -67,7 +67,7 @@ class ServerDialer:
             if not self._tls.accepts(streams[1]):
                 streams[1].transport.abort()
                 raise DialError("the server has been removed from the cluster")
-            if announced == FirstByte.TLS_INSECURE:
+            if first_byte == FirstByte.TLS_INSECURE:
                 return streams
         elif protocol == FirstByte.TLS_INSECURE:
             streams[1].transport.abort()

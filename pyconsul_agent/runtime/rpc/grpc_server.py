@@ -176,7 +176,7 @@ class _Connection:
             self._server.log.warn("gRPC call limit reached", peer=self._peer)
             return GRPCError(Status.RESOURCE_EXHAUSTED, "too many concurrent calls")
         service, _, method = path.removeprefix("/").rpartition("/")
-        if any(known.startswith(f"/{service}/") for known in paths):
+        if any(method_path.startswith(f"/{service}/") for method_path in paths):
             return GRPCError(Status.UNIMPLEMENTED, f"unknown method {method} for service {service}")
         return GRPCError(Status.UNIMPLEMENTED, f"unknown service {service}")
 

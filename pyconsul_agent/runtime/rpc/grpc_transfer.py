@@ -29,13 +29,16 @@ async def transfer(
         await by_rpc
         return
     except UnknownMethod:
-        asked = server()
-        if asked is None or asked.datacenter != request.datacenter:
+        target = server()
+        if target is None or target.datacenter != request.datacenter:
             raise
     try:
-        async with timeout(TIMEOUT_S), aclosing(pool.call(asked, PATH, REQUEST.encode(request), request.token)) as call:
+        async with (
+            timeout(TIMEOUT_S),
+            aclosing(pool.call(target, PATH, REQUEST.encode(request), request.token)) as call,
+        ):
             replies = [reply async for reply in call]
     except TimeoutError:
-        raise RPCError(f"{asked} did not respond to the request to transfer leadership") from None
+        raise RPCError(f"{target} did not respond to the request to transfer leadership") from None
     if replies != [SUCCESS]:
         raise RPCError("Failed to transfer Leader")

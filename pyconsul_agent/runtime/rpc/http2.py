@@ -181,17 +181,17 @@ class HTTP2Connection:
 
     async def send(self, stream: int, data: bytes, *, end: bool = False) -> None:
         """Send part of a body, subject to flow control. Raises ConnectionLost, including when the stream is reset."""
-        at = 0
+        offset = 0
         try:
             async with timeout(SEND_TIMEOUT_S):
-                while at < len(data):
-                    room = min(self.h2.local_flow_control_window(stream), self.h2.max_outbound_frame_size)
-                    if room <= 0:
+                while offset < len(data):
+                    window_bytes = min(self.h2.local_flow_control_window(stream), self.h2.max_outbound_frame_size)
+                    if window_bytes <= 0:
                         await self._wait_for_window(stream)
                         continue
-                    piece = data[at : at + room]
-                    at += len(piece)
-                    self.h2.send_data(stream, piece, end_stream=end and at == len(data))
+                    chunk = data[offset : offset + window_bytes]
+                    offset += len(chunk)
+                    self.h2.send_data(stream, chunk, end_stream=end and offset == len(data))
                     await self.flush()
         except ProtocolError as error:
             raise ConnectionLost(f"stream closed: {error}") from error
@@ -214,17 +214,17 @@ class HTTP2Connection:
         if stream == 0:
             self._wake_next_sender()
             return
-        waiting = self._window_waiters.get(stream)
-        if waiting is not None and not waiting.done():
-            waiting.set_result(None)
+        waiter = self._window_waiters.get(stream)
+        if waiter is not None and not waiter.done():
+            waiter.set_result(None)
 
     def _wake_next_sender(self) -> None:
         """Wake one sender that is waiting for the connection's window. It wakes the next if any capacity remains."""
         if not self._window_waiters or self.h2.outbound_flow_control_window <= 0:
             return
-        for number, waiting in self._window_waiters.items():
-            if not waiting.done() and self._send_window(number) > 0:
-                waiting.set_result(None)
+        for number, waiter in self._window_waiters.items():
+            if not waiter.done() and self._send_window(number) > 0:
+                waiter.set_result(None)
                 return
 
     def _send_window(self, stream: int) -> int:
@@ -264,9 +264,9 @@ class HTTP2Connection:
     def _mark_closed(self) -> None:
         self.closed = True
         self.greeted.set()
-        for waiting in list(self._window_waiters.values()):
-            if not waiting.done():
-                waiting.set_exception(ConnectionLost("connection closed"))
+        for waiter in list(self._window_waiters.values()):
+            if not waiter.done():
+                waiter.set_exception(ConnectionLost("connection closed"))
 
 
 class _FrameLengthGuard:
@@ -278,16 +278,16 @@ class _FrameLengthGuard:
 
     def feed(self, data: bytes) -> None:
         """Check the frame headers in the next bytes. Raises FrameTooLargeError."""
-        at = 0
-        while at < len(data):
+        offset = 0
+        while offset < len(data):
             if self._bytes_to_skip:
-                step = min(self._bytes_to_skip, len(data) - at)
+                step = min(self._bytes_to_skip, len(data) - offset)
                 self._bytes_to_skip -= step
-                at += step
+                offset += step
                 continue
             step = FRAME_HEADER_BYTES - len(self._frame_header)
-            self._frame_header += data[at : at + step]
-            at += step
+            self._frame_header += data[offset : offset + step]
+            offset += step
             if len(self._frame_header) == FRAME_HEADER_BYTES:
                 self._bytes_to_skip = int.from_bytes(self._frame_header[:3], "big")
                 if self._bytes_to_skip > FRAME_BYTES_MAX:

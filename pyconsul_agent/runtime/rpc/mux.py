@@ -98,13 +98,13 @@ class MuxStream:
     async def drain(self, stall_s: float) -> None:
         """Wait until what was written has been sent. Raises ConnectionLost when the peer stalls for `stall_s`."""
         session = self._connection.session
-        while left := session.unsent(self.number):
+        while unsent_bytes := session.unsent(self.number):
             try:
                 async with timeout(stall_s):
-                    while session.unsent(self.number) == left and self._error is None:
+                    while session.unsent(self.number) == unsent_bytes and self._error is None:
                         await self._wait()
             except TimeoutError:
-                if session.unsent(self.number) >= left:
+                if session.unsent(self.number) >= unsent_bytes:
                     raise ConnectionLost("the peer is not reading from its stream") from None
         if self._error is not None:
             raise ConnectionLost(self._error)
@@ -145,9 +145,9 @@ class MuxStream:
 
     def on_changed(self) -> None:
         """Wake the waiting coroutine, if any."""
-        changed, self._changed = self._changed, None
-        if changed is not None:
-            changed.set(None)
+        waiter, self._changed = self._changed, None
+        if waiter is not None:
+            waiter.set(None)
 
     def on_broken(self, reason: str) -> None:
         """Mark the stream as failed, and notify its user."""

@@ -168,9 +168,9 @@ class RPCPool:
 
     def forget_other_addresses(self, server: ServerAddress) -> None:
         """Drop the sessions to earlier addresses of `server`."""
-        for known in list(self._sessions):
-            if (known.name, known.datacenter) == (server.name, server.datacenter) and known != server:
-                self.forget(known)
+        for address in list(self._sessions):
+            if (address.name, address.datacenter) == (server.name, server.datacenter) and address != server:
+                self.forget(address)
 
     async def close(self) -> None:
         """Close all sessions, failing any calls in flight."""

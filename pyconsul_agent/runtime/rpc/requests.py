@@ -80,12 +80,12 @@ class RequestProcessor:
                 return
 
     async def _read_rest(self, messages: MessageReader[RequestHeader], read: Read) -> tuple[RequestHeader, bytes]:
-        counted = 0
+        counted_bytes = 0
         try:
             async with timeout(self.limits.request_timeout_s):
                 while (request := messages.next()) is None:
-                    self._incomplete_bytes += messages.buffered - counted
-                    counted = messages.buffered
+                    self._incomplete_bytes += messages.buffered - counted_bytes
+                    counted_bytes = messages.buffered
                     if self._incomplete_bytes > self.limits.incomplete_bytes_max:
                         raise DecodeError("too many bytes in incomplete requests")
                     data = await read()
@@ -93,7 +93,7 @@ class RequestProcessor:
                         raise DecodeError("the caller closed the stream in the middle of a request")
                     messages.feed(data)
         finally:
-            self._incomplete_bytes -= counted
+            self._incomplete_bytes -= counted_bytes
         return request
 
     async def answer(self, service: RequestDispatcher, method: str, body: bytes, peer: Address) -> bytes | RPCError:

@@ -59,8 +59,8 @@ class ServedSession:
         stream.on_lost = None
         self._connection.accept(stream)
         if self.requests.streams.try_acquire(self.peer[0]):
-            self._active_streams[served := _ServedStream(self, stream)] = None
-            served.listen()
+            self._active_streams[served_stream := _ServedStream(self, stream)] = None
+            served_stream.listen()
         else:
             self.requests.log.warn("stream limit reached", peer=self.name)
             stream.reset()

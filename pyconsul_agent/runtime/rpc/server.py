@@ -69,8 +69,8 @@ class RPCServer:
             FirstByte.CONSUL: partial(self._serve_single, service),
             FirstByte.YAMUX: self._serve_mux,
         }
-        given = ((FirstByte.RAFT, raft_accept), (FirstByte.SNAPSHOT, snapshot), (FirstByte.GRPC, grpc))
-        self._handlers.update({byte: handler for byte, handler in given if handler is not None})
+        optional_handlers = ((FirstByte.RAFT, raft_accept), (FirstByte.SNAPSHOT, snapshot), (FirstByte.GRPC, grpc))
+        self._handlers.update({byte: handler for byte, handler in optional_handlers if handler is not None})
         self._tasks = TaskOwner(log)
         self._caller_connections: set[asyncio.StreamWriter] = set()
         """The connections that carry calls or subscriptions."""
@@ -136,12 +136,12 @@ class RPCServer:
     ) -> None:
         text = f"{peer[0]}:{peer[1]}"
         try:
-            accepted = await self._acceptor.begin(reader, writer, text, self._limits.handshake_timeout_s)
-            if accepted is not None:
-                writer = accepted.writer
-                if accepted.protocol != FirstByte.RAFT:
+            connection = await self._acceptor.begin(reader, writer, text, self._limits.handshake_timeout_s)
+            if connection is not None:
+                writer = connection.writer
+                if connection.protocol != FirstByte.RAFT:
                     self._caller_connections.add(writer)
-                await self._serve_protocol(accepted, peer)
+                await self._serve_protocol(connection, peer)
         except TimeoutError:
             self._log.debug("timed out reading a message", peer=text)
         except (asyncio.IncompleteReadError, ConnectionLost, OSError) as error:

@@ -95,19 +95,19 @@ class ServerSession:
 
     def _send(self) -> None:
         """Send the queued calls while the server accepts new streams. `on_room` resumes sending the rest."""
-        unsent, usable, now = self._unsent, self.usable, self.loop.time()
-        refused: list[tuple[Call, str]] = []
+        unsent, is_usable, now = self._unsent, self.usable, self.loop.time()
+        refusals: list[tuple[Call, str]] = []
         for key, call in list(unsent.items()):
-            if not usable:
-                refused.append((call, self.connection.session.ended or "remote end is not accepting connections"))
+            if not is_usable:
+                refusals.append((call, self.connection.session.ended or "remote end is not accepting connections"))
             elif self.in_flight >= IN_FLIGHT_PER_SERVER_MAX:
-                refused.append((call, "too many calls in flight"))
+                refusals.append((call, "too many calls in flight"))
             elif call.askers and not self._start_call(call, now):
                 break
             del unsent[key]
         self.is_backlogged = bool(unsent)
         self.connection.flush()
-        for call, reason in refused:
+        for call, reason in refusals:
             self.loop.call_soon(call.deliver, RPCError(netrpc.stream_failed(reason)))
 
     def _start_call(self, call: Call, now: float) -> bool:

@@ -63,8 +63,8 @@ class SnapshotPort:
             await body.aclose()
         try:
             await _write(writer, msgpack.encode(answer.response))
-            async for piece in answer.archive:
-                await _write(writer, piece)
+            async for chunk in answer.archive:
+                await _write(writer, chunk)
         except (ConsulError, TimeoutError) as error:
             # It is too late to send an error. Abort, so that the receiver cannot mistake this for the end of the
             # archive.
@@ -117,8 +117,8 @@ async def _send(
     writer.write(msgpack.encode(request))
     try:
         if request.op != SAVE:
-            async for piece in archive:
-                await _write(writer, piece)
+            async for chunk in archive:
+                await _write(writer, chunk)
         if writer.can_write_eof():
             writer.write_eof()
     except ConnectionLost:
@@ -134,19 +134,19 @@ async def _read_response(
     reader: asyncio.StreamReader, sending: asyncio.Task[None], failures: list[ConsulError]
 ) -> tuple[bytes, bytes]:
     """Read the head of the response, which may arrive before sending is done. Raises any error from sending."""
-    answered = asyncio.ensure_future(_read_head(reader))
+    head_task = asyncio.ensure_future(_read_head(reader))
     try:
-        await asyncio.wait({answered, sending}, return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.wait({head_task, sending}, return_when=asyncio.FIRST_COMPLETED)
         if failures:
             raise failures[0]
         async with timeout(ANSWER_TIMEOUT_S):
-            return await answered
+            return await head_task
     except ConnectionLost as error:
         raise RPCError(f"failed to decode response: {error}") from None
     finally:
-        answered.cancel()
+        head_task.cancel()
         with suppress(asyncio.CancelledError, ConsulError):
-            await answered
+            await head_task
 
 
 async def _read_head(reader: asyncio.StreamReader) -> tuple[bytes, bytes]:
@@ -193,8 +193,8 @@ async def _linger(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) ->
     """Drain a caller that is still sending. Closing now would reset the connection before it reads the response."""
     if writer.can_write_eof():
         writer.write_eof()
-    left = LINGER_BYTES_MAX
+    remaining_bytes = LINGER_BYTES_MAX
     with suppress(TimeoutError, OSError):
         async with timeout(LINGER_S):
-            while left > 0 and (data := await reader.read(READ_BYTES)):
-                left -= len(data)
+            while remaining_bytes > 0 and (data := await reader.read(READ_BYTES)):
+                remaining_bytes -= len(data)
