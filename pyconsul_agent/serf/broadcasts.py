@@ -31,14 +31,14 @@ class Broadcasts:
 
     def get(self, overhead: int, limit: int, members: int) -> list[bytes]:
         """Return messages to piggyback. Each costs `overhead` plus its length, up to a total of `limit`."""
-        taken: list[bytes] = []
+        batch: list[bytes] = []
         for queue in self._queues:
             if not len(queue):
                 continue
             messages = queue.get(overhead, limit, members)
             limit -= sum(overhead + len(message) for message in messages)
-            taken += messages
-        return taken
+            batch += messages
+        return batch
 
     # --- waiting --------------------------------------------------------------------------------------------------
 
@@ -72,10 +72,10 @@ class Broadcasts:
 
     def expired(self, now: float) -> list[IntentSent]:
         """Return an `IntentSent` for each ticket that has timed out."""
-        late = [ticket for ticket, deadline in self._ticket_deadlines.items() if deadline <= now]
-        for ticket in late:
+        expired_tickets = [ticket for ticket, deadline in self._ticket_deadlines.items() if deadline <= now]
+        for ticket in expired_tickets:
             del self._ticket_deadlines[ticket]
-        return [IntentSent(ticket, timed_out=True) for ticket in late]
+        return [IntentSent(ticket, timed_out=True) for ticket in expired_tickets]
 
     def complete_all_tickets(self) -> list[IntentSent]:
         """Complete all tickets, because no member is left to receive the messages."""
@@ -92,10 +92,10 @@ class Broadcasts:
         for name, queue in (("Intent", self.intents), ("Event", self.events), ("Query", self.queries)):
             if len(queue) >= config.queue_depth_warning:
                 lines.append(log_line(LogLevel.WARN, "broadcast queue is backing up", queue=name, depth=len(queue)))
-            dropped = max(len(queue) - retain, 0)
-            if dropped:
+            drop_count = max(len(queue) - retain, 0)
+            if drop_count:
                 queue.prune(retain)
-                lines.append(log_line(LogLevel.WARN, "broadcast queue was pruned", queue=name, dropped=dropped))
+                lines.append(log_line(LogLevel.WARN, "broadcast queue was pruned", queue=name, dropped=drop_count))
         return lines
 
     def forget(self) -> None:

@@ -41,8 +41,8 @@ class _Window(MutableRecord):
 
     def close_if_due(self, now: float) -> bool:
         """Return whether the window has ended, and if so close it until the next event."""
-        due = self.due()
-        if due is None or now < due:
+        deadline = self.due()
+        if deadline is None or now < deadline:
             return False
         self.ends_at = None
         return True
@@ -75,13 +75,15 @@ class Coalescer(MutableRecord):
 
     def user(self, event: UserEvent, now: float) -> list[UserEvent]:
         """Accept a user event, and return the events to deliver immediately."""
-        waiting = self._user.get(event.name)
-        if not (self._user_window.is_on and event.coalesce) or (waiting is None and len(self._user) >= EVENT_NAMES_MAX):
+        pending_events = self._user.get(event.name)
+        if not (self._user_window.is_on and event.coalesce) or (
+            pending_events is None and len(self._user) >= EVENT_NAMES_MAX
+        ):
             return [event]
-        if waiting is None or waiting[0].lamport_time < event.lamport_time:
+        if pending_events is None or pending_events[0].lamport_time < event.lamport_time:
             self._user[event.name] = [event]
-        elif waiting[0].lamport_time == event.lamport_time:
-            waiting.append(event)
+        elif pending_events[0].lamport_time == event.lamport_time:
+            pending_events.append(event)
         self._user_window.extend(now)
         return []
 
@@ -92,15 +94,15 @@ class Coalescer(MutableRecord):
 
     def apply(self, effects: Sequence[EffectT], now: float) -> list[EffectT | MemberEvent | UserEvent]:
         """Return the effects without the events that are now held, plus the held events that are due."""
-        told: list[EffectT | MemberEvent | UserEvent] = []
+        output: list[EffectT | MemberEvent | UserEvent] = []
         for effect in effects:
             if isinstance(effect, MemberEvent):
-                told += self.member(effect, now)
+                output += self.member(effect, now)
             elif isinstance(effect, UserEvent):
-                told += self.user(effect, now)
+                output += self.user(effect, now)
             else:
-                told.append(effect)
-        return told + self.flush(now)
+                output.append(effect)
+        return output + self.flush(now)
 
     def next_deadline(self) -> float | None:
         """Return when `flush` next has events to deliver."""
@@ -111,18 +113,18 @@ class Coalescer(MutableRecord):
 
     def flush(self, now: float) -> list[MemberEvent | UserEvent]:
         """Return the events that are due: member events sorted by kind, then user events."""
-        told: list[MemberEvent | UserEvent] = []
+        events: list[MemberEvent | UserEvent] = []
         if self._member_window.close_if_due(now):
             for event in sorted(self._members.values(), key=lambda event: event.kind.value):
                 name = event.member.name
                 if event.kind is MemberEventKind.UPDATE or self._last_reported.get(name) is not event.kind:
-                    told.append(event)
+                    events.append(event)
                 if event.kind is MemberEventKind.REAP:
                     self._last_reported.pop(name, None)
                 else:
                     self._last_reported[name] = event.kind
             self._members.clear()
         if self._user_window.close_if_due(now):
-            told += [event for waiting in self._user.values() for event in waiting]
+            events += [event for pending_events in self._user.values() for event in pending_events]
             self._user.clear()
-        return told
+        return events

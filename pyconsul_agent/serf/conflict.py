@@ -25,11 +25,11 @@ class NameVote(MutableRecord):
         """Count one node's vote for the name's owner. An unreadable response is not counted."""
         try:
             member = decode_conflict(payload)
-            here = member is not None and (address_text(member.address or b""), member.port) == self.endpoint
+            is_match = member is not None and (address_text(member.address or b""), member.port) == self.endpoint
         except DecodeError:
             return
         self.answers += 1
-        self.agreed += here
+        self.agreed += is_match
 
     @property
     def is_lost(self) -> bool:

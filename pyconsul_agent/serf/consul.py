@@ -230,7 +230,7 @@ class LanRules(Record):
 
     def __call__(self, members: Sequence[Member]) -> str | None:
         """Return the reason to refuse the whole list, or None."""
-        seen: dict[str, str] = {}
+        seen_ids: dict[str, str] = {}
         for member in members:
             node_id = member.tags.get("id", "")
             if node_id:
@@ -238,8 +238,8 @@ class LanRules(Record):
                     continue
                 # compat: a failed member never conflicts. Otherwise a renamed agent could not rejoin, and no agent
                 # could join members that remember its old name.
-                failed = member.status is MemberStatus.FAILED
-                reason = None if failed else self._id_conflict(member, node_id, seen)
+                is_failed = member.status is MemberStatus.FAILED
+                reason = None if is_failed else self._id_conflict(member, node_id, seen_ids)
                 if reason is not None:
                     return reason
             reason = self._placement_error(member)

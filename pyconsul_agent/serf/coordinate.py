@@ -55,8 +55,8 @@ def distance_ns(a: VivaldiCoordinate, b: VivaldiCoordinate) -> int:
     if len(a.vec or ()) != len(b.vec or ()):
         raise CoordinateError("dimensions aren't compatible")
     raw = _raw_distance(a, b)
-    adjusted = raw + a.adjustment + b.adjustment
-    nanoseconds = (adjusted if adjusted > 0.0 else raw) * 1e9
+    adjusted_s = raw + a.adjustment + b.adjustment
+    nanoseconds = (adjusted_s if adjusted_s > 0.0 else raw) * 1e9
     return int(nanoseconds) if abs(nanoseconds) < DISTANCE_NS_MAX else DISTANCE_NS_MAX  # also covers NaN
 
 
@@ -161,14 +161,16 @@ class CoordinateClient:
         for sample in self._adjustment_samples:
             total += sample
         adjustment = total / (2.0 * ADJUSTMENT_WINDOW)
-        me = self._coordinate
-        self._coordinate = VivaldiCoordinate(vec=me.vec, error=me.error, adjustment=adjustment, height=me.height)
+        current = self._coordinate
+        self._coordinate = VivaldiCoordinate(
+            vec=current.vec, error=current.error, adjustment=adjustment, height=current.height
+        )
 
     def _update_gravity(self) -> None:
         distance = distance_s(self._origin, self._coordinate)
         vec, height = self._apply_force(-1.0 * (distance / GRAVITY_RHO) ** 2.0, self._origin)
-        me = self._coordinate
-        self._coordinate = VivaldiCoordinate(vec=vec, error=me.error, adjustment=me.adjustment, height=height)
+        current = self._coordinate
+        self._coordinate = VivaldiCoordinate(vec=vec, error=current.error, adjustment=current.adjustment, height=height)
 
     def _apply_force(self, force: float, other: VivaldiCoordinate) -> tuple[tuple[float, ...], float]:
         unit, magnitude = self._unit_vector(self._coordinate.vec or (), other.vec or ())
@@ -185,9 +187,9 @@ class CoordinateClient:
         if magnitude > ZERO_THRESHOLD:
             scale = 1.0 / magnitude
             return [x * scale for x in difference], magnitude
-        somewhere = [self._rng.random() - 0.5 for _ in a]
-        length = _magnitude(somewhere)
+        direction = [self._rng.random() - 0.5 for _ in a]
+        length = _magnitude(direction)
         if length > ZERO_THRESHOLD:
             scale = 1.0 / length
-            return [x * scale for x in somewhere], 0.0
+            return [x * scale for x in direction], 0.0
         return [1.0] + [0.0] * (len(a) - 1), 0.0

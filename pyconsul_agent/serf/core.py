@@ -120,7 +120,7 @@ class Serf:
         self._started_at = 0.0
         if snapshot is not None:
             self._snapshot_recorder = SnapshotRecorder(config, snapshot, snapshot_bytes)
-            self._table.lost = {node: to for node, to in known_addresses(snapshot).items() if node != name}
+            self._table.lost = {node: address for node, address in known_addresses(snapshot).items() if node != name}
             self._table.clock.witness(snapshot.clock)
             self._events.clock.witness(snapshot.event_clock)
             self._queries.clock.witness(snapshot.query_clock)
@@ -157,22 +157,22 @@ class Serf:
 
     def next_deadline(self) -> float | None:
         """Return when `tick` must next be called, or None before `start`."""
-        due = self._schedule.next_due
-        waiting = self._coalescer.next_deadline() if self._coalescer.is_on else None
-        if waiting is not None:
-            due = waiting if due is None else min(due, waiting)
-        asked = self._queries.next_deadline()
+        deadline = self._schedule.next_due
+        flush_deadline = self._coalescer.next_deadline() if self._coalescer.is_on else None
+        if flush_deadline is not None:
+            deadline = flush_deadline if deadline is None else min(deadline, flush_deadline)
+        query_deadline = self._queries.next_deadline()
         prunes = self._table.pending_prunes
-        for time in (self._broadcasts.next_deadline(), min(prunes.values()) if prunes else None, asked):
-            if time is not None and (due is None or time < due):
-                due = time
-        return due
+        for time in (self._broadcasts.next_deadline(), min(prunes.values()) if prunes else None, query_deadline):
+            if time is not None and (deadline is None or time < deadline):
+                deadline = time
+        return deadline
 
     def tick(self, now: float) -> None:
         """Run the tasks that are due: reaping, reconnects, pruning, timeouts and snapshot flushes."""
         self._now = now
-        due = self.next_deadline()
-        if due is None or now < due:
+        deadline = self.next_deadline()
+        if deadline is None or now < deadline:
             return
         self._table.prune_due(now)
         self._queries.expire(now)
@@ -269,9 +269,9 @@ class Serf:
             self._log(LogLevel.ERROR, "failed to decode remote state", error=error.reason)
             return
         clocks = (self._table.clock, self._events.clock, self._queries.clock)
-        for clock, seen in zip(clocks, (state.ltime, state.event_ltime, state.query_ltime), strict=True):
-            if seen > 0:
-                clock.witness(seen - 1)
+        for clock, remote_ltime in zip(clocks, (state.ltime, state.event_ltime, state.query_ltime), strict=True):
+            if remote_ltime > 0:
+                clock.witness(remote_ltime - 1)
         self._intents.merge(state.status_ltimes or {}, state.left_members or (), now)
         if join and self._joins_ignoring_old:
             self._events.min_time = max(self._events.min_time, state.event_ltime)
@@ -302,9 +302,9 @@ class Serf:
         `QueryAnswered` effects with that ID follow until `QueryFinished`. Raises ValueError if the query is too long or
         too many are running.
         """
-        asker = self._table.records[self.name].member
+        local_member = self._table.records[self.name].member
         query, data = self._queries.ask(
-            name, payload, asker, now, timeout_s=timeout_s, ack=ack, relay_factor=relay_factor, filters=filters
+            name, payload, local_member, now, timeout_s=timeout_s, ack=ack, relay_factor=relay_factor, filters=filters
         )
         if self._queries.receive(query, self._tags, now):
             self._broadcasts.queries.queue(data)
@@ -467,12 +467,12 @@ class Serf:
 
     def known_addresses(self) -> set[Address]:
         """Return the last known addresses of the members that have not left."""
-        there = {
+        member_addresses = {
             (record.member.address, record.member.port)
             for record in self._table.records.values()
             if record.status is not MemberStatus.LEFT
         }
-        return there | set(self._table.lost.values())
+        return member_addresses | set(self._table.lost.values())
 
     def member(self, name: str) -> Member | None:
         record = self._table.records.get(name)

@@ -53,15 +53,15 @@ class IntentHandler:
 
     def merge(self, status_ltimes: Mapping[str, int], left_members: Iterable[str], now: float) -> None:
         """Merge a peer's member statuses from a push/pull, without rebroadcasting them."""
-        left = dict.fromkeys(left_members)
-        for name in left:
+        left_names = dict.fromkeys(left_members)
+        for name in left_names:
             message = LeaveIntent(ltime=status_ltimes.get(name, 0) + 1, node=name)
             if self._apply_leave_intent(message, now) is LeaveOutcome.REFUTE:
                 self._deny_leave(now)
-        for name in sorted(status_ltimes.keys() - left.keys()):
-            known = JoinIntent(ltime=status_ltimes[name], node=name)
-            deny = self.state is SerfState.ALIVE and self._table.is_unannounced_own_status(known)
-            self._table.join_intent(known, now)
+        for name in sorted(status_ltimes.keys() - left_names.keys()):
+            intent = JoinIntent(ltime=status_ltimes[name], node=name)
+            deny = self.state is SerfState.ALIVE and self._table.is_unannounced_own_status(intent)
+            self._table.join_intent(intent, now)
             if deny:
                 self._deny_leave(now)
 

@@ -180,11 +180,11 @@ class QueryHandler:
         if not self._query_buffer.receive(query):
             return False
         try:
-            asked = passes_filters(query, self._name, tags)
+            is_targeted = passes_filters(query, self._name, tags)
         except (DecodeError, UnusableExpression) as error:
             self._warn("query filter cannot be used", query=query.name, error=str(error))
-            asked = False
-        if asked:
+            is_targeted = False
+        if is_targeted:
             self._process(query, now)
         return not query.flags & QUERY_FLAG_NO_BROADCAST
 
@@ -276,26 +276,26 @@ class QueryHandler:
 
     def handle_response(self, response: QueryResponse) -> None:
         """Handle a response or an ack, ignoring duplicates from the same node."""
-        asked = self._own_queries.get(response.id)
-        if asked is None or asked.ltime != response.ltime:
+        own_query = self._own_queries.get(response.id)
+        if own_query is None or own_query.ltime != response.ltime:
             self._emit(log_line(LogLevel.DEBUG, "response to an unknown query", id=response.id, sender=response.from_))
             return
         is_ack = bool(response.flags & QUERY_FLAG_ACK)
         key = (response.from_, is_ack)
-        if key in asked.seen or len(asked.seen) >= RESPONSES_MAX:
+        if key in own_query.seen or len(own_query.seen) >= RESPONSES_MAX:
             return
-        asked.seen.add(key)
+        own_query.seen.add(key)
         self._emit(QueryAnswered(response.id, response.from_, None if is_ack else response.payload or b""))
 
     def next_deadline(self) -> float | None:
         """Return when the first of this node's queries expires."""
         if not self._own_queries:
             return None
-        return min((asked.deadline for asked in self._own_queries.values()), default=None)
+        return min((query.deadline for query in self._own_queries.values()), default=None)
 
     def expire(self, now: float) -> None:
         """Finish the queries that have reached their deadline."""
-        for number in [number for number, asked in self._own_queries.items() if asked.deadline <= now]:
+        for number in [number for number, query in self._own_queries.items() if query.deadline <= now]:
             self.forget(number)
             self._emit(QueryFinished(number))
 
@@ -313,11 +313,11 @@ class QueryHandler:
 
     def _send(self, query: Query, data: bytes) -> None:
         try:
-            to = (address_text(query.address or b""), query.port)
+            destination = (address_text(query.address or b""), query.port)
         except DecodeError as error:
             self._warn("query has no reply address", query=query.name, error=error.reason)
             return
-        self._emit(SendUser(to, data))
+        self._emit(SendUser(destination, data))
         self._relay(query, data)
 
     def _relay(self, query: Query, data: bytes) -> None:
@@ -326,19 +326,19 @@ class QueryHandler:
         if count == 0 or len(self._table.records) < count + 1:
             return
         destination = RelayAddress(ip=query.address, port=query.port)
-        wrapped = encode(Relay(destination=destination, destination_name=query.source_node, inner=data))
-        if len(wrapped) > QUERY_RESPONSE_BYTES_MAX:
+        relay_message = encode(Relay(destination=destination, destination_name=query.source_node, inner=data))
+        if len(relay_message) > QUERY_RESPONSE_BYTES_MAX:
             self._warn("relayed response is too long", query=query.name)
             return
-        able = [
+        candidates = [
             record.member
             for name, record in sorted(self._table.records.items())
             if name != self._name
             and record.status is MemberStatus.ALIVE
             and record.member.protocol_max >= RELAY_PROTOCOL_MIN
         ]
-        for member in self._rng.sample(able, min(count, len(able))):
-            self._emit(SendUser((member.address, member.port), wrapped))
+        for member in self._rng.sample(candidates, min(count, len(candidates))):
+            self._emit(SendUser((member.address, member.port), relay_message))
 
     def forward(self, message: Relay) -> None:
         """Forward a relayed message, but only if it is a query response, so that relays cannot send
@@ -349,11 +349,11 @@ class QueryHandler:
             self._warn("ignored a relay message that is not a query response")
             return
         try:
-            to = (address_text(message.destination.ip or b""), message.destination.port)
+            destination = (address_text(message.destination.ip or b""), message.destination.port)
         except DecodeError as error:
             self._warn("relay message has no usable address", error=error.reason)
             return
-        self._emit(SendUser(to, inner))
+        self._emit(SendUser(destination, inner))
 
     def _warn(self, message: str, **pairs: object) -> None:
         self._emit(log_line(LogLevel.WARN, message, **pairs))

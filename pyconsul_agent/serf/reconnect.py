@@ -40,5 +40,5 @@ class Reconnector:
         if not missing:
             return []
         table = self._table
-        living = len(table.records) - len(table.failed) - len(table.left)
-        return [Reconnect(*self._rng.choice(missing))] if self._rng.random() <= attempts / max(living, 1) else []
+        alive_count = len(table.records) - len(table.failed) - len(table.left)
+        return [Reconnect(*self._rng.choice(missing))] if self._rng.random() <= attempts / max(alive_count, 1) else []

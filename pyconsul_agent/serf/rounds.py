@@ -17,13 +17,13 @@ class PeriodicSchedule:
     def start(self, intervals_s: Mapping[str, float], now: float) -> None:
         """Start the schedule. Each task is first due after one interval."""
         self._intervals_s = dict(intervals_s)
-        self._due = {what: now + interval_s for what, interval_s in intervals_s.items()}
+        self._due = {name: now + interval_s for name, interval_s in intervals_s.items()}
         self.next_due = min(self._due.values(), default=None)
 
     def take_due(self, what: str, now: float) -> bool:
         """Return whether a task is due, and if so schedule its next run. An unknown task is never due."""
-        due = self._due.get(what)
-        if due is None or now < due:
+        deadline = self._due.get(what)
+        if deadline is None or now < deadline:
             return False
         self._due[what] = now + self._intervals_s[what]
         self.next_due = min(self._due.values())

@@ -84,8 +84,8 @@ class Search:
         `is_settled` means that a leader is known or, on a client agent, that a server is known.
         """
         if is_settled and now > self._deadline:
-            known = {member.tags.get("id") for member in members}
-            for server_id in self._servers.keys() - known:
+            member_ids = {member.tags.get("id") for member in members}
+            for server_id in self._servers.keys() - member_ids:
                 del self._servers[server_id]
         missing = self._missing_servers(members)
         if not missing:
@@ -100,8 +100,12 @@ class Search:
                 return Round((), (), self._next_pause(), is_stranded)
             self._pause_s = PAUSE_MIN_S
             return Round((), (), PAUSE_MAX_S)
-        taken = {endpoint(member.address, member.port) for member in members if member.status is MemberStatus.ALIVE}
-        places = dict.fromkeys(server.address for server in self._servers.values() if server.address not in taken)
+        alive_addresses = {
+            endpoint(member.address, member.port) for member in members if member.status is MemberStatus.ALIVE
+        }
+        places = dict.fromkeys(
+            server.address for server in self._servers.values() if server.address not in alive_addresses
+        )
         return Round(missing, tuple(places), self._next_pause(), is_stranded)
 
     def _next_pause(self) -> float:
@@ -114,5 +118,5 @@ class Search:
 
     def _missing_servers(self, members: Sequence[Member]) -> tuple[KnownServer, ...]:
         """Return the known servers that are absent or failed. A server that was seen leaving is not missing."""
-        seen = {member.tags.get("id") for member in members if member.status is not MemberStatus.FAILED}
-        return tuple(server for server in self._servers.values() if server.id not in seen)
+        present_ids = {member.tags.get("id") for member in members if member.status is not MemberStatus.FAILED}
+        return tuple(server for server in self._servers.values() if server.id not in present_ids)

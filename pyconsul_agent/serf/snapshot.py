@@ -29,12 +29,12 @@ SNAPSHOT_COMPACTION_FACTOR = 2
 
 def known_addresses(state: SnapshotState) -> dict[str, Address]:
     """Return the addresses of the snapshot's members, skipping any that is not `ip:port`."""
-    found = {}
+    addresses = {}
     for name, text in state.alive.items():
         host, _, port = text.rpartition(":")
         if host and port.isascii() and port.isdigit() and 0 < int(port[:6]) <= PORT_MAX:
-            found[name] = (host.removeprefix("[").removesuffix("]"), int(port))
-    return found
+            addresses[name] = (host.removeprefix("[").removesuffix("]"), int(port))
+    return addresses
 
 
 class SnapshotRecorder:
@@ -111,5 +111,5 @@ class SnapshotRecorder:
         return ReplaceSnapshot(compact)
 
     def _compaction_threshold(self) -> int:
-        grown = len(self._alive_members) * SNAPSHOT_BYTES_PER_NODE * SNAPSHOT_COMPACTION_FACTOR
-        return max(self._config.snapshot_bytes_min, grown)
+        scaled_bytes = len(self._alive_members) * SNAPSHOT_BYTES_PER_NODE * SNAPSHOT_COMPACTION_FACTOR
+        return max(self._config.snapshot_bytes_min, scaled_bytes)

@@ -185,8 +185,8 @@ class MemberTable(MutableRecord):
         self.clock.witness(message.ltime)
         record = self.records.get(message.node)
         if record is None:
-            news = self._buffer_intent(IntentKind.LEAVE, message.node, message.ltime, now)
-            return LeaveOutcome.REBROADCAST if news else LeaveOutcome.IGNORE
+            is_new = self._buffer_intent(IntentKind.LEAVE, message.node, message.ltime, now)
+            return LeaveOutcome.REBROADCAST if is_new else LeaveOutcome.IGNORE
         is_about_us = message.node == self.local_name and local_is_staying
         # Refute on a tie too: nodes that received the leave first treat our join with the same time as old.
         if message.ltime < record.status_ltime or (message.ltime == record.status_ltime and not is_about_us):
@@ -214,9 +214,9 @@ class MemberTable(MutableRecord):
         ]
 
     def _buffer_intent(self, kind: IntentKind, name: str, ltime: int, now: float) -> bool:
-        known = self.intents.get(name)
-        if known is not None:
-            if ltime <= known.ltime:
+        existing_intent = self.intents.get(name)
+        if existing_intent is not None:
+            if ltime <= existing_intent.ltime:
                 return False
         elif len(self.intents) >= INTENTS_MAX:
             return False
@@ -234,7 +234,7 @@ class MemberTable(MutableRecord):
 
     def prune_due(self, now: float) -> None:
         """Erase pruned members whose grace period has expired, unless they have become alive again."""
-        for name in [name for name, due in self.pending_prunes.items() if due <= now]:
+        for name in [name for name, deadline in self.pending_prunes.items() if deadline <= now]:
             del self.pending_prunes[name]
             record = self.records.get(name)
             if record is not None and record.status is not MemberStatus.ALIVE:
@@ -254,17 +254,19 @@ class MemberTable(MutableRecord):
         """Return the names and addresses of members that failed at or after `since`, or were not seen
         after a restart.
         """
-        failed = [self.records[name] for name in self.failed if self.records[name].gone_at >= since]
-        found = [(record.member.name, (record.member.address, record.member.port)) for record in failed]
-        return [*found, *self.lost.items()]
+        failed_records = [self.records[name] for name in self.failed if self.records[name].gone_at >= since]
+        failed_addresses = [
+            (record.member.name, (record.member.address, record.member.port)) for record in failed_records
+        ]
+        return [*failed_addresses, *self.lost.items()]
 
     def _expired_names(self, names: Iterable[str], now: float, timeout_s: float) -> list[str]:
-        found = []
+        expired_names = []
         for name in names:
             record = self.records[name]
             if now - record.gone_at > (_own_timeout_s(record.member) or timeout_s):
-                found.append(name)
-        return found
+                expired_names.append(name)
+        return expired_names
 
     def _erase_member(self, name: str) -> None:
         self._remove_from_departed(name)
