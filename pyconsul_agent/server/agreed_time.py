@@ -29,14 +29,16 @@ def server_clock_offsets(lan: GossipPool) -> list[float | None]:
     """Return how many seconds ahead each other live server's clock is, or None for one that has not reported yet."""
     if not lan.has_started:  # there may be other servers
         return [None]
-    own, heard = lan.local_member().name, lan.reports.received
-    servers = (member for member in lan.members() if member.tags.get("role") == ROLE_SERVER and member.name != own)
+    local_name, reports = lan.local_member().name, lan.reports.received
+    servers = (
+        member for member in lan.members() if member.tags.get("role") == ROLE_SERVER and member.name != local_name
+    )
     names = [
         server.name
         for server in servers
         if server.status is MemberStatus.ALIVE and supports(server, Capability.REPORTS)
     ]
-    return [heard[name].clock_ahead_s if name in heard else None for name in names]
+    return [reports[name].clock_ahead_s if name in reports else None for name in names]
 
 
 class AgreedTime:
@@ -56,11 +58,11 @@ class AgreedTime:
 
     def now_ns(self) -> int:
         """Return a time that has certainly been reached, or 0 if there are other servers and none has reported yet."""
-        others = self._peer_clock_offsets()
-        told = sorted([0.0, *(ahead_s for ahead_s in others if ahead_s is not None)])
-        if others and len(told) == 1:
+        peer_offsets = self._peer_clock_offsets()
+        offsets = sorted([0.0, *(ahead_s for ahead_s in peer_offsets if ahead_s is not None)])
+        if peer_offsets and len(offsets) == 1:
             return 0
-        ahead_s = max(self._untrusted_jump_s(), -told[(len(told) - 1) // 2])
+        ahead_s = max(self._untrusted_jump_s(), -offsets[(len(offsets) - 1) // 2])
         if ahead_s > SKEW_WARNING_S and not self._distrusts_clock:
             self._log.warn(
                 "this server's clock is ahead, so it is not used to decide what has expired", seconds=round(ahead_s)
@@ -81,8 +83,8 @@ class AgreedTime:
 
         This also corrects a slow clock, and immediately trusts a jump of all clocks, which suits access deadlines.
         """
-        told = sorted([0.0, *(ahead_s for ahead_s in self._peer_clock_offsets() if ahead_s is not None)])
-        median_s = told[(len(told) - 1) // 2] if len(told) >= MAJORITY_CLOCKS_MIN else 0.0
+        offsets = sorted([0.0, *(ahead_s for ahead_s in self._peer_clock_offsets() if ahead_s is not None)])
+        median_s = offsets[(len(offsets) - 1) // 2] if len(offsets) >= MAJORITY_CLOCKS_MIN else 0.0
         return self._clock.wall_ns() // 10**9 + (round(median_s) if abs(median_s) > SKEW_WARNING_S else 0)
 
     def now_ns_after(self, last_run_ns: int) -> int:

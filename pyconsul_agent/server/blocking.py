@@ -41,8 +41,8 @@ DEFAULT_TIME_LIMITS = QueryTimeLimits()
 
 def wait_s(options: QueryOptions, draw: random.Random, waits: QueryTimeLimits = DEFAULT_TIME_LIMITS) -> float:
     """Return how long a blocking query may wait, including jitter."""
-    asked = seconds(options.max_query_time)
-    wait = waits.default_s if asked <= 0 else min(asked, waits.max_s)
+    requested_s = seconds(options.max_query_time)
+    wait = waits.default_s if requested_s <= 0 else min(requested_s, waits.max_s)
     return wait + draw.random() * wait / JITTER_FRACTION
 
 
@@ -145,7 +145,7 @@ class BlockingQueries:
             return self.finish(reply if isinstance(reply, QueryMeta) else await run_paced(reply))
         threshold = IndexThreshold(options.min_query_index)
         deadline = self.deadline(options)
-        waits, basis = True, self._rights_basis(options.token)
+        can_block, basis = True, self._rights_basis(options.token)
         while True:
             generation = self._store.generation
             watch, is_outdated = WatchSet(), False
@@ -156,7 +156,7 @@ class BlockingQueries:
             # return to the guard, which authorizes the caller again.
             if (
                 threshold.is_exceeded_by(max(1, reply.index), found(reply))
-                or not waits
+                or not can_block
                 or self._rights_basis(options.token) != basis
             ):
                 return self.finish(reply)
@@ -164,27 +164,27 @@ class BlockingQueries:
                 deadline = min(deadline, asyncio.get_running_loop().time() + LOST_INDEX_WAIT_S)
             if basis.watch is not None:
                 watch.include(basis.watch)
-            sleeper = _BlockedRead(self._wake_queue, count_rows(reply))
-            token = self._store.watchers.register(watch, sleeper)
+            blocked_read = _BlockedRead(self._wake_queue, count_rows(reply))
+            token = self._store.watchers.register(watch, blocked_read)
             if token is None:
                 return self.finish(reply)
             # A query in slices yields to the event loop, and its watch is registered only now. A commit or a restore
             # between two slices would not wake it, so run it again immediately.
             if is_outdated or self._store.generation != generation:
-                sleeper()
+                blocked_read()
             # Thousands of reads may be sleeping, and each would keep its old rows alive.
             del watch, reply
-            instant = self._deadlines.add(sleeper, deadline)
+            instant = self._deadlines.add(blocked_read, deadline)
             try:
-                waits = await sleeper.done and asyncio.get_running_loop().time() < deadline
+                can_block = await blocked_read.done and asyncio.get_running_loop().time() < deadline
             finally:
                 self._store.watchers.unregister(token)
-                self._deadlines.remove(sleeper, instant)
+                self._deadlines.remove(blocked_read, instant)
             # A restore during the wait may have lowered the rows' indexes, so that they never pass the threshold:
             # respond after the next run. Otherwise check leadership again. Another server may have been elected during
             # the wait, and its writes would never wake a read that blocks on a partitioned former leader.
             if self._store.generation != generation:
-                waits = False
+                can_block = False
             else:
                 await self._consistency.verify_before_read(options)
 
@@ -213,27 +213,27 @@ class BlockingQueries:
 
         `ends` is called exactly once: during the first commit that touches `watch`, or else at the deadline.
         """
-        sleeper, has_ended = _BlockedRead(self._wake_queue), False
+        blocked_read, has_ended = _BlockedRead(self._wake_queue), False
 
         def touched() -> None:
             nonlocal has_ended
             if not has_ended:
                 has_ended = True
                 ends()
-                sleeper()
+                blocked_read()
 
         if (token := self._store.watchers.register(watch, touched)) is None:
             return False
-        instant = self._deadlines.add(sleeper, deadline)
+        instant = self._deadlines.add(blocked_read, deadline)
         try:
-            waits = await sleeper.done and asyncio.get_running_loop().time() < deadline
+            can_block = await blocked_read.done and asyncio.get_running_loop().time() < deadline
         finally:
             self._store.watchers.unregister(token)
-            self._deadlines.remove(sleeper, instant)
+            self._deadlines.remove(blocked_read, instant)
         if not has_ended:
             ends()
         await self._consistency.verify_before_read(options)
-        return waits
+        return can_block
 
     async def _compute_in_slices(self, steps: Steps[ReplyT], watch: WatchSet) -> tuple[ReplyT, bool]:
         """Compute a reply in slices. Also return whether a commit touched its rows in the meantime."""
@@ -243,11 +243,11 @@ class BlockingQueries:
 
     def finish(self, reply: ReplyT) -> ReplyT:
         """Fill in the metadata of a reply that is not shared yet: an index of at least 1, and the leader's status."""
-        leads = self._leadership.is_leader
+        is_leader = self._leadership.is_leader
         set_frozen_fields(
             reply,
             index=max(1, reply.index),
-            last_contact=Duration(0) if leads else duration(self._leadership.last_contact_s or 0.0),
-            known_leader=leads or bool(self._leadership.leader_address),
+            last_contact=Duration(0) if is_leader else duration(self._leadership.last_contact_s or 0.0),
+            known_leader=is_leader or bool(self._leadership.leader_address),
         )
         return reply

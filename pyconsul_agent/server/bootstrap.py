@@ -97,7 +97,7 @@ class Bootstrapper:
 
     def _initial_voters(self) -> list[ServerInfo] | None:
         """Return the servers that would become voters, or None if a member's settings prevent bootstrapping."""
-        found = []
+        voters = []
         for member, info in datacenter_servers(self._members(), self._datacenter):
             if info.expect and info.expect != self.expect:
                 self._log.error(
@@ -108,8 +108,8 @@ class Bootstrapper:
                 self._log.error("Member has bootstrap mode. Expect disabled", member=member.name)
                 return None
             if not info.is_read_replica:
-                found.append(info)
-        return found
+                voters.append(info)
+        return voters
 
     async def _has_peers(self, info: ServerInfo) -> bool:
         """Return whether a server is already in a cluster. An unreachable server is assumed not to be."""

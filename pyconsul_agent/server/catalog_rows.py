@@ -53,10 +53,12 @@ class CatalogRows:
         if rights is None:
             return None
         store, tags = filtered_store(self._store, rights), (tag,) if tag else ()
-        named = store.tables.services.lookup("name", fold(service))
-        if len(named) > LARGE_ROW_COUNT:
+        service_rows = store.tables.services.lookup("name", fold(service))
+        if len(service_rows) > LARGE_ROW_COUNT:
             return None
-        rows = [health.with_checks(store, row) for row in named if not tags or catalog.has_tags(row.service, tags)]
+        rows = [
+            health.with_checks(store, row) for row in service_rows if not tags or catalog.has_tags(row.service, tags)
+        ]
         self._meter.record_lookup("health.service", service, tags, old_tag=False, found=bool(rows))
         self._meter.own_reads(1, False)
         return rows

@@ -61,7 +61,7 @@ class LeaderWait:
         leader's writes.
         """
         self.wake_waiters()
-        for limit in [limit for limit, asked in self.forwarded.items() if address not in ("", asked)]:
+        for limit in [limit for limit, target in self.forwarded.items() if address not in ("", target)]:
             del self.forwarded[limit]
             limit.reschedule(asyncio.get_running_loop().time())
 

@@ -28,10 +28,10 @@ class Datacenters:
 
     def others(self) -> list[str]:
         """Return the names of the other datacenters, nearest first."""
-        others = self.names()[1:]
-        if self._wan is None or not others:
-            return others
-        return nearest_datacenters(others, self._wan.coordinate(), self.coordinates())
+        remote_names = self.names()[1:]
+        if self._wan is None or not remote_names:
+            return remote_names
+        return nearest_datacenters(remote_names, self._wan.coordinate(), self.coordinates())
 
     def is_known(self, datacenter: str) -> bool:
         """Return whether any server is known in the given remote datacenter."""
@@ -41,20 +41,20 @@ class Datacenters:
         """Return a datacenter's servers that have not left. Failed servers are included, because they may recover."""
         if datacenter != self.own:
             return self._directory.servers_in(datacenter)
-        known = servers_by_id(self._lan.members(), datacenter).values()
-        return [info for info in known if info.status is not MemberStatus.LEFT]
+        servers = servers_by_id(self._lan.members(), datacenter).values()
+        return [info for info in servers if info.status is not MemberStatus.LEFT]
 
     def coordinates(self) -> list[DatacenterMap]:
         """Return the WAN coordinates of each datacenter's live servers, for those that have reported one."""
         if self._wan is None:
             return []
-        found: dict[str, list[Coordinate]] = {}
+        by_datacenter: dict[str, list[Coordinate]] = {}
         for member in self._wan.members():
             coordinate = self._wan.cached_coordinate(member.name)
             name, _, datacenter = member.name.rpartition(".")
             if coordinate is not None and member.status is MemberStatus.ALIVE:
-                found.setdefault(datacenter, []).append(Coordinate(node=name, coord=coordinate))
+                by_datacenter.setdefault(datacenter, []).append(Coordinate(node=name, coord=coordinate))
         return [
             DatacenterMap(datacenter=datacenter, area_id="wan", coordinates=tuple(rows))
-            for datacenter, rows in sorted(found.items())
+            for datacenter, rows in sorted(by_datacenter.items())
         ]

@@ -115,12 +115,12 @@ class ServerDelegate(LanMember):
 
         With `wan`, only the WAN pool is affected, and `node` must be the WAN name.
         """
-        there = node if wan else wan_name(node, self._config.datacenter)
-        places = [(self._wan, there)] if wan else [(self._lan, node), (self._wan, there)]
-        found = [(pool, name) for pool, name in places if pool is not None and pool.member(name) is not None]
-        if not found:
+        wan_node = node if wan else wan_name(node, self._config.datacenter)
+        places = [(self._wan, wan_node)] if wan else [(self._lan, node), (self._wan, wan_node)]
+        matches = [(pool, name) for pool, name in places if pool is not None and pool.member(name) is not None]
+        if not matches:
             raise UnknownMember(f"agent: No node found with name '{node}'")
-        for pool, name in found:
+        for pool, name in matches:
             await pool.force_leave(name, prune=prune)
 
     # --- what operators are shown -----------------------------------------------------------------------------
@@ -155,12 +155,12 @@ class ServerDelegate(LanMember):
     def servers_to_call(self) -> Sequence[ServerAddress]:
         """Return the servers that this one depends on: the leader, or all other live servers if there is no leader."""
         leader, config = self._raft.leader_address, self._config
-        others = [
+        other_servers = [
             info
             for id_, info in servers_by_id(self._lan.members(), config.datacenter).items()
             if id_ != config.node_id and info.status is MemberStatus.ALIVE and leader in ("", rpc_address(info))
         ]
-        return [ServerAddress(info.name, info.address, info.port, info.datacenter) for info in others]
+        return [ServerAddress(info.name, info.address, info.port, info.datacenter) for info in other_servers]
 
     async def call_server(self, server: ServerAddress, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
         """Call one server once. Raises ConsulError."""
@@ -168,10 +168,10 @@ class ServerDelegate(LanMember):
 
     async def look_up_token(self, secret: str) -> object | None:
         """Resolve a secret to its token, or None if there is none. Raises ConsulError."""
-        found = await self.tokens.resolve(secret)
-        if found.down_policy:
+        caller = await self.tokens.resolve(secret)
+        if caller.down_policy:
             raise NoPathToDatacenter
-        return found
+        return caller
 
     # --- the catalog, for DNS ---------------------------------------------------------------------------------
 

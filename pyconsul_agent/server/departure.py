@@ -81,10 +81,10 @@ class GracefulLeave:
         drained_at = self._clock.monotonic() + self._drain_s
         were_in = await self._announce_leave(pools)
         on_left()
-        waits = [pool.finish_leave() for pool, was_in in zip(pools, were_in, strict=True) if was_in]
+        steps = [pool.finish_leave() for pool, was_in in zip(pools, were_in, strict=True) if was_in]
         if not self._consensus.is_leader:
-            waits.append(self._wait_until_removed(min(self._clock.monotonic() + REMOVAL_GRACE_S, patience_ends)))
-        await asyncio.gather(sleep(drained_at - self._clock.monotonic()), *waits)
+            steps.append(self._wait_until_removed(min(self._clock.monotonic() + REMOVAL_GRACE_S, patience_ends)))
+        await asyncio.gather(sleep(drained_at - self._clock.monotonic()), *steps)
 
     async def _announce_leave(self, pools: Sequence[Pool]) -> list[bool]:
         """Announce the leave in each pool, in Consul's order. A slow pool does not hold up the next.
@@ -92,11 +92,11 @@ class GracefulLeave:
         Returns, for each pool, whether this server was a member.
         """
         async with asyncio.TaskGroup() as group:
-            begun: list[asyncio.Task[bool]] = []
+            tasks: list[asyncio.Task[bool]] = []
             for pool in pools:
-                begun.append(group.create_task(pool.begin_leave()))
-                await asyncio.wait(begun[-1:], timeout=HEAD_START_S)
-        return [task.result() for task in begun]
+                tasks.append(group.create_task(pool.begin_leave()))
+                await asyncio.wait(tasks[-1:], timeout=HEAD_START_S)
+        return [task.result() for task in tasks]
 
     async def _transfer_leadership(self) -> None:
         try:
@@ -113,9 +113,9 @@ class GracefulLeave:
     async def _keep_transferring_leadership(self) -> None:
         """Transfer any leadership won while leaving, until cancelled. A leader that has left never removes itself."""
         while True:
-            led = self._consensus.is_leader
+            was_leader = self._consensus.is_leader
             await sleep(REMOVAL_POLL_S)
-            if self._consensus.is_leader and not led and self._voter_count() > 1:
+            if self._consensus.is_leader and not was_leader and self._voter_count() > 1:
                 try:
                     await self._consensus.transfer_leadership()
                 except (RaftError, RPCError) as error:

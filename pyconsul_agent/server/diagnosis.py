@@ -69,9 +69,9 @@ def collect_inputs(
 
 def diagnose(facts: DiagnosisInputs, leaderless_s: float) -> Diagnosis:
     """Build the diagnosis. `leaderless_s` is how long there has been no leader."""
-    configured = facts.configuration.servers or ()
-    voters = [server for server in configured if server.suffrage == Suffrage.VOTER]
-    rows = _rows(facts, configured)
+    raft_servers = facts.configuration.servers or ()
+    voters = [server for server in raft_servers if server.suffrage == Suffrage.VOTER]
+    rows = _rows(facts, raft_servers)
     return Diagnosis(
         leader=facts.leader,
         reason="" if facts.leader else _no_leader_reason(facts, voters, rows),
@@ -80,7 +80,7 @@ def diagnose(facts: DiagnosisInputs, leaderless_s: float) -> Diagnosis:
         term=facts.term,
         last_index=facts.last_index,
         expect=facts.expect,
-        bootstrapped=bool(configured),
+        bootstrapped=bool(raft_servers),
         quorum=len(voters) // 2 + 1 if voters else 0,
         servers=tuple(rows),
     )
@@ -89,10 +89,12 @@ def diagnose(facts: DiagnosisInputs, leaderless_s: float) -> Diagnosis:
 def _rows(facts: DiagnosisInputs, configured: Sequence[Server]) -> list[DiagnosedServer]:
     """Return a row for each server: first those in the raft configuration, then those that only gossip knows."""
     rows = [_server_row(facts, server.id, server.address, server.suffrage == Suffrage.VOTER) for server in configured]
-    present = {server.id for server in configured}
-    others = sorted(facts.known.items(), key=lambda item: item[1].name)
+    configured_ids = {server.id for server in configured}
+    known_servers = sorted(facts.known.items(), key=lambda item: item[1].name)
     return rows + [
-        _server_row(facts, id_, rpc_address(info), voter=False) for id_, info in others if id_ not in present
+        _server_row(facts, id_, rpc_address(info), voter=False)
+        for id_, info in known_servers
+        if id_ not in configured_ids
     ]
 
 
@@ -129,23 +131,24 @@ def _no_leader_reason(facts: DiagnosisInputs, voters: Sequence[Server], rows: Se
         return "this server has set a damaged log aside, and is waiting for the other servers to elect a leader"
     if not (facts.configuration.servers or ()):
         return _not_bootstrapped_reason(facts)
-    if facts.recovering and (awaited := _awaited_survivors(facts, rows)):
+    if facts.recovering and (survivors := _awaited_survivors(facts, rows)):
         return (
             "the recovery is waiting for every surviving server, because each may hold writes that the others lack; "
-            f"missing: {_list(map(_absence, awaited))}. Start them, or stop the others and run `operator recover` "
+            f"missing: {_list(map(_absence, survivors))}. Start them, or stop the others and run `operator recover` "
             "without them"
         )
     names = {row.id: row.name or row.address for row in rows}
     if not any(server.id == facts.own_id for server in voters):
         unseen = [row for row in rows if row.voter and _is_absent(row)]
-        waits = f"; missing: {_list(_absence(row) for row in unseen)}" if unseen else ""
-        return f"this server is not a voter; the voters are {_list(names[server.id] for server in voters)}{waits}"
-    needed = len(voters) // 2 + 1
-    absent = [row for row in rows if row.voter and row.id != facts.own_id and _is_absent(row)]
-    if len(voters) - len(absent) < needed:
+        suffix = f"; missing: {_list(_absence(row) for row in unseen)}" if unseen else ""
+        return f"this server is not a voter; the voters are {_list(names[server.id] for server in voters)}{suffix}"
+    quorum = len(voters) // 2 + 1
+    absent_voters = [row for row in rows if row.voter and row.id != facts.own_id and _is_absent(row)]
+    if len(voters) - len(absent_voters) < quorum:
         return (
-            f"no quorum: {needed} of {len(voters)} voters are needed, "
-            f"{len(voters) - len(absent)} can be reached; missing: {_list(_absence(row) for row in absent)}"
+            f"no quorum: {quorum} of {len(voters)} voters are needed, "
+            f"{len(voters) - len(absent_voters)} can be reached; missing: "
+            f"{_list(_absence(row) for row in absent_voters)}"
         )
     refusing = [row for row in rows if (row.voter or facts.recovering) and row.vote]
     if refusing:
@@ -154,8 +157,8 @@ def _no_leader_reason(facts: DiagnosisInputs, voters: Sequence[Server], rows: Se
 
 
 def _awaited_survivors(facts: DiagnosisInputs, rows: Sequence[DiagnosedServer]) -> list[DiagnosedServer]:
-    named = {server.id for server in facts.configuration.servers or ()} - {facts.own_id}
-    return [row for row in rows if row.id in named and _is_absent(row)]
+    peer_ids = {server.id for server in facts.configuration.servers or ()} - {facts.own_id}
+    return [row for row in rows if row.id in peer_ids and _is_absent(row)]
 
 
 def _not_bootstrapped_reason(facts: DiagnosisInputs) -> str:
@@ -164,16 +167,18 @@ def _not_bootstrapped_reason(facts: DiagnosisInputs) -> str:
             "this server has no raft configuration: it was started without -bootstrap and -bootstrap-expect, or the "
             "other servers already have a cluster, and no leader has added it yet"
         )
-    strangers = [info.name for info in facts.known.values() if info.expect not in (0, facts.expect)]
-    if strangers:
-        return f"-bootstrap-expect is {facts.expect} here, but has a different value on {_list(sorted(strangers))}"
-    alone = [info.name for info in facts.known.values() if info.bootstrap]
-    if alone:
-        return f"-bootstrap-expect is set here, but {_list(sorted(alone))} runs in bootstrap mode"
-    found = sorted(
+    mismatched_names = [info.name for info in facts.known.values() if info.expect not in (0, facts.expect)]
+    if mismatched_names:
+        return (
+            f"-bootstrap-expect is {facts.expect} here, but has a different value on {_list(sorted(mismatched_names))}"
+        )
+    bootstrap_names = [info.name for info in facts.known.values() if info.bootstrap]
+    if bootstrap_names:
+        return f"-bootstrap-expect is set here, but {_list(sorted(bootstrap_names))} runs in bootstrap mode"
+    alive_names = sorted(
         info.name for info in facts.known.values() if info.status in ALIVE_STATUSES and not info.is_read_replica
     )
-    return f"-bootstrap-expect is waiting for {facts.expect} servers, {len(found)} known: {_list(found)}"
+    return f"-bootstrap-expect is waiting for {facts.expect} servers, {len(alive_names)} known: {_list(alive_names)}"
 
 
 def _is_absent(row: DiagnosedServer) -> bool:
@@ -216,13 +221,13 @@ class LeaderWatch:
 
     def diagnosis(self, *, brief: bool = False) -> Diagnosis:
         """Return the current diagnosis. `brief` omits the divergence check, whose cost grows with the state."""
-        found = diagnose(self._collect_inputs(), self._clock.monotonic() - self._leaderless_since)
-        return found if brief else replace(found, divergence=self._divergence())
+        diagnosis = diagnose(self._collect_inputs(), self._clock.monotonic() - self._leaderless_since)
+        return diagnosis if brief else replace(diagnosis, divergence=self._divergence())
 
     async def run(self) -> None:
         """Log the reason for a missing leader periodically, until cancelled."""
         while True:
             await sleep(REPORT_INTERVAL_S)
-            found = self.diagnosis(brief=True)
-            if not found.leader and found.leaderless_s >= REPORT_INTERVAL_S:
-                self._log.warn("no cluster leader", seconds=round(found.leaderless_s), reason=found.reason)
+            diagnosis = self.diagnosis(brief=True)
+            if not diagnosis.leader and diagnosis.leaderless_s >= REPORT_INTERVAL_S:
+                self._log.warn("no cluster leader", seconds=round(diagnosis.leaderless_s), reason=diagnosis.reason)

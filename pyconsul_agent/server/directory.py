@@ -42,8 +42,8 @@ class ServerDirectory:
         if kind in (MemberEventKind.JOIN, MemberEventKind.UPDATE):
             self._lan[info.name] = info
             self._last_addresses[info.id] = info.address, info.port
-            knows = Capability.PRE_VOTE in info.capabilities
-            (self._pre_vote_capable.add if knows else self._pre_vote_capable.discard)(info.id)
+            has_pre_vote = Capability.PRE_VOTE in info.capabilities
+            (self._pre_vote_capable.add if has_pre_vote else self._pre_vote_capable.discard)(info.id)
         else:
             self._lan.pop(info.name, None)
             if kind is MemberEventKind.REAP:
@@ -57,14 +57,14 @@ class ServerDirectory:
         if info is None:
             return None
         servers = self._wan.setdefault(info.datacenter, [])
-        kept = [server for server in servers if server.name != info.name]
+        new_servers = [server for server in servers if server.name != info.name]
         if kind in (MemberEventKind.JOIN, MemberEventKind.UPDATE):
-            kept.append(info)
+            new_servers.append(info)
         elif kind is MemberEventKind.FAILED:
             # A failed server keeps its datacenter known, even if no server there can be called.
-            kept.append(info)
-        self._wan[info.datacenter] = kept
-        if not kept:
+            new_servers.append(info)
+        self._wan[info.datacenter] = new_servers
+        if not new_servers:
             del self._wan[info.datacenter]
         return info
 
@@ -89,11 +89,11 @@ class ServerDirectory:
 
         Raises DialError if the configured address is not `ip:port` (peers.json is written by hand).
         """
-        found = [info for info in self._lan.values() if info.id == server.id]
-        if found:
+        matches = [info for info in self._lan.values() if info.id == server.id]
+        if matches:
             # If two servers share an ID (a copied data directory), prefer the address that raft knows. The other server
             # has not stored what this peer acknowledged.
-            info = next((info for info in found if rpc_address(info) == server.address), found[0])
+            info = next((info for info in matches if rpc_address(info) == server.address), matches[0])
             return info.address, info.port
         host, _, port = server.address.rpartition(":")
         if not (port.isascii() and port.isdigit()):
@@ -123,8 +123,8 @@ class ServerDirectory:
 
     def datacenters(self) -> list[str]:
         """Return the names of all known datacenters, this one first."""
-        others = sorted(name for name in self._wan if name != self._datacenter)
-        return [self._datacenter, *others]
+        remote_names = sorted(name for name in self._wan if name != self._datacenter)
+        return [self._datacenter, *remote_names]
 
     def route(self, datacenter: str) -> ServerAddress | None:
         """Return the server to call next in the datacenter, or None if no other server is alive there."""
@@ -153,14 +153,14 @@ def _server_address(info: ServerInfo) -> ServerAddress:
 
 def datacenter_servers(members: Iterable[Member], datacenter: str) -> list[tuple[Member, ServerInfo]]:
     """Return the members that are servers in the datacenter, regardless of their status."""
-    found = ((member, parse_server(member)) for member in members)
-    return [(member, info) for member, info in found if info is not None and info.datacenter == datacenter]
+    parsed_members = ((member, parse_server(member)) for member in members)
+    return [(member, info) for member, info in parsed_members if info is not None and info.datacenter == datacenter]
 
 
 def servers_by_id(members: Iterable[Member], datacenter: str) -> dict[str, ServerInfo]:
     """Return a datacenter's servers by raft ID. If two names share an ID (a renamed server), the live one wins."""
-    found: dict[str, ServerInfo] = {}
+    servers: dict[str, ServerInfo] = {}
     for _, info in datacenter_servers(members, datacenter):
-        if info.id and (info.id not in found or info.status in ALIVE_STATUSES):
-            found[info.id] = info
-    return found
+        if info.id and (info.id not in servers or info.status in ALIVE_STATUSES):
+            servers[info.id] = info
+    return servers

@@ -144,9 +144,9 @@ class Dispatcher:
         try:
             if (
                 len(body) > CALL_BYTES_FREE
-                and (passed := await self._authorize_large_call(endpoint.method, body)) is not None
+                and (forwarded_reply := await self._authorize_large_call(endpoint.method, body)) is not None
             ):
-                return passed
+                return forwarded_reply
             request = decode_call(endpoint.method, body)
         except DecodeError as error:
             raise RPCError(netrpc.decoder_failed(error.reason)) from error
@@ -201,8 +201,8 @@ class Dispatcher:
             request.allow_stale and self._has_state
         ):
             return False
-        since = self._leadership.last_contact_s
-        return since is None or since > EXPECTED_ELECTION_S
+        last_contact_s = self._leadership.last_contact_s
+        return last_contact_s is None or last_contact_s > EXPECTED_ELECTION_S
 
     def forwards_reads(self) -> bool:
         """Return whether default reads must be forwarded to another server."""
@@ -271,8 +271,8 @@ class Dispatcher:
             request, body = replace(request, datacenter=self._primary), None
         datacenter = getattr(request, "datacenter", "")
         if method.where is not Where.LOCAL and datacenter and datacenter != self._datacenter:
-            leaving = self._strip_local_token(request)
-            body = _encoded_request(leaving, body if leaving is request else None)
+            outgoing_request = self._strip_local_token(request)
+            body = _encoded_request(outgoing_request, body if outgoing_request is request else None)
             return _Remote(await self._forwarder.to_datacenter(datacenter, method.name, body))
         if method.where not in (Where.FORWARD, Where.PRIMARY):
             return self._with_meta(method, await endpoint.run(request))
@@ -303,7 +303,7 @@ class Dispatcher:
                 raise NoLeader
             # Take the version before the attempt. If a leader is elected while the attempt is failing, the notification
             # precedes the pause below, which must then return immediately.
-            seen = self._leader_wait.notifier.version
+            seen_version = self._leader_wait.notifier.version
             try:
                 if self._leadership.is_leader:
                     return await self._serve_as_leader(endpoint, request)
@@ -325,7 +325,7 @@ class Dispatcher:
             first_failure = now if first_failure is None else first_failure
             if now - first_failure >= self._leader_wait.timeout_s:
                 raise failure
-            await self._leader_wait.pause(seen)
+            await self._leader_wait.pause(seen_version)
 
     async def _waited_at_leader(self, name: str, body: bytes) -> bytes | None:
         """Forward a blocking query to the leader. Returns None if another server becomes the leader first."""
@@ -381,9 +381,9 @@ class Dispatcher:
             if reply.index == index and reply.known_leader and not reply.last_contact:
                 return reply
             return replace(reply, index=index, known_leader=True, last_contact=Duration(0))
-        since = self._leadership.last_contact_s
-        known = bool(self._leadership.leader_address)
-        return replace(reply, index=index, known_leader=known, last_contact=duration(since or 0.0))
+        last_contact_s = self._leadership.last_contact_s
+        has_leader = bool(self._leadership.leader_address)
+        return replace(reply, index=index, known_leader=has_leader, last_contact=duration(last_contact_s or 0.0))
 
 
 def _is_leader_local_read(method: Method[Any, Any]) -> bool:

@@ -30,26 +30,30 @@ def divergence_risks(server: ServerInfo, store: Store, presented: Presented) -> 
     """
     if server.is_ours:
         return []
-    theirs = presented_for_release(server.build)
-    who, found = f"server {server.name} is Consul {theirs.version}", []
-    if theirs.later_commands:
-        found.append(f"{who}: as the leader it accepts writes that have no effect here, such as Envoy extensions")
-    lacking = [row for row in STORED_FEATURES if getattr(presented, row) and not getattr(theirs, row)]
-    if lacking and not presented.is_default:
-        found.append(f"{who} and lacks {', '.join(lacking)}, which this server accepts: lower present_version")
-    if not theirs.later_mesh_fields and (service := _service_with_newer_headers(store)):
-        found.append(
-            f"{who} and drops Contains and IgnoreCase, which the intentions of {service} use: remove that server"
+    release = presented_for_release(server.build)
+    subject, risks = f"server {server.name} is Consul {release.version}", []
+    if release.later_commands:
+        risks.append(f"{subject}: as the leader it accepts writes that have no effect here, such as Envoy extensions")
+    missing_features = [row for row in STORED_FEATURES if getattr(presented, row) and not getattr(release, row)]
+    if missing_features and not presented.is_default:
+        risks.append(
+            f"{subject} and lacks {', '.join(missing_features)}, which this server accepts: lower present_version"
         )
-    if not theirs.virtual_ips and enabled_at(store.tables, VIRTUAL_IPS):
-        found.append(f"{who} and lacks virtual IPs, which this cluster has: upgrade or remove it")
+    if not release.later_mesh_fields and (service := _service_with_newer_headers(store)):
+        risks.append(
+            f"{subject} and drops Contains and IgnoreCase, which the intentions of {service} use: remove that server"
+        )
+    if not release.virtual_ips and enabled_at(store.tables, VIRTUAL_IPS):
+        risks.append(f"{subject} and lacks virtual IPs, which this cluster has: upgrade or remove it")
     if (wildcard := store.tables.gateway_services.first("service", WILDCARD.encode())) is not None:
-        covered = "services depending on write order" if theirs.later_commands else "every service, in the mesh or not"
-        found.append(
-            f"{who}, where the wildcard of gateway {wildcard.gateway.name} covers {covered}: "
+        coverage = (
+            "services depending on write order" if release.later_commands else "every service, in the mesh or not"
+        )
+        risks.append(
+            f"{subject}, where the wildcard of gateway {wildcard.gateway.name} covers {coverage}: "
             "list the services explicitly in the gateway's config entry"
         )
-    return found
+    return risks
 
 
 def _service_with_newer_headers(store: Store) -> str:
@@ -63,9 +67,9 @@ def _service_with_newer_headers(store: Store) -> str:
 
 def divergence(servers: Iterable[ServerInfo], store: Store, presented: Presented) -> tuple[str, ...]:
     """Describe the divergence that has already occurred, followed by the risks of further divergence."""
-    theirs = [server for server in servers if not server.is_ours]
-    ahead = sorted(line for server in theirs for line in divergence_risks(server, store, presented))
-    return (*dropped_data.findings(store), *(_describe_divergences(store) if theirs else ()), *ahead)
+    consul_servers = [server for server in servers if not server.is_ours]
+    risks = sorted(line for server in consul_servers for line in divergence_risks(server, store, presented))
+    return (*dropped_data.findings(store), *(_describe_divergences(store) if consul_servers else ()), *risks)
 
 
 class DivergenceWatch:
@@ -92,18 +96,18 @@ class DivergenceWatch:
         if is_mixed or self._was_mixed:  # the Consul server may have left just after a split
             self._last_mixed_index = max(store.splits.values(), default=0)
         self._was_mixed = is_mixed
-        inherited = [
-            f"a server that got its state from Consul may differ since index {index}: {what}. {REMEDY}"
-            for what, index in store.splits.items()
+        inherited_lines = [
+            f"a server that got its state from Consul may differ since index {index}: {cause}. {REMEDY}"
+            for cause, index in store.splits.items()
             if not is_mixed and index <= self._last_mixed_index
         ]
-        return (*inherited, *divergence(servers, store, self._presented_version))
+        return (*inherited_lines, *divergence(servers, store, self._presented_version))
 
 
 def _describe_divergences(store: Store) -> Iterator[str]:
     """Describe where Consul bugs have caused, or will cause, Consul servers to diverge from pyconsul servers."""
-    for what, index in store.splits.items():
-        yield f"the Consul servers have diverged since index {index}: {what}. {REMEDY}"
+    for cause, index in store.splits.items():
+        yield f"the Consul servers have diverged since index {index}: {cause}. {REMEDY}"
     for check in store.tables.checks.rows.values():
         row = store.tables.services.get(service_key(check.node, check.service_id)) if check.service_id else None
         if row and (check.service_name, check.service_tags or ()) != (row.service.service, row.service.tags or ()):

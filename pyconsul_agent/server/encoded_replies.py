@@ -50,8 +50,10 @@ class EncodedReplies:
         key = None if getattr(request, "merge_central_config", False) else query_key(method, request)
         template = None if key is None else self._templates.get(key)
         if template is None:
-            admits = self._templates.is_repeated if count_rows(reply) > LARGE_ROW_COUNT else self._templates.admits
-            if key is None or not admits(key):
+            should_cache = (
+                self._templates.is_repeated if count_rows(reply) > LARGE_ROW_COUNT else self._templates.admits
+            )
+            if key is None or not should_cache(key):
                 return (yield from encode_in_steps(reply))
         content = replace(reply, index=0, last_contact=0)
         if template is None or template.content != content:

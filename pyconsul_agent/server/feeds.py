@@ -92,9 +92,9 @@ class Reader:
     def take(self) -> list[bytes]:
         """Return the events published since the last call. Raises Interrupted."""
         self.changed.clear()
-        told = self._feed.since(self._position)
+        events = self._feed.since(self._position)
         self._position = self._feed.end
-        return told
+        return events
 
 
 class Feed:
@@ -161,13 +161,13 @@ class Feed:
         missing = self.end - position
         if self.broken or missing > len(self._events):
             raise Interrupted("the requested events are no longer buffered")
-        return [self._events[at].data for at in range(len(self._events) - missing, len(self._events))]
+        return [self._events[offset].data for offset in range(len(self._events) - missing, len(self._events))]
 
     def position_of(self, index: int) -> int | None:
         """Return the position after the event with `index`, or None if it is not retained."""
-        for at in range(len(self._events) - 1, -1, -1):
-            if self._events[at].index == index:
-                return self.end - (len(self._events) - 1 - at)
+        for offset in range(len(self._events) - 1, -1, -1):
+            if self._events[offset].index == index:
+                return self.end - (len(self._events) - 1 - offset)
         return self.end - len(self._events) if index == self._base_index and index > 0 else None
 
     def refresh(self) -> None:
@@ -207,16 +207,16 @@ class Feed:
         if self._watcher_id is not None:
             self._store.watchers.unregister(self._watcher_id)
         watch, view = WatchSet(), self._visible_store()
-        index, found = health.service_nodes(view, watch, self._name, connect=self._is_connect)
+        index, instances = health.service_nodes(view, watch, self._name, connect=self._is_connect)
         if self._peer:
             watch, looked_at = WatchSet(), watch
             watch_at_peer(watch, self._peer, looked_at)
         self._watcher_id = self._store.watchers.register(watch, self._schedule_update)
         if self._watcher_id is None:
             raise TooManyFeeds("too many watchers")
-        names = _service_names(found).union(view.hidden_services)
+        names = _service_names(instances).union(view.hidden_services)
         self._common_service_name = names.pop() if len(names) == 1 and not self._has_gateways() else None
-        return self._replace(sorted(self._rows), found, index)
+        return self._replace(sorted(self._rows), instances, index)
 
     def _reread_changed_nodes(self) -> Iterator[bytes] | None:
         """Update the view by rereading only the changed nodes, and return the differences.
@@ -227,10 +227,10 @@ class Feed:
         nodes = self._store.changed_nodes.since(self._read_position, at_most=len(self._rows) - 1)
         if self._peer or nodes is None or self._common_service_name is None or self._has_gateways():
             return None
-        found = health.service_on_nodes(self._store, self._name, nodes, connect=self._is_connect)
-        if _service_names(found) - {self._common_service_name}:
+        instances = health.service_on_nodes(self._store, self._name, nodes, connect=self._is_connect)
+        if _service_names(instances) - {self._common_service_name}:
             return None
-        return self._replace(nodes, found, self._store.index(f"service.{self._common_service_name}"))
+        return self._replace(nodes, instances, self._store.index(f"service.{self._common_service_name}"))
 
     def _visible_store(self) -> Store:
         if self._peer:
@@ -246,20 +246,20 @@ class Feed:
         if self.rights is not MANAGE_ALL and not self._peer:
             found = [instance for instance in found if self._is_visible(instance)]
         old = {key: row for node in nodes for key, row in self._rows.pop(node, {}).items()}
-        new, respelled = [], []
+        new, respelled_instances = [], []
         for instance in found:
             assert instance.node is not None and instance.service is not None
             key = service_key(instance.node.node, instance.service.id)
             row = old.pop(key, None)
             if row is None or row.instance != instance:
                 if row is not None and _node_and_service_id(row.instance) != _node_and_service_id(instance):
-                    respelled.append(row.instance)
+                    respelled_instances.append(row.instance)
                 row = _EncodedInstance(instance)
                 new.append(row)
             self._rows.setdefault(node_of(key), {})[key] = row
         self.index, self._read_position = self._index_of(index), self._store.changed_nodes.position
         # Consul agents compare instance names case-sensitively and pyconsul does not, so remove the old spelling first.
-        gone_first = map(encode_deregistered, respelled)
+        gone_first = map(encode_deregistered, respelled_instances)
         return chain(
             gone_first, map(_EncodedInstance.part, new), (encode_deregistered(row.instance) for row in old.values())
         )

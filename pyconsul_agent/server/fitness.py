@@ -68,21 +68,21 @@ class LeaderPortWatch:
     async def run(self) -> None:
         """Ping the leader until cancelled."""
         raft, now = self._core.raft, self._core.env.clock.monotonic
-        watched, reached_at, reported = "", 0.0, ""
+        watched_id, reached_at, reported_id = "", 0.0, ""
         unreachable_leaders = 0
         while True:
             await sleep(CHECK_INTERVAL_S)
             leader_id, leader = raft.leader_id, self._leader()
-            if leader_id != watched:
-                unreachable_leaders += bool(reported)
-                watched, reached_at, reported = leader_id, now(), ""
+            if leader_id != watched_id:
+                unreachable_leaders += bool(reported_id)
+                watched_id, reached_at, reported_id = leader_id, now(), ""
             if leader is None:
-                reached_at, reported = now(), ""
+                reached_at, reported_id = now(), ""
             elif await self._is_reachable(leader):
-                reached_at, reported, unreachable_leaders = now(), "", 0
+                reached_at, reported_id, unreachable_leaders = now(), "", 0
             elif now() - reached_at >= backoff_s(unreachable_leaders, UNREACHABLE_S, UNREACHABLE_S_MAX):
-                reported = leader_id
-            raft.leader_unreachable(reported)
+                reported_id = leader_id
+            raft.leader_unreachable(reported_id)
 
     def _leader(self) -> ServerAddress | None:
         """Return the leader if it is another pyconsul server. A Consul server would ignore the report."""
@@ -95,11 +95,11 @@ class LeaderPortWatch:
         core = self._core
         if await self._responds(core.pool, leader):
             return True
-        fresh = RPCPool(core.dialer, core.env.clock, core.log.named("pool"))
+        new_pool = RPCPool(core.dialer, core.env.clock, core.log.named("pool"))
         try:
-            return await self._responds(fresh, leader)
+            return await self._responds(new_pool, leader)
         finally:
-            await fresh.close()
+            await new_pool.close()
 
     async def _responds(self, pool: RPCPool, leader: ServerAddress) -> bool:
         try:

@@ -76,11 +76,11 @@ class ServerGauges:
             yield f"consul.{name}", value, labels  # compat: the metric's name in Consul 1.10
 
     def _member_gauges(self) -> Iterator[Gauge]:
-        here = {"datacenter": self._datacenter}
+        labels = {"datacenter": self._datacenter}
         alive = [member for member in self._members() if member.status is MemberStatus.ALIVE]
         servers = sum(member.tags.get("role") == "consul" for member in alive)
-        yield "members.servers", servers, here
-        yield "members.clients", len(alive) - servers, here
+        yield "members.servers", servers, labels
+        yield "members.clients", len(alive) - servers, labels
 
     def _raft_gauges(self) -> Iterator[Gauge]:
         raft = self._raft
@@ -98,10 +98,10 @@ class ServerGauges:
             yield "session_ttl.active", self._sessions(), {}
 
     def _state_gauges(self) -> Iterator[Gauge]:
-        tables, here = self._store().tables, {"datacenter": self._datacenter}
-        yield "state.nodes", len(tables.nodes), here
-        yield "state.services", sum(1 for _ in tables.services.index_keys("name")), here
-        yield "state.service_instances", len(tables.services), here
-        yield "state.kv_entries", len(tables.kvs), here
+        tables, labels = self._store().tables, {"datacenter": self._datacenter}
+        yield "state.nodes", len(tables.nodes), labels
+        yield "state.services", sum(1 for _ in tables.services.index_keys("name")), labels
+        yield "state.service_instances", len(tables.services), labels
+        yield "state.kv_entries", len(tables.kvs), labels
         for kind, count in sorted(Counter(entry_kind(entry) for entry in tables.config_entries.scan()).items()):
-            yield "state.config_entries", count, {**here, "kind": kind}
+            yield "state.config_entries", count, {**labels, "kind": kind}

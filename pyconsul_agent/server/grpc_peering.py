@@ -33,7 +33,7 @@ Reply = tuple[bytes, Metadata]
 
 def peering_methods(call: RemoteCaller) -> dict[str, UnaryMethod]:
     """Return the service's gRPC methods, keyed by path."""
-    served: dict[str, Callable[[RemoteCaller, bytes, Metadata], Awaitable[Reply]]] = {
+    handlers: dict[str, Callable[[RemoteCaller, bytes, Metadata], Awaitable[Reply]]] = {
         "GenerateToken": partial(_write, methods.PEERING_GENERATE_TOKEN, peering.GENERATE_REQUEST),
         "Establish": partial(_write, methods.PEERING_ESTABLISH, peering.ESTABLISH_REQUEST),
         "PeeringDelete": partial(_write, methods.PEERING_DELETE, peering.NAME_REQUEST),
@@ -43,7 +43,7 @@ def peering_methods(call: RemoteCaller) -> dict[str, UnaryMethod]:
         "TrustBundleRead": _get_bundle,
     }
     return {
-        **{peering.PEERING_SERVICE + name: partial(method, call) for name, method in served.items()},
+        **{peering.PEERING_SERVICE + name: partial(method, call) for name, method in handlers.items()},
         # A Consul follower forwards a dialer's call here.
         peering.EXCHANGE_PATH: partial(exchange_secret, partial(call, methods.PEERING_EXCHANGE)),
     }

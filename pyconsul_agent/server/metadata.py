@@ -131,9 +131,9 @@ class CachedReader(Generic[ValueT]):
 
     def _decode(self, entries: list[SystemMetadataEntry]) -> list[ValueT]:
         if entries != self._entries:
-            known, decode = self._values_by_text, self._table.codec.decode
+            cache, decode = self._values_by_text, self._table.codec.decode
             texts = [entry.value for entry in entries]
-            self._values_by_text = {text: known[text] if text in known else decode(text) for text in texts}
+            self._values_by_text = {text: cache[text] if text in cache else decode(text) for text in texts}
             self._entries, self._values = entries, [self._values_by_text[text] for text in texts]
         return list(self._values)
 

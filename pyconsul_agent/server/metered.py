@@ -39,36 +39,36 @@ class MeteredDispatch:
 
     async def call(self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
         """Rate-limit and measure `Dispatcher.call`."""
-        started_at, failed, exceeded = self._now(), True, False
+        started_at, has_failed, was_rate_limited = self._now(), True, False
         read = method.is_read
         try:
             if self.limiter.active:
                 self.limiter.admit(method.name, "local", is_read=read)
             reply = await self._inner.call(method, request)
-            failed = False
+            has_failed = False
             return reply
         except RPCRateExceeded:
-            exceeded = True
+            was_rate_limited = True
             raise
         finally:
             meter = self._meter
-            meter.own_call(failed=failed, exceeded=exceeded)
+            meter.own_call(failed=has_failed, exceeded=was_rate_limited)
             consistent = read and request.require_consistent  # type: ignore[attr-defined]
-            meter.record_request(self._now() - started_at, read=read, consistent=consistent, failed=failed)
+            meter.record_request(self._now() - started_at, read=read, consistent=consistent, failed=has_failed)
 
     async def serve(self, method_name: str, body: bytes, peer: Address) -> bytes:
         """Rate-limit and measure `Dispatcher.serve`."""
-        started_at, failed = self._now(), True
+        started_at, has_failed = self._now(), True
         self._meter.network_call()
         try:
             if self.limiter.active:
                 self.limiter.admit(method_name, peer[0], is_read=self._inner.is_read(method_name))
             reply = await self._inner.serve(method_name, body, peer)
-            failed = False
+            has_failed = False
             return reply
         finally:
             read = self._inner.is_read(method_name)
-            self._meter.record_request(self._now() - started_at, read=read, consistent=False, failed=failed)
+            self._meter.record_request(self._now() - started_at, read=read, consistent=False, failed=has_failed)
 
 
 LOOKUP_METHODS = {methods.CATALOG_SERVICE_NODES.name: "catalog", methods.HEALTH_SERVICE_NODES.name: "health"}
@@ -107,5 +107,5 @@ def _count_lookup(meter: RPCMeter, name: str, request: Any, reply: Any) -> None:
     area = LOOKUP_METHODS[name]
     kind = f"{area}.{'connect' if request.connect else 'service'}"
     tags = request.service_tags or ((request.service_tag,) if request.service_tag else ())
-    found = bool(reply.nodes if area == "health" else reply.service_nodes)
-    meter.record_lookup(kind, request.service_name, tags, old_tag=not request.service_tags, found=found)
+    was_found = bool(reply.nodes if area == "health" else reply.service_nodes)
+    meter.record_lookup(kind, request.service_name, tags, old_tag=not request.service_tags, found=was_found)

@@ -90,30 +90,33 @@ def build_endpoints(
         core.raft,
         core.datacenters,
     )
-    own, now = config.datacenter, env.clock.monotonic
-    near, gate = DistanceSorter(store, own), VersionGate(config.presented, lambda: datacenters.servers_in(own))
-    waits = QueryTimeLimits(config.query_default_s, config.query_max_s)
+    datacenter, now = config.datacenter, env.clock.monotonic
+    sorter, gate = (
+        DistanceSorter(store, datacenter),
+        VersionGate(config.presented, lambda: datacenters.servers_in(datacenter)),
+    )
+    time_limits = QueryTimeLimits(config.query_default_s, config.query_max_s)
     blocking = BlockingQueries(
         store,
         consistency,
         env.random,
-        waits=waits,
+        waits=time_limits,
         basis=access.basis,
         applied=lambda: raft.applied_index,
         caches_replies=has_shortcuts(env.environ),
     )
     coordinates = Coordinates(store, raft, blocking, datacenters.coordinates, log)
     connect = ConnectSwitch(config, store, lambda: _make_ca_duty(core, blocking, remote, http))
-    catalog = Catalog(store, raft, blocking, near, datacenters.names, gate)
-    proposed = core.machine.proposed
-    keys = KeyValues(store, raft, blocking, now, ready=consistency.ready, proposed=proposed)
+    catalog = Catalog(store, raft, blocking, sorter, datacenters.names, gate)
+    request_cache = core.machine.proposed
+    keys = KeyValues(store, raft, blocking, now, ready=consistency.ready, proposed=request_cache)
     lists = config.acl is not None and config.acl.key_list_policy
     history = _make_history_service(core, blocking, consistency, lists=lists)
     families: Sequence[EndpointProvider] = (
         Status(raft, raft, core.evidence.stats),
         catalog,
         NodeOperations(store, catalog, core.lan, env.uuid),
-        Health(store, blocking, near),
+        Health(store, blocking, sorter),
         keys,
         ExpiringKeys(store, blocking, env.clock, keys.write, lambda: _present_servers(core), lists=lists),
         history,
@@ -129,7 +132,16 @@ def build_endpoints(
             introduce=introduce,
             prove=consistency.prove,
         ),
-        Txn(store, raft, blocking, now, ready=consistency.ready, prove=consistency.prove, gate=gate, proposed=proposed),
+        Txn(
+            store,
+            raft,
+            blocking,
+            now,
+            ready=consistency.ready,
+            prove=consistency.prove,
+            gate=gate,
+            proposed=request_cache,
+        ),
         Internal(
             store,
             blocking,
@@ -140,7 +152,7 @@ def build_endpoints(
         Keyrings(
             core.lan,
             core.wan,
-            datacenter=own,
+            datacenter=datacenter,
             datacenters=datacenters.names,
             elsewhere=forwarder.to_datacenter,
             names_permissions=config.presented.names_permissions,
@@ -151,8 +163,8 @@ def build_endpoints(
             store,
             raft,
             blocking,
-            near,
-            datacenter=own,
+            sorter,
+            datacenter=datacenter,
             draw=env.random,
             uuid=env.uuid,
             others=datacenters.others,
@@ -162,7 +174,7 @@ def build_endpoints(
             gate=gate,
         ),
         RaftOperator(raft, raft, core.lan, server_states, config.presented),
-        UsageOperator(store, blocking, own, datacenters.others, remote),
+        UsageOperator(store, blocking, datacenter, datacenters.others, remote),
         *_mesh_services(core, blocking, consistency, connect, gate, access),
         *access.families(blocking),
     )
@@ -206,15 +218,15 @@ def _server_names(core: Core) -> dict[str, str]:
     The raft configuration is not enough: autopilot removes a dead server from it within seconds, but its files remain.
     """
     names = {server.id: server.address for server in core.raft.configuration()[0].servers or ()}
-    known = servers_by_id(core.lan.members(), core.config.datacenter)
-    return names | {id_: info.name for id_, info in known.items() if info.is_ours or id_ in names}
+    known_servers = servers_by_id(core.lan.members(), core.config.datacenter)
+    return names | {id_: info.name for id_, info in known_servers.items() if info.is_ours or id_ in names}
 
 
 def _present_servers(core: Core) -> list[ServerInfo]:
     """Return the servers that are alive or in the raft configuration."""
     members = {server.id for server in core.raft.configuration()[0].servers or ()}
-    known = core.datacenters.servers_in(core.config.datacenter)
-    return [info for info in known if info.id in members or info.status is MemberStatus.ALIVE]
+    known_servers = core.datacenters.servers_in(core.config.datacenter)
+    return [info for info in known_servers if info.id in members or info.status is MemberStatus.ALIVE]
 
 
 def _mesh_services(
@@ -225,14 +237,14 @@ def _mesh_services(
     gate: VersionGate,
     access: AccessControl,
 ) -> Sequence[EndpointProvider]:
-    config, env, store, raft, own = core.config, core.env, core.store, core.raft, core.config.datacenter
+    config, env, store, raft, datacenter = core.config, core.env, core.store, core.raft, core.config.datacenter
     default_allow = config.intention_policy == "allow" if config.intention_policy else access.default_allow
     return (
         ManualIPs(store, raft, gate),
-        Topology(store, blocking, ca=connect.ca, datacenter=own, default_allow=default_allow),
+        Topology(store, blocking, ca=connect.ca, datacenter=datacenter, default_allow=default_allow),
         Peerings(store, blocking, datacenter=config.datacenter),
         ConfigEntries(store, raft, blocking, prove=consistency.prove, connect_enabled=connect.is_on, gate=gate),
-        DiscoveryChains(store, blocking, datacenter=own, ca=connect.ca),
+        DiscoveryChains(store, blocking, datacenter=datacenter, ca=connect.ca),
         ConnectCA(store, blocking, ca=connect.ca),
         FederationStates(store, raft, blocking),
         Intentions(

@@ -393,13 +393,13 @@ class ServerNode(ServerDelegate):
         """Leave the cluster gracefully, in Consul's order. The caller must shut the server down afterwards."""
         self._log.event("leave_start", mode="server")
         self._search.leave()
-        me, clock = self._config.raft_server, self._core.env.clock
+        local_server, clock = self._config.raft_server, self._core.env.clock
         departure = GracefulLeave(
             self._raft,
             clock,
             self._log,
-            node_id=me.id,
-            address=me.address,
+            node_id=local_server.id,
+            address=local_server.address,
             drain_s=self._config.leave_drain_s,
         )
         await departure.run([pool for pool in (self._wan, self._lan) if pool is not None], self._mark_leaving)

@@ -61,34 +61,36 @@ class ServerObserver:
         """Return the current observations. Those derived from the state date from the last scan."""
         core = self._core
         await self._scan_state()
-        leads, now = core.raft.is_leader, core.env.clock.monotonic()
-        states = list(self._server_states().values()) if leads else []
+        is_leader, now = core.raft.is_leader, core.env.clock.monotonic()
+        states = list(self._server_states().values()) if is_leader else []
         commits = core.evidence.commits
-        peerings = tuple(self._peering.peerings()) if leads else ()
+        peerings = tuple(self._peering.peerings()) if is_leader else ()
         return ServerObservations(
-            leads=leads,
+            leads=is_leader,
             judged=tuple(
                 EvaluatedServer(_display_name(state), state.has_vote, state.no_response_reason, state.lag)
                 for state in states
             ),
             expected_servers=core.config.expect,
-            enrolled_servers=self._enrolled_servers() if leads else (),
+            enrolled_servers=self._enrolled_servers() if is_leader else (),
             failure_tolerance=failure_tolerance(states) if states else None,
-            broken_links=tuple(_broken_links(states) if leads else self._own_broken_links()),
-            commit_stalled_s=commits.stopwatch.stalled_s(now) if leads else 0.0,
-            commit_slow_s=commits.stopwatch.slow_s(now) if leads else 0.0,
+            broken_links=tuple(_broken_links(states) if is_leader else self._own_broken_links()),
+            commit_stalled_s=commits.stopwatch.stalled_s(now) if is_leader else 0.0,
+            commit_slow_s=commits.stopwatch.slow_s(now) if is_leader else 0.0,
             elections=commits.recent_elections(),
             is_stray=core.raft.is_stray,
             refuses_leader=core.raft.has_lost_writes,
             foreign_servers=tuple(self._foreign_servers()),
             divergence=self._cached_divergence,
-            quota=self._quota_status() if leads else None,
+            quota=self._quota_status() if is_leader else None,
             journal_fails=bool(core.history.write_error),
-            lacks_connect_ca=leads and self._lacks_connect_ca(),
+            lacks_connect_ca=is_leader and self._lacks_connect_ca(),
             lifetimes=self._certificate_lifetimes,
             unattended=self._unattended_nodes,
             peerings=peerings,
-            unknown_peers=unknown_peers(core.store, {peering.name.lower() for peering in peerings}) if leads else {},
+            unknown_peers=unknown_peers(core.store, {peering.name.lower() for peering in peerings})
+            if is_leader
+            else {},
             peering_port_problem=self._peering.port_problem(),
         )
 
@@ -125,8 +127,8 @@ class ServerObserver:
         self._next_scan_at = now + SCAN_INTERVAL_S
         self._cached_divergence = self._find_divergence()
         if index != self._scanned_index:
-            issued = self._enrolling.lifetimes() if self._enrolling else ()
-            self._certificate_lifetimes = (*_connect_lifetimes(core.store), *issued)
+            issued_lifetimes = self._enrolling.lifetimes() if self._enrolling else ()
+            self._certificate_lifetimes = (*_connect_lifetimes(core.store), *issued_lifetimes)
             self._unattended_nodes = await run_paced(unattended_nodes(core.store))
             self._scanned_index = index
 
@@ -152,9 +154,9 @@ def _connect_lifetimes(store: Store) -> Iterator[Lifetime]:
         # If the root signs directly, this list holds only its cross-signed copies, which are meant to expire.
         if key_id(root.root_cert) != root.signing_key_id and any(span := intermediate_validity(root)):
             spans["intermediate"] = span
-    for name, (begins, ends) in spans.items():
-        warned_s = min(CA_WARNED_S, CA_WARNED_SHARE * (ends - begins))
-        yield Lifetime("connect-ca", f"The Connect CA's {name} certificate", begins, ends, warned_s)
+    for name, (valid_from, valid_until) in spans.items():
+        warned_s = min(CA_WARNED_S, CA_WARNED_SHARE * (valid_until - valid_from))
+        yield Lifetime("connect-ca", f"The Connect CA's {name} certificate", valid_from, valid_until, warned_s)
 
 
 def unattended_nodes(store: Store) -> Steps[dict[str, str]]:
@@ -164,11 +166,11 @@ def unattended_nodes(store: Store) -> Steps[dict[str, str]]:
     """
     tables = store.tables
     has_esm = tables.services.first("name", b"consul-esm") is not None
-    found: dict[str, str] = {}
+    reasons: dict[str, str] = {}
     for row in (yield from external_checks(store, Runners(store))):
         node, check = tables.nodes.get(fold(row.node)), tables.checks.get(check_key(row.node, row.check_id))
         if row.state != UNATTENDED or node is None or check is None or (has_esm and is_external(node)):
             continue
         if not row.agent or row.reason in PROBLEM_MESSAGES.values() or check.output.startswith(NOT_RUN_PREFIX):
-            found.setdefault(row.node, row.reason)
-    return found
+            reasons.setdefault(row.node, row.reason)
+    return reasons

@@ -76,19 +76,23 @@ class QueryCache:
 
     def _run(self, key: Hashable, rights: Authorizer, query: Query, view: type[View], watch: WatchSet) -> Any:
         store = self._store
-        shared = self._results.get(key)
-        if shared is not None and shared.log.is_current(store) and self._sees_all(rights, view, shared):
-            return shared.serve(watch)
+        cached_result = self._results.get(key)
+        if (
+            cached_result is not None
+            and cached_result.log.is_current(store)
+            and self._sees_all(rights, view, cached_result)
+        ):
+            return cached_result.serve(watch)
         private = self._results.get((key, rights))
         if private is not None and private.log.is_current(store):
             return private.serve(watch)
-        if shared is None and private is None and not self._results.admits(key):
+        if cached_result is None and private is None and not self._results.admits(key):
             return on_frozen_view(store, rights, query, view)(watch)
-        log, watched = ReadLog(store), WatchSet()
-        reply = on_frozen_view(cast(Store, RecordingStore(store, log)), rights, query, view)(watched)
+        log, query_watch = ReadLog(store), WatchSet()
+        reply = on_frozen_view(cast(Store, RecordingStore(store, log)), rights, query, view)(query_watch)
 
         def keep(reply: QueryMeta) -> QueryMeta:
-            result = _CachedResult(reply, log, watched)
+            result = _CachedResult(reply, log, query_watch)
             # A query in slices reads frozen tables. If a commit or a restore has changed its rows in the meantime, the
             # reply is right for this request, but for no later one.
             if log.is_current(store):
@@ -102,15 +106,15 @@ class QueryCache:
 
     def _sees_all(self, rights: Authorizer, view: type[View], result: _CachedResult) -> bool:
         """Return whether the reads of a current result have the same results in this caller's view of the store."""
-        filtered = filtered_tables(rights, cast(Hashable, view))
-        if filtered.isdisjoint(result.log.tables):
+        filtered_names = filtered_tables(rights, cast(Hashable, view))
+        if filtered_names.isdisjoint(result.log.tables):
             return True
         sees_all = result.viewers.get(rights)
         if sees_all is None:
             sees_all = all(
-                sees_same_results(self._store, rights, view, name, reads)
-                for name, reads in result.log.tables.items()
-                if name in filtered
+                sees_same_results(self._store, rights, view, name, table_reads)
+                for name, table_reads in result.log.tables.items()
+                if name in filtered_names
             )
             if len(result.viewers) >= PERMISSION_SETS_MAX:
                 result.viewers.clear()

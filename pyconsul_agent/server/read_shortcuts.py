@@ -181,8 +181,8 @@ class ServerReads:
         return request, key
 
     def _key_reply(self, key: bytes, secret: str, stale: bool) -> bytes | None:
-        found = self.key(key, secret, stale)
-        return None if found is None else self._key_replies.encode(found, self.last_contact() if stale else 0)
+        result = self.key(key, secret, stale)
+        return None if result is None else self._key_replies.encode(result, self.last_contact() if stale else 0)
 
     def _queue_consistent_read(self, key: bytes, secret: str, answered: ReplyCallback) -> None:
         if not self._awaiting_leader_check:
@@ -194,17 +194,17 @@ class ServerReads:
         """Serve the queued consistent reads after one shared leadership check. If it fails, use the general path."""
         # Take the batch before the round starts. A read that arrives later needs a new round: the followers may have
         # confirmed this one and then elected another leader, which acknowledged a write before that read arrived.
-        reads, self._awaiting_leader_check = self._awaiting_leader_check, []
+        pending_reads, self._awaiting_leader_check = self._awaiting_leader_check, []
         try:
             await self._dispatcher.prove()
             is_proven = True
         except RPCError:
             is_proven = False
-        for key, secret, answered in reads:
+        for key, secret, callback in pending_reads:
             reply = self._key_reply(key, secret, False) if is_proven else None
             if reply is not None:
                 self._meter.network_reads(1, False)
-            answered(reply)
+            callback(reply)
 
     def _list_reply(self, name: str, request: Any) -> bytes | RPCError | None:
         """Return the encoded reply or the error, or None unless this server can produce it without waiting."""

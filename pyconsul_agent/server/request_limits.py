@@ -65,18 +65,18 @@ class RequestLimiter:
             self._now()
         ):
             return
-        kind, enforced = "global/read" if is_read else "global/write", self._mode == "enforcing"
+        kind, is_enforced = "global/read" if is_read else "global/write", self._mode == "enforcing"
         self._meter.over_limit(kind, self._mode)
         key = f"limits.request_limits.{'read' if is_read else 'write'}_rate"
         client = source.rpartition(":")[0] or source
         self.limit_log.record_hit(
             client,
             key,
-            is_refused=enforced,
+            is_refused=is_enforced,
             rpc=method_name,
             source_addr=source,
             limit_type=kind,
-            limit_enforced=enforced,
+            limit_enforced=is_enforced,
         )
-        if enforced:
+        if is_enforced:
             raise RPCError(RETRY_LATER if not is_read and self._is_leader() else RETRY_ELSEWHERE)

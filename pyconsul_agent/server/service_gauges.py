@@ -35,7 +35,11 @@ class ServiceGauges:
         self._last_seen = {name: self._last_seen[name] for name in recent[:SERVICES_MAX]}
         states = Counter((instance.service.lower(), instance.state) for instance in failing_instances(store))
         for name in self._last_seen:
-            failing, drained = states[name, CRITICAL], states[name, MAINTENANCE]
-            yield GAUGE_NAME, instance_count(store, name) - failing - drained, {"service": name, "status": "healthy"}
-            yield GAUGE_NAME, failing, {"service": name, "status": "failing"}
-            yield GAUGE_NAME, drained, {"service": name, "status": "maintenance"}
+            failing_count, maintenance_count = states[name, CRITICAL], states[name, MAINTENANCE]
+            yield (
+                GAUGE_NAME,
+                instance_count(store, name) - failing_count - maintenance_count,
+                {"service": name, "status": "healthy"},
+            )
+            yield GAUGE_NAME, failing_count, {"service": name, "status": "failing"}
+            yield GAUGE_NAME, maintenance_count, {"service": name, "status": "maintenance"}

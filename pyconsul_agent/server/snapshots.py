@@ -146,15 +146,17 @@ class Snapshots:
         """Return the response metadata. It is read before the snapshot is taken, so the snapshot is never older."""
         if self._leadership.is_leader:
             return SnapshotResponse(known_leader=True, last_contact=Duration(0))
-        since = self._leadership.last_contact_s
-        return SnapshotResponse(known_leader=bool(self._leadership.leader_address), last_contact=duration(since or 0.0))
+        last_contact_s = self._leadership.last_contact_s
+        return SnapshotResponse(
+            known_leader=bool(self._leadership.leader_address), last_contact=duration(last_contact_s or 0.0)
+        )
 
     async def _stream_archive(self, source: SnapshotSource, secret: str) -> AsyncGenerator[bytes, None]:
         """Yield the archive in pieces, packed on the worker on demand. The caller is reauthorized for each piece."""
-        packed = write_archive(source.meta, source.chunks(), self._wall_ns() // NANOSECONDS_PER_SECOND)
-        while piece := await self._worker(lambda: _next_archive_piece(packed)):
+        archive = write_archive(source.meta, source.chunks(), self._wall_ns() // NANOSECONDS_PER_SECOND)
+        while chunk := await self._worker(lambda: _next_archive_piece(archive)):
             await self._authorize(secret)
-            yield piece
+            yield chunk
 
     # --- restore ----------------------------------------------------------------------------------------------
 
@@ -184,15 +186,15 @@ class Snapshots:
 
         def feed(piece: bytes) -> bytes:
             reader.feed(piece)
-            plain = b"".join(state)
+            state_data = b"".join(state)
             state.clear()
-            return plain
+            return state_data
 
         async for data in archive:
-            for at in range(0, len(data), FEED_BYTES):
-                piece = data[at : at + FEED_BYTES]
-                if plain := await self._worker(lambda piece=piece: feed(piece)):  # type: ignore[misc]
-                    await scratch.write(plain)
+            for offset in range(0, len(data), FEED_BYTES):
+                piece = data[offset : offset + FEED_BYTES]
+                if state_data := await self._worker(lambda piece=piece: feed(piece)):  # type: ignore[misc]
+                    await scratch.write(state_data)
         meta = reader.finish()
         await scratch.finish()
         return meta

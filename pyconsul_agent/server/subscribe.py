@@ -115,11 +115,11 @@ class Subscriptions:
 
 
 async def _send_all(messages: list[bytes], send: Send) -> None:
-    together = bytearray()
+    batch = bytearray()
     for message in messages:
-        if together and len(together) + len(message) > SEND_BATCH_BYTES:
-            await send(bytes(together))
-            together.clear()
-        together += encode_message(message)
-    if together:
-        await send(bytes(together))
+        if batch and len(batch) + len(message) > SEND_BATCH_BYTES:
+            await send(bytes(batch))
+            batch.clear()
+        batch += encode_message(message)
+    if batch:
+        await send(bytes(batch))

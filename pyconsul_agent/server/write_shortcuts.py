@@ -111,12 +111,12 @@ class ServerWrites:
 
     def _on_proposal_done(self, answered: ReplyCallback, is_own: bool, result: object, seconds: float) -> None:
         """Report what the state machine returned, or the error that ended the proposal."""
-        failed = isinstance(result, Exception)
+        has_failed = isinstance(result, Exception)
         self._latency_samples.add(seconds * 1000)
         if is_own:
-            self._meter.own_call(failed=failed)
+            self._meter.own_call(failed=has_failed)
         try:
-            if failed:
+            if has_failed:
                 self._meter.record_request(seconds, read=False, consistent=False, failed=True)
                 answered(RPCError(f"{APPLY_FAILED}{result}"))
             else:

@@ -40,9 +40,9 @@ def authorize_registration(
     access to the node is needed if the node is new, changed or registered on its own. If the caller may not write the
     node, the returned request skips the node update.
     """
-    known = store.tables.nodes.get(fold(request.node))
+    existing_node = store.tables.nodes.get(fold(request.node))
     is_alone = request.service is None and request.check is None and not request.checks
-    if known is None or is_alone or (not request.skip_node_update and _changes_node(known, request)):
+    if existing_node is None or is_alone or (not request.skip_node_update and _changes_node(existing_node, request)):
         authorize_node(store, authorizer, request.node, request.id)
     service = request.service
     if service is not None:
@@ -69,29 +69,29 @@ def _changes_node(known: Node, request: RegisterRequest) -> bool:
 def authorize_node(store: Store, authorizer: Authorizer, name: str, node_id: str) -> None:
     """Require write access to the node, and to the node that now has its ID, which a rename would remove."""
     require_allowed(_can_write_node(store, authorizer, name), "node:write", name)
-    renamed = store.tables.nodes.first("id", fold(node_id)) if node_id else None
-    require_allowed(renamed is None or authorizer.node_write(renamed.node), "node:write")
+    node_by_id = store.tables.nodes.first("id", fold(node_id)) if node_id else None
+    require_allowed(node_by_id is None or authorizer.node_write(node_by_id.node), "node:write")
 
 
 def _can_write_node(store: Store, authorizer: Authorizer, name: str) -> bool:
     """Return whether the node is writable. The catalog ignores case but rules do not, so check the stored name too."""
-    known = store.tables.nodes.get(fold(name))
-    return authorizer.node_write(name) and (known is None or authorizer.node_write(known.node))
+    existing_node = store.tables.nodes.get(fold(name))
+    return authorizer.node_write(name) and (existing_node is None or authorizer.node_write(existing_node.node))
 
 
 def authorize_service(store: Store, authorizer: Authorizer, node: str, service: NodeService) -> None:
     """Authorize writing the service, the service that now has its ID, its proxy destination, and any Envoy JSON."""
     require_allowed(_can_write_service(store, authorizer, service.service), "service:write", service.service)
-    known = store.tables.services.get(service_key(node, service.id))
-    if known is not None and known.service.service != service.service:
-        authorize_stored_service(authorizer, known.service.service, service.id)
+    existing_row = store.tables.services.get(service_key(node, service.id))
+    if existing_row is not None and existing_row.service.service != service.service:
+        authorize_stored_service(authorizer, existing_row.service.service, service.id)
     if service.kind == CONNECT_PROXY:
         destination = service.proxy.destination_service_name
         require_allowed(_can_write_service(store, authorizer, destination), "service:write", destination)
-        behind = store.tables.services.get(service_key(node, service.proxy.destination_service_id))
-        if behind is not None:
-            authorize_stored_service(authorizer, behind.service.service, behind.service.id)
-    require_mesh_write(authorizer, service, _approved_services(store, service, known))
+        destination_row = store.tables.services.get(service_key(node, service.proxy.destination_service_id))
+        if destination_row is not None:
+            authorize_stored_service(authorizer, destination_row.service.service, destination_row.service.id)
+    require_mesh_write(authorizer, service, _approved_services(store, service, existing_row))
 
 
 def _can_write_service(store: Store, authorizer: Authorizer, name: str) -> bool:
@@ -104,8 +104,8 @@ def _can_write_service(store: Store, authorizer: Authorizer, name: str) -> bool:
     first = store.tables.services.first("name", fold(name))
     if first is None or first.service.service == name:
         return True
-    stored = {row.service.service for row in store.tables.services.lookup("name", fold(name))}
-    return name in stored or all(map(authorizer.service_write, stored))
+    stored_names = {row.service.service for row in store.tables.services.lookup("name", fold(name))}
+    return name in stored_names or all(map(authorizer.service_write, stored_names))
 
 
 def _approved_services(store: Store, service: NodeService, known: ServiceRow | None) -> Iterator[NodeService]:
@@ -129,10 +129,10 @@ def authorize_check(
     The same applies to the check that now has its ID. In 1.10, write access to one service is enough to take over any
     check on the node.
     """
-    known = store.tables.checks.get(check_key(check.node, check.check_id or check.name))
-    if known is not None and known.service_id != check.service_id:
-        if known.service_id:
-            authorize_stored_service(authorizer, known.service_name)
+    existing_check = store.tables.checks.get(check_key(check.node, check.check_id or check.name))
+    if existing_check is not None and existing_check.service_id != check.service_id:
+        if existing_check.service_id:
+            authorize_stored_service(authorizer, existing_check.service_name)
         else:
             authorize_node(store, authorizer, check.node, "")
     if not check.service_id:

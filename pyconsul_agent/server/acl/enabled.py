@@ -38,13 +38,13 @@ def build_access_control(core: Core, remote: RemoteCaller, web: HTTPClient, sett
     """Build the access control of a server with ACLs enabled. Called by `server.node.access_control`."""
     config, env, log, store, raft = core.config, core.env, core.log.named("acl"), core.store, core.raft
     primary = config.primary_datacenter or config.datacenter
-    place = DatacenterRole(
+    datacenter_role = DatacenterRole(
         config.datacenter,
         primary,
         has_tokens=config.is_primary or settings.token_replication,
         presented=config.presented,
     )
-    tokens = _make_resolver(core, remote, settings, place, log)
+    tokens = _make_resolver(core, remote, settings, datacenter_role, log)
 
     duties = ACLDuties(
         store,
@@ -59,10 +59,10 @@ def build_access_control(core: Core, remote: RemoteCaller, web: HTTPClient, sett
         agreed_ns=AgreedTime(env.clock, lambda: server_clock_offsets(core.lan), log).now_ns,
     )
 
-    refused = DenialRecorder(log, core.meters.refused, env.clock)
+    denials = DenialRecorder(log, core.meters.refused, env.clock)
     guard = Guard(
         tokens,
-        refused=refused,
+        refused=denials,
         is_local=tokens.is_local,
         basis=tokens.basis,
         key_list_policy=settings.key_list_policy,
@@ -85,12 +85,16 @@ def build_access_control(core: Core, remote: RemoteCaller, web: HTTPClient, sett
     validators = Validators(web, env.clock)
 
     def families(blocking: BlockingQueries) -> Sequence[EndpointProvider]:
-        parts = ACLDependencies(store, raft, blocking, remote, place, settings, log, env.uuid, env.clock.wall_ns)
-        stored = Tokens(parts, tokens, ResetFile(env.files, env.blocking, config.data_dir, log), config.node_name)
+        parts = ACLDependencies(
+            store, raft, blocking, remote, datacenter_role, settings, log, env.uuid, env.clock.wall_ns
+        )
+        token_endpoints = Tokens(
+            parts, tokens, ResetFile(env.files, env.blocking, config.data_dir, log), config.node_name
+        )
         return (
-            stored,
+            token_endpoints,
             AuthMethods(parts, validators),
-            Logins(parts, stored, validators),
+            Logins(parts, token_endpoints, validators),
             Policies(parts),
             Roles(parts),
             TokenResolution(
@@ -124,7 +128,7 @@ def _make_resolver(
         servers = core.directory.lan_servers
         return any(server.acls == ACLS_OFF and rpc_address(server) == core.raft.leader_address for server in servers)
 
-    elsewhere = None
+    primary = None
     if not config.is_primary:
         source = TokenSource(
             remote,
@@ -135,8 +139,8 @@ def _make_resolver(
             asks=place.primary,
             copies=StoredLinks(store),
         )
-        cached = RemoteTokens(source.look_up, settings, authorizers, clock, log, opens_with_servers=False)
-        elsewhere = PrimaryDatacenter(cached, source)
+        remote_tokens = RemoteTokens(source.look_up, settings, authorizers, clock, log, opens_with_servers=False)
+        primary = PrimaryDatacenter(remote_tokens, source)
     return ServerTokens(
         store,
         core.tokens,
@@ -146,7 +150,7 @@ def _make_resolver(
         node_name=config.node_name,
         wall_ns=clock.wall_ns,
         patience_s=config.hold_timeout_s,
-        elsewhere=elsewhere,
+        elsewhere=primary,
         has_tokens=place.has_tokens,
         leader_has_acls_off=leader_has_acls_off,
         names_bootstrap=config.presented.names_missing_bootstrap,

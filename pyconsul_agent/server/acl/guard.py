@@ -111,14 +111,14 @@ class Guard:
                 return await guarded(replace(request, min_query_index=0))
             if changed_at and changed_at > reply.index:
                 set_frozen_fields(reply, index=changed_at)
-            filtered = False
+            was_filtered = False
             is_of_peer = method.reads_peers and request.peer_name  # peer queries have already been filtered
             if hide is not None and not is_of_peer:
                 is_large = rights is not MANAGE_ALL and count_rows(reply) > LARGE_ROW_COUNT
-                reply, filtered = (
+                reply, was_filtered = (
                     await run_paced(_filter_in_slices(hide, reply, rights)) if is_large else hide(reply, rights)
                 )
-            if isinstance(reply, QueryMeta) and (filtered or reply.results_filtered_by_acls):
+            if isinstance(reply, QueryMeta) and (was_filtered or reply.results_filtered_by_acls):
                 set_frozen_fields(
                     reply, results_filtered_by_acls=self._reports_filtered and _may_know_of_filtering(caller, request)
                 )
@@ -168,13 +168,13 @@ def _filter_in_slices(hide: Filter, reply: Any, rights: Authorizer) -> Steps[tup
     if type(getattr(reply, name)) is not tuple:
         return hide(reply, rights)
     rows: list[Any] = []
-    filtered = False
+    was_filtered = False
     for batch in batches(getattr(reply, name)):
         yield
-        part, more = hide(replace(reply, **{name: batch}), rights)
+        part, has_hidden = hide(replace(reply, **{name: batch}), rights)
         rows += getattr(part, name) or ()
-        filtered |= more
-    return replace(part, **{name: tuple(rows)}), filtered
+        was_filtered |= has_hidden
+    return replace(part, **{name: tuple(rows)}), was_filtered
 
 
 def _may_know_of_filtering(caller: ResolvedToken, request: Any) -> bool:

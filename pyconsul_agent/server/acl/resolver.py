@@ -120,12 +120,12 @@ class ServerTokens:
 
     def basis(self, secret: str) -> RightsBasis:
         """Return the state on which a secret's permissions depend."""
-        found = self._rights_basis_cache.get(secret)
-        if found is None:
-            found = rights_basis(self._store, effective_secret(secret))
-            if found is not NO_BASIS:  # caching unknown secrets would evict valid ones
-                self._rights_basis_cache.put(secret, found)
-        return found
+        basis = self._rights_basis_cache.get(secret)
+        if basis is None:
+            basis = rights_basis(self._store, effective_secret(secret))
+            if basis is not NO_BASIS:  # caching unknown secrets would evict valid ones
+                self._rights_basis_cache.put(secret, basis)
+        return basis
 
     async def close(self) -> None:
         """Stop watching tokens and looking them up in the primary datacenter."""
@@ -135,24 +135,24 @@ class ServerTokens:
 
     def resolve_nowait(self, secret: str) -> ResolvedToken | None:
         """Resolve a secret without waiting, or return None if that is not possible. Raises RPCError."""
-        found = self._token_cache.get(secret)
-        if found is None:
+        cache_entry = self._token_cache.get(secret)
+        if cache_entry is None:
             return self._look_up(secret)
-        resolved, ends = found
-        if ends != NEVER_NS and ends <= self._wall_ns():
+        caller, expires_at_ns = cache_entry
+        if expires_at_ns != NEVER_NS and expires_at_ns <= self._wall_ns():
             raise TokenNotFound
-        return resolved
+        return caller
 
     async def resolve(self, secret: str) -> ResolvedToken:
         """Resolve a secret to its permissions. Raises TokenNotFound, or RPCError if the lookup fails."""
-        found = self.resolve_nowait(secret)
+        caller = self.resolve_nowait(secret)
         # A token with very many policies is compiled in slices. It may be changed or deleted between two slices, so
         # look it up again afterwards.
-        while found is None and (token := self._stored_token(secret)) is not None:
+        while caller is None and (token := self._stored_token(secret)) is not None:
             await run_paced(self._authorizers.build_in_steps(policy_texts(self._store, token, self._datacenter)))
-            found = self.resolve_nowait(secret)
-        if found is not None:
-            return found
+            caller = self.resolve_nowait(secret)
+        if caller is not None:
+            return caller
         if self._primary is not None:
             return self._reevaluate(await self._primary.tokens.resolve(secret))
         return await self._when_set_up(secret)
@@ -175,8 +175,8 @@ class ServerTokens:
             async with timeout(self._wait_timeout_s):
                 while True:
                     await sleep(SET_UP_POLL_S)
-                    if (found := self.resolve_nowait(secret)) is not None:
-                        return found
+                    if (caller := self.resolve_nowait(secret)) is not None:
+                        return caller
         except TimeoutError:
             raise NoLeader from None
 
@@ -186,8 +186,8 @@ class ServerTokens:
             self.resolve_nowait(secret)
         except RPCError:
             return False
-        found = self._token_cache.get(secret)
-        return found is not None and found[1] == NEVER_NS
+        cache_entry = self._token_cache.get(secret)
+        return cache_entry is not None and cache_entry[1] == NEVER_NS
 
     def is_local(self, secret: str) -> bool:
         """Return whether the secret belongs to a token that is valid only in this datacenter."""
@@ -195,8 +195,10 @@ class ServerTokens:
         return token.local if token is not None else self._is_server_token(secret)
 
     def _is_server_token(self, secret: str) -> bool:
-        stored = SERVER_TOKEN.get(self._store.tables)
-        return bool(secret) and stored is not None and compare_digest(exact_key(secret), exact_key(stored))
+        server_secret = SERVER_TOKEN.get(self._store.tables)
+        return (
+            bool(secret) and server_secret is not None and compare_digest(exact_key(secret), exact_key(server_secret))
+        )
 
     def _stored_token(self, secret: str) -> ACLToken | None:
         return self._store.tables.acl_tokens.get(exact_key(effective_secret(secret)))
@@ -214,14 +216,14 @@ class ServerTokens:
                 raise TokenNotFound
             if self._primary is None:
                 return ResolvedToken(self._authorizers.authorizer_for([])) if self._leader_has_acls_off() else None
-            found = self._primary.tokens.resolve_nowait(secret)
-            return None if found is None else self._reevaluate(found)
-        ends = expires_ns(token)
-        if ends <= self._wall_ns():
+            caller = self._primary.tokens.resolve_nowait(secret)
+            return None if caller is None else self._reevaluate(caller)
+        expires_at_ns = expires_ns(token)
+        if expires_at_ns <= self._wall_ns():
             raise TokenNotFound
         if self._authorizers.is_slow(policy_texts(self._store, token, self._datacenter)):
             return None
-        return self._token_cache.put(secret, (self.resolve_token(token), ends))[0]
+        return self._token_cache.put(secret, (self.resolve_token(token), expires_at_ns))[0]
 
     def _reevaluate(self, found: ResolvedToken) -> ResolvedToken:
         """Re-evaluate a token from the primary datacenter against the current local copies of its
@@ -240,5 +242,5 @@ class ServerTokens:
 
 def policy_texts(store: Store, token: ACLToken, datacenter: str) -> list[PolicyText]:
     """Return the rules that apply to a token in a datacenter."""
-    stored = StoredLinks(store)
-    return effective_policies(token, role=stored.role, policy=stored.policy, datacenter=datacenter)
+    links = StoredLinks(store)
+    return effective_policies(token, role=links.role, policy=links.policy, datacenter=datacenter)

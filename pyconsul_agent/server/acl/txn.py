@@ -68,13 +68,13 @@ class TxnAuthorizer:
                 return self._authorizer.keys.highest_below(key) < READ
             return op.kv.verb == GET and not self._authorizer.key_read(key)
         if op.node is not None:
-            wanted = op.node.node
-            known = self._store.tables.nodes.first("id", fold(wanted.id)) if wanted.id else None
-            return op.node.verb == GET and not self._authorizer.node_read((known or wanted).node)
+            requested_node = op.node.node
+            existing_node = self._store.tables.nodes.first("id", fold(requested_node.id)) if requested_node.id else None
+            return op.node.verb == GET and not self._authorizer.node_read((existing_node or requested_node).node)
         if op.service is not None and op.service.verb == GET:
-            node, asked = op.service.node, op.service.service
-            row = self._store.tables.services.get(service_key(node, asked.id))
-            name = (asked.service or asked.id) if row is None else row.service.service
+            node, requested_service = op.service.node, op.service.service
+            row = self._store.tables.services.get(service_key(node, requested_service.id))
+            name = (requested_service.service or requested_service.id) if row is None else row.service.service
             return not self._authorizer.service_read(name)
         return op.check is not None and op.check.verb == GET and not self._authorizer.node_read(op.check.check.node)
 
@@ -92,9 +92,11 @@ class TxnAuthorizer:
     def _authorize_service(self, op: TxnServiceOp) -> None:
         key = service_key(op.node, op.service.id)
         if op.verb in DELETE_VERBS:
-            known = self._store.tables.services.get(key)
+            existing_row = self._store.tables.services.get(key)
             authorize_stored_service(
-                self._authorizer, op.service.service if known is None else known.service.service, op.service.id
+                self._authorizer,
+                op.service.service if existing_row is None else existing_row.service.service,
+                op.service.id,
             )
         else:
             authorize_service(self._store, self._authorizer, op.node, op.service)
@@ -104,9 +106,9 @@ class TxnAuthorizer:
         check = op.check
         if op.verb in DELETE_VERBS:
             # Authorize against the stored check, regardless of what the request claims.
-            known = self._store.tables.checks.get(check_key(check.node, check.check_id))
-            if known is not None and known.service_name:
-                authorize_stored_service(self._authorizer, known.service_name)
+            existing_check = self._store.tables.checks.get(check_key(check.node, check.check_id))
+            if existing_check is not None and existing_check.service_name:
+                authorize_stored_service(self._authorizer, existing_check.service_name)
             else:
                 authorize_node(self._store, self._authorizer, check.node, "")
         else:

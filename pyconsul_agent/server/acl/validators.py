@@ -58,16 +58,16 @@ class Validators:
 
     def for_method(self, method: ACLAuthMethod) -> Validator:
         """Return the cached validator for a stored auth method, creating it if needed. Raises RPCError."""
-        known = self._validator_cache.get(method.name)
-        if known is not None and known[0] is method:
-            return known[1]
+        cache_entry = self._validator_cache.get(method.name)
+        if cache_entry is not None and cache_entry[0] is method:
+            return cache_entry[1]
         try:
-            made = self.make(method)
+            validator = self.make(method)
         except ValueError as error:
             name = quote(method.name)
             raise RPCError(f"auth method validator for {name} could not be initialized: {error}") from None
-        self._validator_cache.put(method.name, (method, made))
-        return made
+        self._validator_cache.put(method.name, (method, validator))
+        return validator
 
 
 class JWTValidator:
@@ -99,15 +99,15 @@ class JWTValidator:
         if self._config.oidc_discovery_url and credential.lstrip().startswith("{"):
             raise ValueError("error parsing token: an ID token must have three parts")
         try:
-            signed = jws.parse(credential)
+            signed_token = jws.parse(credential)
         except ValueError as error:
             raise ValueError(f"error parsing token: {error}") from None
-        allowed = self._config.jwt_supported_algs or (("RS256",) if self._config.oidc_discovery_url else ())
-        if allowed and signed.algorithm not in allowed:
-            raise ValueError(f"error verifying token: algorithm {quote(signed.algorithm)} is not allowed")
-        if not await self._is_vouched_for(signed):
+        allowed_algorithms = self._config.jwt_supported_algs or (("RS256",) if self._config.oidc_discovery_url else ())
+        if allowed_algorithms and signed_token.algorithm not in allowed_algorithms:
+            raise ValueError(f"error verifying token: algorithm {quote(signed_token.algorithm)} is not allowed")
+        if not await self._is_vouched_for(signed_token):
             raise ValueError("no known key successfully validated the token signature")
-        claims = jwt.parse_claims(signed.payload, unique=self._published_keys is None)
+        claims = jwt.parse_claims(signed_token.payload, unique=self._published_keys is None)
         jwt.check_claims(self._config, claims, self._clock.wall_ns() / NANOSECONDS_PER_SECOND)
         return jwt.identity_from_claims(self._config, claims)
 
@@ -180,13 +180,14 @@ class PublishedKeys:
             body = await self._web(
                 f"{issuer.rstrip('/')}/.well-known/openid-configuration", ca_cert=self._config.oidc_discovery_ca_cert
             )
-            told = jwt.parse_claims(body)
-            if told.get("issuer") != issuer:
-                given = quote(str(told.get("issuer", "")))
+            metadata = jwt.parse_claims(body)
+            if metadata.get("issuer") != issuer:
+                actual_issuer = quote(str(metadata.get("issuer", "")))
                 raise ValueError(
-                    f"oidc: issuer did not match the issuer returned by provider, expected {quote(issuer)} got {given}"
+                    "oidc: issuer did not match the issuer returned by provider, "
+                    f"expected {quote(issuer)} got {actual_issuer}"
                 )
-            url = str(told.get("jwks_uri", ""))
+            url = str(metadata.get("jwks_uri", ""))
             if issuer.lower().startswith("https:") and not url.lower().startswith("https:"):
                 raise ValueError("oidc: jwks_uri does not use https")
             return url

@@ -85,10 +85,10 @@ class VisibleRows(Generic[RowT]):
         return self._hides_all
 
     def _visible_rows(self, rows: Sequence[RowT]) -> list[RowT]:
-        rights, sees = self._view.rights, self._can_see
-        kept = [row for row in rows if sees(rights, row)]
-        self._view.has_hidden |= len(kept) < len(rows)
-        return kept
+        rights, can_see = self._view.rights, self._can_see
+        visible_rows = [row for row in rows if can_see(rights, row)]
+        self._view.has_hidden |= len(visible_rows) < len(rows)
+        return visible_rows
 
 
 def _reads_whole_tree(rights: Authorizer, prefix: bytes) -> bool:
@@ -108,10 +108,10 @@ class _VisibleKeys(VisibleRows[Any]):
 class _VisibleInstances(VisibleRows[ServiceRow]):
     def lookup_in_steps(self, index: str, key: bytes) -> Steps[list[ServiceRow]]:
         rows = self._candidates(index, key)
-        kept = yield from in_slices(rows, self._visible_rows, LARGE_ROW_COUNT)
-        if len(kept) < len(rows):
+        visible_rows = yield from in_slices(rows, self._visible_rows, LARGE_ROW_COUNT)
+        if len(visible_rows) < len(rows):
             self._view.hidden_services.update(row.service.service for row in rows)
-        return kept
+        return visible_rows
 
 
 class _VisibleChecks(VisibleRows[HealthCheck]):
@@ -128,8 +128,8 @@ class _VisibleEntries(VisibleRows[ConfigEntry]):
     def scan(self, prefix: bytes = b"") -> list[ConfigEntry]:
         if not self._hides_all:
             return super().scan(prefix)
-        starts = [entry_key(kind, "") for kind in visible.PUBLIC_KINDS]
-        rows = [row for start in starts if start.startswith(prefix) for row in self._table.scan(start)]
+        public_prefixes = [entry_key(kind, "") for kind in visible.PUBLIC_KINDS]
+        rows = [row for start in public_prefixes if start.startswith(prefix) for row in self._table.scan(start)]
         if prefix:
             return rows or super().scan(prefix)
         self._view.has_hidden |= len(rows) < len(self._table)
@@ -220,8 +220,10 @@ class View:
     @cached_property
     def tombstones(self) -> Any:
         """The tombstones, which only affect indexes. Skipping those of unreadable keys does not count as filtering."""
-        aside = View(self._unfiltered, self.rights)
-        return aside._table(self._unfiltered.tombstones, lambda rights, row: True, (self.rights.keys,), _VisibleKeys)
+        scratch_view = View(self._unfiltered, self.rights)
+        return scratch_view._table(
+            self._unfiltered.tombstones, lambda rights, row: True, (self.rights.keys,), _VisibleKeys
+        )
 
     @cached_property
     def prepared_queries(self) -> Any:
@@ -251,8 +253,10 @@ class EntryView(View):
 
     @cached_property
     def config_entries(self) -> Any:
-        blind = max(self.rights.services.highest, self.rights.intentions.highest) < READ and not self.rights.mesh_read()
-        return _VisibleEntries(self, self._unfiltered.config_entries, visible.can_see_config_entry, blind)
+        hides_all = (
+            max(self.rights.services.highest, self.rights.intentions.highest) < READ and not self.rights.mesh_read()
+        )
+        return _VisibleEntries(self, self._unfiltered.config_entries, visible.can_see_config_entry, hides_all)
 
 
 class _StoreView:
@@ -307,8 +311,8 @@ def _on_imported_rows(
 
 def has_hidden_rows(view: Store) -> bool:
     """Return whether any rows were omitted from what was read through a view."""
-    seen: object = view.tables
-    return isinstance(seen, View) and seen.has_hidden
+    tables: object = view.tables
+    return isinstance(tables, View) and tables.has_hidden
 
 
 def with_filtered_view(

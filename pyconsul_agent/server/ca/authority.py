@@ -105,8 +105,10 @@ class Authority:
             if self._tables.is_sealed():
                 self._log.warn("A snapshot was restored without its CA key file; generating a new CA key")
             try:
-                stored = self._tables.config()
-                config: CAConfiguration = await self._worker_thread(self._initial_config) if stored is None else stored
+                stored_config = self._tables.config()
+                config: CAConfiguration = (
+                    await self._worker_thread(self._initial_config) if stored_config is None else stored_config
+                )
                 await self._replace_signing_key(config)
             except (RPCError, ValueError) as error:
                 self._failure, self._retry_at = str(error), self._env.clock.monotonic() + FAILURE_KEPT_S
@@ -118,12 +120,14 @@ class Authority:
         """Replace the configuration, and also the signing key if the key, key type or provider changes."""
         async with self._lock_for_change():
             await self._tables.barrier()
-            stored = self._tables.config()
-            if stored is not None and (name := "IntermediateCertTTL") not in (stored.config or {}):
+            stored_config = self._tables.config()
+            if stored_config is not None and (name := "IntermediateCertTTL") not in (stored_config.config or {}):
                 # As in Consul, apply this default to the stored configuration before validating the new one.
-                completed = replace(stored, config={**(stored.config or {}), name: DEFAULT_CONFIG[name]})
-                await self._tables.apply(CARequest(op="set-config", config=completed))
-            if wanted.state and wanted.state != (stored.state if stored else None):
+                full_config = replace(
+                    stored_config, config={**(stored_config.config or {}), name: DEFAULT_CONFIG[name]}
+                )
+                await self._tables.apply(CARequest(op="set-config", config=full_config))
+            if wanted.state and wanted.state != (stored_config.state if stored_config else None):
                 raise RPCError("Provider State is read-only. It must be omitted or identical to the current value")
             if await self._keeps_key(wanted):
                 await self._tables.apply(CARequest(op="set-config", config=self._prepare_check_and_set(wanted)))
@@ -138,8 +142,8 @@ class Authority:
             config, root, provider = self.active()
             if self._primary is None and provider.root_signs_leaves:
                 return
-            rotated = self._primary is not None and (await self._primary.roots()).active_root_id != root.id
-            if rotated or intermediate_is_due(root, self.now()) or not await provider.can_sign(root):
+            was_rotated = self._primary is not None and (await self._primary.roots()).active_root_id != root.id
+            if was_rotated or intermediate_is_due(root, self.now()) or not await provider.can_sign(root):
                 await self._replace_signing_key(replace(config, force_without_cross_signing=False))
 
     def now(self) -> int:
@@ -178,19 +182,19 @@ class Authority:
         """Delete roots that have been inactive for twice the leaf certificate TTL."""
         (index, roots), (_, _, provider) = self._tables.roots(), self.active()
         before = self._agreed_time_ns() // NANOSECONDS_PER_SECOND - 2 * seconds(provider.settings.leaf_ttl)
-        kept = tuple(
+        retained_roots = tuple(
             root
             for root in roots
             if root.active or root.rotated_out_at.is_zero or root.rotated_out_at.unix_seconds > before
         )
-        if len(kept) < len(roots):
-            await self._tables.apply(CARequest(op="set-roots", index=index, roots=kept))
+        if len(retained_roots) < len(roots):
+            await self._tables.apply(CARequest(op="set-roots", index=index, roots=retained_roots))
 
     async def _keeps_key(self, wanted: CAConfiguration) -> bool:
-        provider, stored, root = self._provider_for(wanted), self._tables.config(), self._tables.active_root()
-        if stored is None or root is None or stored.provider != wanted.provider:
+        provider, stored_config, root = self._provider_for(wanted), self._tables.config(), self._tables.active_root()
+        if stored_config is None or root is None or stored_config.provider != wanted.provider:
             return False
-        before, after = decode_settings(stored), provider.settings
+        before, after = decode_settings(stored_config), provider.settings
         # compat: in Consul 1.10, changing the key type updates the stored configuration but does not rotate the key.
         same_kind = after.key_kind == before.key_kind
         if self._primary is None and provider.root_signs_leaves:
@@ -201,14 +205,14 @@ class Authority:
     async def _replace_signing_key(self, wanted: CAConfiguration) -> None:
         """Install a new signing key under the provider's root, or under the primary datacenter's."""
         provider, config = self._provider_for(wanted), self._prepare_check_and_set(wanted)
-        (index, known), old = self._tables.roots(), self._tables.active_root()
+        (index, known_roots), old = self._tables.roots(), self._tables.active_root()
         if self._primary is None:
             root, pair = await self._root_from_provider(provider, config, old)
         else:
-            theirs = await self._primary.roots()
-            config = replace(config, cluster_id=theirs.trust_domain.removesuffix(".consul"))
-            known = list({root.id: root for root in (*(theirs.roots or ()), *known)}.values())
-            root, pair = next(root for root in theirs.roots or () if root.active), KeyPair("")
+            primary_roots = await self._primary.roots()
+            config = replace(config, cluster_id=primary_roots.trust_domain.removesuffix(".consul"))
+            known_roots = list({root.id: root for root in (*(primary_roots.roots or ()), *known_roots)}.values())
+            root, pair = next(root for root in primary_roots.roots or () if root.active), KeyPair("")
         intermediate = ""
         if self._primary is not None or not provider.root_signs_leaves:
             pair = await self._create_intermediate(provider, root, trust_domain(config.cluster_id))
@@ -219,8 +223,8 @@ class Authority:
             root_cert=root.root_cert,
             intermediate_cert=intermediate,
         )
-        retired = [self._retire_root(other_root) for other_root in known if other_root.id != root.id]
-        await self._tables.replace_ca(index, (*retired, with_intermediate(root, intermediate)), config, key)
+        retired_roots = [self._retire_root(other_root) for other_root in known_roots if other_root.id != root.id]
+        await self._tables.replace_ca(index, (*retired_roots, with_intermediate(root, intermediate)), config, key)
         if old is not None:
             done = "CA signing key renewed" if old.id == root.id else "CA rotated to new root"
             self._log.info(f"{done} under provider", provider=config.provider)
@@ -232,28 +236,30 @@ class Authority:
         root = root_row(pair.certificate, config.provider, config.cluster_id, self.now())
         if old is not None and old.id == root.id:
             return replace(old, root_cert=root.root_cert + pair.issuers) if pair.issuers else old, pair
-        own, root = root.root_cert, replace(root, root_cert=root.root_cert + pair.issuers)
+        root_pem, root = root.root_cert, replace(root, root_cert=root.root_cert + pair.issuers)
         check_new_root(root.root_cert, trust_domain(config.cluster_id))
         if old is None or config.force_without_cross_signing:
             return root, pair
         # Both roots chain to the same external CA, so no cross-signing is needed.
-        if pair.issuers and is_issued_under(own, old):
-            return replace(root, intermediate_certs=(own,)), pair
+        if pair.issuers and is_issued_under(root_pem, old):
+            return replace(root, intermediate_certs=(root_pem,)), pair
         try:
             _, _, current = self.active()
-            crossed = await current.cross_sign(old, own)
-            check_intermediate(crossed, old, self.now())
+            cross_signed_cert = await current.cross_sign(old, root_pem)
+            check_intermediate(cross_signed_cert, old, self.now())
         except (RPCError, ValueError) as error:
             raise RPCError(
                 f"the current CA cannot cross-sign ({error}); set ForceWithoutCrossSigning to skip it"
             ) from None
-        return replace(root, intermediate_certs=(crossed,)), pair
+        return replace(root, intermediate_certs=(cross_signed_cert,)), pair
 
     async def _create_intermediate(self, provider: Provider, root: CARoot, domain: str) -> KeyPair:
         async def sign(csr: str) -> str:
-            signed = await (self._primary.sign(csr) if self._primary else provider.sign_intermediate(root, domain, csr))
-            check_intermediate(signed, root, self.now())
-            return signed
+            certificate = await (
+                self._primary.sign(csr) if self._primary else provider.sign_intermediate(root, domain, csr)
+            )
+            check_intermediate(certificate, root, self.now())
+            return certificate
 
         return await provider.new_intermediate(domain, sign)
 
@@ -264,9 +270,11 @@ class Authority:
 
     def _prepare_check_and_set(self, wanted: CAConfiguration) -> CAConfiguration:
         """Prepare a configuration for a check-and-set, keeping the cluster ID and therefore the trust domain."""
-        stored = self._tables.config() or CAConfiguration()
-        cluster_id = stored.cluster_id or wanted.cluster_id or self._env.uuid()
-        return replace(wanted, cluster_id=cluster_id, state=_reported_state(wanted), modify_index=stored.modify_index)
+        stored_config = self._tables.config() or CAConfiguration()
+        cluster_id = stored_config.cluster_id or wanted.cluster_id or self._env.uuid()
+        return replace(
+            wanted, cluster_id=cluster_id, state=_reported_state(wanted), modify_index=stored_config.modify_index
+        )
 
 
 def _reported_state(config: CAConfiguration) -> dict[str, str] | None:
@@ -274,5 +282,9 @@ def _reported_state(config: CAConfiguration) -> dict[str, str] | None:
 
     compat: the built-in provider has no state, but echoes the strings in its `test_state` setting.
     """
-    given = (config.config or {}).get("test_state") if config.provider == "consul" else None
-    return {key: text for key, text in given.items() if isinstance(text, str)} if isinstance(given, dict) else None
+    test_state = (config.config or {}).get("test_state") if config.provider == "consul" else None
+    return (
+        {key: text for key, text in test_state.items() if isinstance(text, str)}
+        if isinstance(test_state, dict)
+        else None
+    )

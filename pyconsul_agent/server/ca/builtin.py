@@ -42,19 +42,21 @@ class BuiltinProvider:
         self._cached_signer: tuple[CARoot, Signer] | None = None
 
     async def root(self, trust_domain: str) -> KeyPair:
-        given = self.settings
+        settings = self.settings
         key = await (
-            self._worker_thread(lambda: issuing.load_key(given.private_key)) if given.private_key else self._new_key()
+            self._worker_thread(lambda: issuing.load_key(settings.private_key))
+            if settings.private_key
+            else self._new_key()
         )
-        if given.root_cert:
+        if settings.root_cert:
             return KeyPair(
-                issuing.certificate_pem(_matching_certificate(key, given.root_cert, "root")), issuing.key_pem(key)
+                issuing.certificate_pem(_matching_certificate(key, settings.root_cert, "root")), issuing.key_pem(key)
             )
         template = issuing.CertificateTemplate(
             serial=await self._tables.next_serial(),
             subject=issuing.common_name(ca_name("consul", trust_domain, self._new_uuid(), is_root=True)),
             public_key=key.public_key(),
-            validity=self._validity_period(seconds(given.root_ttl)),
+            validity=self._validity_period(seconds(settings.root_ttl)),
             ca=True,
             names=[x509.UniformResourceIdentifier(f"spiffe://{trust_domain}")],
         )
@@ -62,9 +64,9 @@ class BuiltinProvider:
 
     async def new_intermediate(self, trust_domain: str, sign: SignCSR) -> KeyPair:
         key, name = await self._new_key(), ca_name("consul", trust_domain, self._new_uuid(), is_root=False)
-        signed = await sign(issuing.signing_request(key, f"spiffe://{trust_domain}", name=name))
+        signed_pem = await sign(issuing.signing_request(key, f"spiffe://{trust_domain}", name=name))
         return KeyPair(
-            issuing.certificate_pem(_matching_certificate(key, signed, "intermediate")), issuing.key_pem(key)
+            issuing.certificate_pem(_matching_certificate(key, signed_pem, "intermediate")), issuing.key_pem(key)
         )
 
     async def can_sign(self, root: CARoot) -> bool:

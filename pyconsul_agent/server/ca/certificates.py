@@ -83,11 +83,11 @@ def check_new_root(text: str, trust_domain: str) -> None:
         (x509.DNSName, "DNS name", common),
         (x509.DirectoryName, "subject", f"CN={common}"),
     ):
-        permitted, excluded = (
+        permitted_matches, excluded_matches = (
             [_is_in_subtree(name, subtree) for subtree in subtrees or () if isinstance(subtree, kind)]
             for subtrees in (constraints.permitted_subtrees, constraints.excluded_subtrees)
         )
-        if any(excluded) or (permitted and not any(permitted)):
+        if any(excluded_matches) or (permitted_matches and not any(permitted_matches)):
             raise ValueError(f"the name constraints of the root certificate forbid the {label} {name}")
 
 
@@ -173,8 +173,8 @@ def with_intermediate(root: CARoot, intermediate: str) -> CARoot:
 
     Earlier intermediates are dropped, except for cross-signed roots.
     """
-    own = key_id(root.root_cert)
-    chain = [text for text in root.intermediate_certs or () if key_id(text) == own]
+    root_key_id = key_id(root.root_cert)
+    chain = [text for text in root.intermediate_certs or () if key_id(text) == root_key_id]
     if intermediate:
         chain.append(f"{intermediate.strip()}\n")
     return replace(root, intermediate_certs=tuple(chain) or None, signing_key_id=key_id(intermediate or root.root_cert))
@@ -184,8 +184,8 @@ def intermediate_validity(root: CARoot) -> tuple[float, float]:
     """Return the start and end of the signing intermediate's validity, or (0, 0) if it is missing."""
     for text in reversed(root.intermediate_certs or ()):
         if key_id(text) == root.signing_key_id:
-            found = issuing.load_certificate(text)
-            return found.not_valid_before_utc.timestamp(), found.not_valid_after_utc.timestamp()
+            certificate = issuing.load_certificate(text)
+            return certificate.not_valid_before_utc.timestamp(), certificate.not_valid_after_utc.timestamp()
     return 0, 0
 
 

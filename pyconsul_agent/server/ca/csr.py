@@ -38,8 +38,8 @@ def parse_leaf_csr(text: str, server_name: Callable[[str], str]) -> SigningReque
         # compat: agents with auto_encrypt trust this CA, and would mistake the holder of such a name for a server.
         first, _, rest = host.lower().rstrip(".").partition(".")
         second = rest.partition(".")[0]
-        fits = first == "server" or (first == "*" and second != "ingress")
-        if fits and f"server.{rest}" == server_name(second).lower():
+        has_server_label = first == "server" or (first == "*" and second != "ingress")
+        if has_server_label and f"server.{rest}" == server_name(second).lower():
             raise ValueError(f"CSR SAN contains a name that is reserved for servers: {host}")
     return SigningRequest(parse_csr_identity(uri), key, hosts, text)
 
@@ -60,10 +60,10 @@ def _read(text: str) -> tuple[str, CertificatePublicKeyTypes, list[x509.GeneralN
     try:
         csr = x509.load_pem_x509_csr(data)
         names = list(issuing.find_extension(csr, x509.SubjectAlternativeName) or ())
-        key, signed = csr.public_key(), csr.is_signature_valid
+        key, is_signed = csr.public_key(), csr.is_signature_valid
     except issuing.PARSE_ERRORS:
         raise ValueError("CSR is malformed") from None
-    if not signed:
+    if not is_signed:
         raise ValueError("CSR has an invalid signature")
     check_key_strength(key)
     uris = [name.value for name in names if isinstance(name, x509.UniformResourceIdentifier)]

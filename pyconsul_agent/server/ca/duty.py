@@ -64,8 +64,8 @@ class CADuty:
         from pyconsul_agent.server.ca.authority import Authority
 
         core = self._core
-        agreed = AgreedTime(core.env.clock, lambda: server_clock_offsets(core.lan), self._log)
-        return Authority(self._tables, self._primary, self._http, core.config, core.env, self._log, agreed.now_ns)
+        agreed_time = AgreedTime(core.env.clock, lambda: server_clock_offsets(core.lan), self._log)
+        return Authority(self._tables, self._primary, self._http, core.config, core.env, self._log, agreed_time.now_ns)
 
     @cached_property
     def signing(self) -> CSRSigner:
@@ -190,8 +190,8 @@ class CADuty:
             return 0
 
     def _provider_name(self) -> str:
-        stored = self._tables.config()
-        return stored.provider if stored is not None else self._core.config.ca_provider
+        stored_config = self._tables.config()
+        return stored_config.provider if stored_config is not None else self._core.config.ca_provider
 
     def _is_self_contained(self) -> bool:
         return self._primary is None and self._provider_name() == "consul"

@@ -37,11 +37,11 @@ class SigningLimiter:
 
     async def _pace(self, interval_s: float) -> None:
         now = asyncio.get_running_loop().time()
-        at = max(now, self._last_slot_at + interval_s)
-        if at - now > WAIT_MAX_S:
+        slot_at = max(now, self._last_slot_at + interval_s)
+        if slot_at - now > WAIT_MAX_S:
             raise RPCError(RATE_LIMITED)
-        self._last_slot_at = at
-        await sleep(at - now)
+        self._last_slot_at = slot_at
+        await sleep(slot_at - now)
 
     async def _wait_for_slot(self, limit: int) -> None:
         try:

@@ -24,12 +24,12 @@ class PrimaryCA:
         """Fetch the primary's roots, one of which is active. With `index`, this is a blocking query."""
         request = DCSpecificRequest(datacenter=self._datacenter, min_query_index=index, max_query_time=duration(wait_s))
         try:
-            found = await self._remote(CONNECT_CA_ROOTS, request)
+            reply = await self._remote(CONNECT_CA_ROOTS, request)
         except RPCError as error:
             raise RPCError(f"cannot read the CA roots of the primary datacenter {self._datacenter}: {error}") from None
-        if not any(root.active for root in found.roots or ()):
+        if not any(root.active for root in reply.roots or ()):
             raise RPCError(f"the primary datacenter {self._datacenter} has no active CA root")
-        return found
+        return reply
 
     async def sign(self, csr: str) -> str:
         """Have the primary sign an intermediate CSR, and return the certificate."""

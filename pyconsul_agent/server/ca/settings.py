@@ -124,10 +124,10 @@ def initial_configuration(provider: str, block: Mapping[str, Any], files: Files)
 
 
 def _cluster_id(block: Mapping[str, Any]) -> str:
-    given = str(block.get("cluster_id") or "").lower()
-    if given and not re.fullmatch(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", given):
+    cluster_id = str(block.get("cluster_id") or "").lower()
+    if cluster_id and not re.fullmatch(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", cluster_id):
         raise ValueError("cluster_id was supplied but was not a valid UUID")
-    return given
+    return cluster_id
 
 
 def vault_settings(settings: CASettings, own_block: Mapping[str, Any], environ: Mapping[str, str]) -> CASettings:
@@ -136,27 +136,29 @@ def vault_settings(settings: CASettings, own_block: Mapping[str, Any], environ: 
     `own_block` is this server's `connect.ca_config`, which determines the files that an auth method may read.
     """
     if method := auth_method(settings.auth_method):
-        own = auth_method(
+        local_method = auth_method(
             next((value for key, value in own_block.items() if _normalize_key(key) == "authmethod"), None)
         )
-        check_files(method, own.files.values() if own else ())
-    filled: dict[str, Any] = {
+        check_files(method, local_method.files.values() if local_method else ())
+    overrides: dict[str, Any] = {
         name: getattr(settings, name) or environ.get(variable, "") for name, variable in VAULT_ENV_VARS.items()
     }
     if settings.ca_file or settings.ca_path:
-        filled |= {"ca_file": settings.ca_file, "ca_path": settings.ca_path}
+        overrides |= {"ca_file": settings.ca_file, "ca_path": settings.ca_path}
     elif environ.get("VAULT_SKIP_VERIFY", "").lower() in ("1", "t", "true"):
-        filled["tls_skip_verify"] = True
-    if not filled["address"].startswith(("http://", "https://")):
+        overrides["tls_skip_verify"] = True
+    if not overrides["address"].startswith(("http://", "https://")):
         raise ValueError(NO_ADDRESS)
-    return replace(settings, **filled)
+    return replace(settings, **overrides)
 
 
 def configuration_warnings(provider: str, block: Mapping[str, Any]) -> list[str]:
     """Return the problems in `connect.ca_provider` and `connect.ca_config` that can be found without reading files."""
-    known = {*map(_normalize_key, STORED_NAMES), *FILE_SETTINGS, *NOT_FOR_VAULT, "clusterid"}
+    known_keys = {*map(_normalize_key, STORED_NAMES), *FILE_SETTINGS, *NOT_FOR_VAULT, "clusterid"}
     lines = [
-        f"connect.ca_config.{key} is unknown and will be ignored" for key in block if _normalize_key(key) not in known
+        f"connect.ca_config.{key} is unknown and will be ignored"
+        for key in block
+        if _normalize_key(key) not in known_keys
     ]
     names = {_normalize_key(name): name for name in STORED_NAMES} | FILE_SETTINGS
     config = {names.get(_normalize_key(key), key): value for key, value in block.items()}
@@ -225,8 +227,8 @@ def _validate(settings: CASettings) -> None:
     if settings.leaf_ttl > YEAR:
         raise ValueError(f"leaf cert TTL must be less than {format_duration(YEAR)}")
     if settings.intermediate_ttl < 3 * settings.leaf_ttl:
-        least = format_duration(3 * settings.leaf_ttl)
-        raise ValueError(f"Intermediate Cert TTL must be greater or equal than 3 * LeafCertTTL (>={least}).")
+        min_ttl = format_duration(3 * settings.leaf_ttl)
+        raise ValueError(f"Intermediate Cert TTL must be greater or equal than 3 * LeafCertTTL (>={min_ttl}).")
     if settings.root_ttl < settings.leaf_ttl:
         raise ValueError("root cert TTL must not be less than the leaf cert TTL")
     if settings.key_type not in KEY_BITS:

@@ -52,11 +52,11 @@ class CSRSigner:
             raise RPCError("not the primary datacenter")
         config, root, provider = self._authority.active()
         try:
-            signed = await provider.sign_intermediate(root, trust_domain(config.cluster_id), csr)
-            check_intermediate(signed, root, self._authority.now())
+            certificate = await provider.sign_intermediate(root, trust_domain(config.cluster_id), csr)
+            check_intermediate(certificate, root, self._authority.now())
         except ValueError as error:
             raise RPCError(str(error)) from None
-        return signed
+        return certificate
 
     async def _sign_with_retry(self, request: SigningRequest) -> tuple[CARoot, str]:
         """Sign a leaf, retrying if the CA changed concurrently: Vault switches keys just before the tables do."""
@@ -71,23 +71,23 @@ class CSRSigner:
 
     def _authorize(self, request: SigningRequest, caller: ResolvedToken, domain: str) -> SigningRequest:
         """Authorize a request. An agent's trust domain is replaced, because the agent cannot know it yet."""
-        named, rights = request.identity, caller.authorizer
-        if named.role:
-            if not (rights.acl_write() if named.role == SERVER else rights.mesh_write()):
-                raise PermissionDenied(lacks="acl:write" if named.role == SERVER else "mesh:write")
-        elif not (rights.node_write(named.name) if named.is_agent else rights.service_write(named.name)):
-            raise PermissionDenied(lacks="node:write" if named.is_agent else "service:write", on=named.name)
+        identity, rights = request.identity, caller.authorizer
+        if identity.role:
+            if not (rights.acl_write() if identity.role == SERVER else rights.mesh_write()):
+                raise PermissionDenied(lacks="acl:write" if identity.role == SERVER else "mesh:write")
+        elif not (rights.node_write(identity.name) if identity.is_agent else rights.service_write(identity.name)):
+            raise PermissionDenied(lacks="node:write" if identity.is_agent else "service:write", on=identity.name)
         # compat: Consul signs this name for any service, whose holder could then pose as the servers to cluster peers.
-        if named.role != SERVER and any(
+        if identity.role != SERVER and any(
             str(host.value).lower().rstrip(".").endswith(f".peering.{domain}") for host in request.hosts
         ):
             raise RPCError("CSR SAN contains a name that is reserved for servers")
         # compat: Consul 1.10 never checks an agent's datacenter. The check matters with ACLs, because permissions in
         # this datacenter do not cover nodes in another.
-        if named.datacenter != self._datacenter and not (named.is_agent and caller is UNRESTRICTED):
+        if identity.datacenter != self._datacenter and not (identity.is_agent and caller is UNRESTRICTED):
             raise RPCError(
-                f"SPIFFE ID in CSR from a different datacenter: {named.datacenter}, we are {self._datacenter}"
+                f"SPIFFE ID in CSR from a different datacenter: {identity.datacenter}, we are {self._datacenter}"
             )
-        if named.trust_domain != domain and not named.is_agent:
-            raise RPCError(f"SPIFFE ID in CSR from a different trust domain: {named.trust_domain}, we are {domain}")
-        return replace(request, identity=named._replace(trust_domain=domain))
+        if identity.trust_domain != domain and not identity.is_agent:
+            raise RPCError(f"SPIFFE ID in CSR from a different trust domain: {identity.trust_domain}, we are {domain}")
+        return replace(request, identity=identity._replace(trust_domain=domain))

@@ -45,9 +45,9 @@ class VaultProvider:
         self._has_role = False
 
     async def root(self, trust_domain: str) -> KeyPair:
-        if found := await self._ensure_mount(self._root, self.settings.root_ttl):
+        if root_pem := await self._ensure_mount(self._root, self.settings.root_ttl):
             _, chain = await self._api.read(f"{self._root}/ca_chain", absent=(NO_ISSUER, NO_MOUNT))
-            return KeyPair(found, issuers=issuers_in(chain, found))
+            return KeyPair(root_pem, issuers=issuers_in(chain, root_pem))
         fields = (
             self._ca_name_params(trust_domain, is_root=True)
             | self._key_params()
@@ -57,21 +57,21 @@ class VaultProvider:
 
     async def new_intermediate(self, trust_domain: str, sign: SignCSR) -> KeyPair:
         mount = self._intermediate
-        if found := await self._ensure_mount(mount, self.settings.intermediate_ttl):
-            present = issuing.load_certificate(found)
-            if present.issuer == present.subject:
+        if existing_pem := await self._ensure_mount(mount, self.settings.intermediate_ttl):
+            existing_cert = issuing.load_certificate(existing_pem)
+            if existing_cert.issuer == existing_cert.subject:
                 raise ValueError(
                     f"IntermediatePKIPath {mount} contains a root CA, which the intermediate would overwrite"
                 )
         await self._write_role()
         fields = self._ca_name_params(trust_domain, is_root=False) | self._key_params()
-        signed = await sign(await self._api.pem(f"{mount}/intermediate/generate/internal", "csr", **fields))
-        answer = await self._api.write(f"{mount}/intermediate/set-signed", certificate=signed)
+        signed_pem = await sign(await self._api.pem(f"{mount}/intermediate/generate/internal", "csr", **fields))
+        answer = await self._api.write(f"{mount}/intermediate/set-signed", certificate=signed_pem)
         match answer.get("imported_issuers"):
             # Since Vault 1.11, a mount can have several issuers, and keeps using the first by default.
             case [issuer, *_]:
                 await self._api.write(f"{mount}/config/issuers", default=issuer)
-        return KeyPair(signed)
+        return KeyPair(signed_pem)
 
     async def can_sign(self, root: CARoot) -> bool:
         if self._is_primary and not await self._mount_has_key(self._root, key_id(root.root_cert)):
@@ -120,12 +120,12 @@ class VaultProvider:
 
     async def _issuer_path(self, root: CARoot) -> str:
         """Return the path that signs with `root`, which is not the default issuer after a rotation within the mount."""
-        wanted = key_id(root.root_cert)
-        if await self._mount_has_key(self._root, wanted):
+        root_key_id = key_id(root.root_cert)
+        if await self._mount_has_key(self._root, root_key_id):
             return f"{self._root}/root"
         for issuer in (await self._api.data(f"{self._root}/issuers?list=true")).get("keys") or ():
             path = f"{self._root}/issuer/{quote(str(issuer), safe='')}"
-            if key_id((await self._api.read(f"{path}/pem"))[1]) == wanted:
+            if key_id((await self._api.read(f"{path}/pem"))[1]) == root_key_id:
                 return path
         raise ValueError(f"the mount {self._root} no longer holds the active root")
 
@@ -138,15 +138,15 @@ class VaultProvider:
         return min(self.settings.leaf_ttl, duration(left_s)) if left_s > 0 else self.settings.leaf_ttl
 
     async def _mount_has_key(self, mount: str, wanted_key_id: str) -> bool:
-        _, found = await self._api.read(f"{mount}/ca/pem", absent=(NO_ISSUER, NO_MOUNT))
-        return bool(found) and key_id(found) == wanted_key_id
+        _, ca_pem = await self._api.read(f"{mount}/ca/pem", absent=(NO_ISSUER, NO_MOUNT))
+        return bool(ca_pem) and key_id(ca_pem) == wanted_key_id
 
     async def _ensure_mount(self, mount: str, ttl: Duration) -> str:
         """Create the mount if it is missing. Return its certificate, or an empty string if it has none."""
-        status, found = await self._api.read(f"{mount}/ca/pem", absent=(NO_ISSUER, NO_MOUNT))
+        status, ca_pem = await self._api.read(f"{mount}/ca/pem", absent=(NO_ISSUER, NO_MOUNT))
         if status == NO_MOUNT:
             await self._api.write(f"sys/mounts/{mount}", type="pki", config={"max_lease_ttl": _format_ttl(ttl)})
-        return found
+        return ca_pem
 
     async def _write_role(self) -> None:
         """Write the leaf role.

@@ -64,10 +64,10 @@ class VaultAPI:
 
     async def pem(self, path: str, field: str, **fields: object) -> str:
         """Send a POST, and return one PEM field of the response's `data`."""
-        found = (await self.write(path, absent=(), **fields)).get(field)
-        if not isinstance(found, str) or not found:
+        pem = (await self.write(path, absent=(), **fields)).get(field)
+        if not isinstance(pem, str) or not pem:
             raise RPCError(f"Vault: the response from {path} has no {field}")
-        return f"{found.strip()}\n"
+        return f"{pem.strip()}\n"
 
     async def refresh(self) -> float:
         """Reload the TLS files, and renew or replace the token. Return the seconds until the next refresh is due."""
@@ -141,15 +141,15 @@ class VaultAPI:
         return token
 
     async def _send(self, method: str, path: str, body: bytes, token: str) -> tuple[int, bytes]:
-        given = self.settings
+        settings = self.settings
         headers = [("X-Vault-Request", "true"), ("Content-Type", "application/json")]
-        headers += [pair for pair in (("X-Vault-Token", token), ("X-Vault-Namespace", given.namespace)) if pair[1]]
-        url = f"{given.address.rstrip('/')}/v1/{path}"
+        headers += [pair for pair in (("X-Vault-Token", token), ("X-Vault-Namespace", settings.namespace)) if pair[1]]
+        url = f"{settings.address.rstrip('/')}/v1/{path}"
         try:
             if (tls := self._tls) is None:
                 tls = await self._env.blocking(self._load_tls)
                 self._tls = tls
-            return await self._http(method, url, headers, body, tls=tls, verify=not given.tls_skip_verify)
+            return await self._http(method, url, headers, body, tls=tls, verify=not settings.tls_skip_verify)
         except (ConfigError, NetError) as error:
             raise RPCError(f"Vault: {error}") from None
 
@@ -160,11 +160,11 @@ class VaultAPI:
         return answer.decode("utf-8", "replace")
 
     def _load_tls(self) -> AgentTLS:
-        given = self.settings
+        settings = self.settings
         files = TLSSettings(
-            ca_file=given.ca_file, ca_path=given.ca_path, cert_file=given.cert_file, key_file=given.key_file
+            ca_file=settings.ca_file, ca_path=settings.ca_path, cert_file=settings.cert_file, key_file=settings.key_file
         )
-        return load_outgoing_tls(self._env.files, files, given.tls_server_name)
+        return load_outgoing_tls(self._env.files, files, settings.tls_server_name)
 
 
 def _response_section(name: str, path: str, text: str) -> Mapping[str, Any]:
@@ -176,8 +176,8 @@ def _response_section(name: str, path: str, text: str) -> Mapping[str, Any]:
 
 def _duration_field(part: Mapping[str, Any], name: str) -> float:
     """Return a duration field in seconds. 0 means that the token never expires."""
-    found = part.get(name)
-    return found if isinstance(found, int | float) and found > 0 else 0
+    value = part.get(name)
+    return value if isinstance(value, int | float) and value > 0 else 0
 
 
 def _error_text(answer: bytes) -> str:

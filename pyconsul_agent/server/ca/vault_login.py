@@ -57,11 +57,11 @@ class AuthMethod(Record):
     @property
     def files(self) -> dict[str, str]:
         """The paths of the files to read, keyed by the login field that each one fills."""
-        named = {"token_path": KUBERNETES_TOKEN} | {key: value for key, value in self.params.items() if value}
+        params = {"token_path": KUBERNETES_TOKEN} | {key: value for key, value in self.params.items() if value}
         return {
-            name: str(named[parameter])
+            name: str(params[parameter])
             for parameter, name in FILE_PARAMETERS.get(self.type, {}).items()
-            if parameter in named and name not in named
+            if parameter in params and name not in params
         }
 
     def login(self, read: Callable[[str], str]) -> tuple[str, dict[str, Any]]:
@@ -79,20 +79,20 @@ def auth_method(given: object) -> AuthMethod | None:
     """Read the value of `AuthMethod`, from HCL or JSON; None if it is empty. Raises ValueError."""
     if not given:
         return None
-    found = {str(key).replace("_", "").lower(): value for key, value in _unwrap_hcl_block(given, "AuthMethod").items()}
-    if unknown := found.keys() - {"type", "mountpath", "params"}:
+    fields = {str(key).replace("_", "").lower(): value for key, value in _unwrap_hcl_block(given, "AuthMethod").items()}
+    if unknown := fields.keys() - {"type", "mountpath", "params"}:
         raise ValueError(f"AuthMethod has an unknown key {min(unknown)}")
-    kind = str(found.get("type") or "")
+    kind = str(fields.get("type") or "")
     if kind not in REQUIRED_PARAMS:
         raise ValueError(Unsupported.VAULT_LOGIN.refusal(kind))
-    mount = str(found.get("mountpath") or kind).strip("/")
+    mount = str(fields.get("mountpath") or kind).strip("/")
     if not re.fullmatch(r"\w[\w./-]*", mount, re.ASCII):
         raise ValueError("AuthMethod.MountPath is not a valid path")
-    method = AuthMethod(kind, mount, _unwrap_hcl_block(found.get("params") or {}, "Params of AuthMethod"))
+    method = AuthMethod(kind, mount, _unwrap_hcl_block(fields.get("params") or {}, "Params of AuthMethod"))
     for name in REQUIRED_PARAMS[kind]:
         if not method.params.get(name) and name not in method.files:
-            ways = [name, *(key for key, filled in FILE_PARAMETERS.get(kind, {}).items() if filled == name)]
-            raise ValueError(f"the auth method {kind} needs the parameter {' or '.join(ways)}")
+            alternatives = [name, *(key for key, target in FILE_PARAMETERS.get(kind, {}).items() if target == name)]
+            raise ValueError(f"the auth method {kind} needs the parameter {' or '.join(alternatives)}")
     return method
 
 

@@ -78,8 +78,8 @@ def validate_service(service: NodeService, *, reworded: bool = False) -> NodeSer
     if problem := service_problems(service, reworded=reworded):
         raise RPCError(problem)
     if service.id and not service.service:
-        when = "(Service.Service) when service ID is provided" if reworded else "with ID"
-        raise RPCError(f"Must provide service name {when}")
+        suffix = "(Service.Service) when service ID is provided" if reworded else "with ID"
+        raise RPCError(f"Must provide service name {suffix}")
     if _is_any_address(service.address):
         raise RPCError("Invalid service address")
     return service if service.id else replace(service, id=service.service)
@@ -90,11 +90,11 @@ def check_service_meta(store: Store, node: str, service: NodeService, prefix: st
 
     A key that an earlier release stored is allowed, because an agent resends the service with every check update.
     """
-    allowed = "consul-wan-federation" if service.kind == "mesh-gateway" else None
+    allowed_key = "consul-wan-federation" if service.kind == "mesh-gateway" else None
     for key, value in (service.meta or {}).items():
-        if key.startswith(META_RESERVED_PREFIX) and key != allowed:
-            stored = store.tables.services.get(service_key(node, service.id))
-            if stored is not None and key in (stored.service.meta or {}):
+        if key.startswith(META_RESERVED_PREFIX) and key != allowed_key:
+            stored_row = store.tables.services.get(service_key(node, service.id))
+            if stored_row is not None and key in (stored_row.service.meta or {}):
                 continue
             problem = meta_problem({key: value})
             raise RPCError(f"{prefix}Invalid Service Meta for node {node} and serviceID {service.id}: {problem}")
@@ -106,8 +106,8 @@ def check_native_port(store: Store, gate: VersionGate, node: str, service: NodeS
     Raises RPCError, unless the service is already stored without a port.
     """
     if gate.presented.native_service_needs_port and (problem := connect_native_problem(service)):
-        stored = store.tables.services.get(service_key(node, service.id))
-        if stored is None or not connect_native_problem(stored.service):
+        stored_row = store.tables.services.get(service_key(node, service.id))
+        if stored_row is None or not connect_native_problem(stored_row.service):
             raise RPCError(problem)
 
 
@@ -203,20 +203,22 @@ class Catalog(StoreService):
     @rpc_handler(methods.CATALOG_REGISTER)
     async def register(self, request: RegisterRequest, *, caller: ResolvedToken) -> Empty:
         """Register a node, together with the service and checks in the request."""
-        given = (*(request.checks or ()), *((request.check,) if request.check else ()))
-        reworded = self._version_gate.presented.reworded_registration_errors
-        request = validate_registration(drop_unsupported_fields(request, self._version_gate), reworded=reworded)
+        requested_checks = (*(request.checks or ()), *((request.check,) if request.check else ()))
+        is_reworded = self._version_gate.presented.reworded_registration_errors
+        request = validate_registration(drop_unsupported_fields(request, self._version_gate), reworded=is_reworded)
         if (meta := with_external_markers(self._store, request.node, request.node_meta)) is not request.node_meta:
             request = replace(request, node_meta=meta)
         if request.service is not None:
             check_native_port(self._store, self._version_gate, request.node, request.service)
         if caller is not UNRESTRICTED or self._version_gate.presented.validates_checks_without_acls:
-            request = authorize_registration(self._store, caller.authorizer, request, reworded=reworded)
+            request = authorize_registration(self._store, caller.authorizer, request, reworded=is_reworded)
         if self._version_gate.presented.check_service_id_is_case_sensitive:
             _check_service_id_case(self._store, request)
         if request.service is not None:
             check_service_meta(self._store, request.node, request.service, "failed inserting service: ")
-        check_storable(self._store, self._version_gate, request.node, None if request.skip_node_update else meta, given)
+        check_storable(
+            self._store, self._version_gate, request.node, None if request.skip_node_update else meta, requested_checks
+        )
         await propose(self._proposer, CommandType.REGISTER, request)
         return Empty()
 
@@ -272,8 +274,10 @@ class Catalog(StoreService):
 
         def query(store: Store, watch: WatchSet) -> Steps[IndexedServices]:
             index, rows = yield from catalog.all_instances(store, watch, request.node_meta_filters)
-            kept = yield from filter_rows(request.filter, ServiceNode, rows)
-            services = yield from catalog.tags_by_name(kept or (), lambda row: (row.service_name, row.service_tags))
+            matching_rows = yield from filter_rows(request.filter, ServiceNode, rows)
+            services = yield from catalog.tags_by_name(
+                matching_rows or (), lambda row: (row.service_name, row.service_tags)
+            )
             return IndexedServices(index=index, services=services)
 
         return self._blocking.run(
@@ -299,10 +303,12 @@ class Catalog(StoreService):
             rows = yield from map_in_slices(
                 rows, lambda row: replace(row, service=merge_central_config(store, watch, row.service))
             )
-        joined = yield from map_in_slices(rows, partial(catalog.service_node, store))
-        joined = self._distance_sorter.sort(request.source, joined, lambda row: row.node, caller.authorizer)
+        service_nodes = yield from map_in_slices(rows, partial(catalog.service_node, store))
+        service_nodes = self._distance_sorter.sort(
+            request.source, service_nodes, lambda row: row.node, caller.authorizer
+        )
         return IndexedServiceNodes(
-            index=index, service_nodes=(yield from filter_rows(request.filter, ServiceNode, joined))
+            index=index, service_nodes=(yield from filter_rows(request.filter, ServiceNode, service_nodes))
         )
 
     @query_handler(methods.CATALOG_NODE_SERVICES, View, cached=True)
@@ -314,9 +320,9 @@ class Catalog(StoreService):
         index, node, services = self._read_node_services(store, watch, request)
         if node is None:
             return IndexedNodeServices(index=index, node_services=None)
-        kept = (yield from filter_rows(request.filter, NodeService, services)) or ()
+        matches = (yield from filter_rows(request.filter, NodeService, services)) or ()
         return IndexedNodeServices(
-            index=index, node_services=NodeServices(node=node, services={row.id: row for row in kept})
+            index=index, node_services=NodeServices(node=node, services={row.id: row for row in matches})
         )
 
     @query_handler(methods.CATALOG_NODE_SERVICE_LIST, View, cached=True)
@@ -333,8 +339,8 @@ class Catalog(StoreService):
         if request.merge_central_config:
             index = merged_index(store, index)
             services = [merge_central_config(store, watch, service) for service in services]
-        kept = yield from filter_rows(request.filter, NodeService, services)
-        return IndexedNodeServiceList(index=index, node_services=NodeServiceList(node=node, services=kept))
+        matches = yield from filter_rows(request.filter, NodeService, services)
+        return IndexedNodeServiceList(index=index, node_services=NodeServiceList(node=node, services=matches))
 
     def _read_node_services(
         self, store: Store, watch: WatchSet, request: NodeSpecificRequest
@@ -342,8 +348,8 @@ class Catalog(StoreService):
         index, node, services = catalog.node_services(store, watch, request.node)
         # compat: Consul 1.10 does not wake the watcher of a deleted node. pyconsul wakes it under every version.
         if self._version_gate.presented.node_indexes or (node is None and request.min_query_index):
-            own = node_index.index_of(store, node, services, request.min_query_index)
-            index = max(own, index) if node is None else own or index
+            row_index = node_index.index_of(store, node, services, request.min_query_index)
+            index = max(row_index, index) if node is None else row_index or index
         # matched by ID, possibly after another node's deletion
         if node is not None and fold(node.node) != fold(request.node):
             index = max(index, store.index(node_index.LAST_EXTINCTION_INDEX))
@@ -364,8 +370,8 @@ class Catalog(StoreService):
         index, rows = catalog.gateway_services(store, watch, request.service_name)
         if not self._version_gate.presented.gateway_service_kind:
             rows = [replace(row, service_kind="") if row.service_kind == gateway.SERVICE else row for row in rows]
-        none = () if self._version_gate.presented.complete_empty_answers else None
-        return IndexedGatewayServices(index=index, services=tuple(rows) or none)
+        empty_services = () if self._version_gate.presented.complete_empty_answers else None
+        return IndexedGatewayServices(index=index, services=tuple(rows) or empty_services)
 
 
 def _instances(store: Store, request: ServiceSpecificRequest, watch: WatchSet) -> Steps[tuple[int, list[ServiceRow]]]:

@@ -91,8 +91,8 @@ class ConfigEntries(StoreService):
             raise PermissionDenied("Permission denied: only writeable by controller")
         if kind not in REFERENCE_KINDS:
             self._require_storable(request.entry)
-        _, known = config_entry.get(self._store, WatchSet(), kind, entry_name(request.entry))
-        authorize_replacement(caller.authorizer, request.entry, known)
+        _, existing_entry = config_entry.get(self._store, WatchSet(), kind, entry_name(request.entry))
+        authorize_replacement(caller.authorizer, request.entry, existing_entry)
         if kind == SERVICE_INTENTIONS:
             if not self._connect_enabled():
                 raise RPCError(CONNECT_DISABLED)
@@ -112,10 +112,10 @@ class ConfigEntries(StoreService):
         # alone would then acknowledge a value that is no longer stored.
         if self._is_stored(entry) and await self._verify_still_stored(entry):
             return True
-        logged = replace(request, entry=config_entry.to_log_form(entry), op=op)
+        command = replace(request, entry=config_entry.to_log_form(entry), op=op)
         if self._version_gate.own_refusal(""):
-            return await self._apply_in_mixed_cluster(entry, logged)
-        return bool(await propose(self._proposer, CommandType.CONFIG_ENTRY, logged))
+            return await self._apply_in_mixed_cluster(entry, command)
+        return bool(await propose(self._proposer, CommandType.CONFIG_ENTRY, command))
 
     async def _apply_in_mixed_cluster(self, entry: ConfigEntry, logged: ConfigEntryRequest) -> bool:
         """Write one entry at a time, because two that are harmless alone can together make Consul diverge or crash."""
@@ -151,14 +151,14 @@ class ConfigEntries(StoreService):
         from pyconsul_agent.state.nested_headers import unmergeable_splitters
 
         if names := unmergeable_splitters(self._store.tables, entry):
-            what = f"adding or setting headers in only one of the nested splitters {names}"
-            raise RPCError(self._version_gate.own_refusal(what))
+            feature = f"adding or setting headers in only one of the nested splitters {names}"
+            raise RPCError(self._version_gate.own_refusal(feature))
 
     def _require_storable(self, entry: ConfigEntry) -> None:
         """Raise RPCError for a kind or field that some server in this datacenter cannot store."""
         from pyconsul_agent.structs.config_effect import required_feature
 
-        if (needed := required_feature(entry)) and (problem := self._version_gate.refusal(*needed)):
+        if (requirement := required_feature(entry)) and (problem := self._version_gate.refusal(*requirement)):
             raise RPCError(problem)
 
     def _validate_entry(self, given: ConfigEntry) -> ConfigEntry:
@@ -183,22 +183,27 @@ class ConfigEntries(StoreService):
 
     def _visible_entry(self, entry: ConfigEntry, watch: WatchSet, caller: ResolvedToken) -> ConfigEntry:
         """Return a stored entry as the caller may see it."""
-        shown: Any = self._with_hash(entry)
+        visible_entry: Any = self._with_hash(entry)
         if entry_kind(entry) == INLINE_CERTIFICATE:
             from pyconsul_agent.acl.certificate_keys import may_read_private_key
 
             kinds = (API_GATEWAY, BOUND_API_GATEWAY)
             gateways = (gateway for kind in kinds for gateway in config_entry.by_kind(self._store, watch, kind)[1])
             if not may_read_private_key(caller.authorizer, entry_name(entry), gateways):
-                shown = replace(shown, private_key=HIDDEN)
-        return cast(ConfigEntry, shown)
+                visible_entry = replace(visible_entry, private_key=HIDDEN)
+        return cast(ConfigEntry, visible_entry)
 
     def _is_stored(self, entry: ConfigEntry) -> bool:
-        _, known = config_entry.get(self._store, WatchSet(), entry_kind(entry), entry_name(entry))
-        if known is None:
+        _, existing_entry = config_entry.get(self._store, WatchSet(), entry_kind(entry), entry_name(entry))
+        if existing_entry is None:
             return False
-        stored, given = config_entry.without_local_fields(known), config_entry.without_local_fields(entry)
-        return stored == given and gojson.encode(stored) == gojson.encode(given)  # Python finds 1 and True equal
+        stored_form, new_form = (
+            config_entry.without_local_fields(existing_entry),
+            config_entry.without_local_fields(entry),
+        )
+        return stored_form == new_form and gojson.encode(stored_form) == gojson.encode(
+            new_form
+        )  # Python finds 1 and True equal
 
     async def _verify_still_stored(self, entry: ConfigEntry) -> bool:
         """Prove leadership, then return whether the entry is still stored. This server may have been deposed."""
@@ -213,8 +218,8 @@ class ConfigEntries(StoreService):
         if op == DELETE_CAS and (problem := self._version_gate.refusal("config_delete_cas", "deleting with cas")):
             raise RPCError(problem)
         result = await propose(self._proposer, CommandType.CONFIG_ENTRY, replace(request, entry=entry, op=op))
-        _, left = config_entry.get(self._store, WatchSet(), entry_kind(entry), entry_name(entry))
-        return ConfigEntryDeleteResponse(deleted=result is True or (op == DELETE_CAS and left is None))
+        _, remaining_entry = config_entry.get(self._store, WatchSet(), entry_kind(entry), entry_name(entry))
+        return ConfigEntryDeleteResponse(deleted=result is True or (op == DELETE_CAS and remaining_entry is None))
 
     @query_handler(methods.CONFIG_ENTRY_GET, EntryView, row="entry")
     def get(
@@ -236,9 +241,9 @@ class ConfigEntries(StoreService):
         if expression and request.kind != SERVICE_DEFAULTS:
             raise RPCError(f"filtering not supported for config entry kind={request.kind}")
         index, rows = config_entry.by_kind(store, watch, request.kind)
-        kept = run_steps(filter_rows(expression, ServiceConfigEntry, rows)) or ()
+        matches = run_steps(filter_rows(expression, ServiceConfigEntry, rows)) or ()
         return IndexedConfigEntries(
-            index=index, kind=request.kind, entries=tuple(self._visible_entry(row, watch, caller) for row in kept)
+            index=index, kind=request.kind, entries=tuple(self._visible_entry(row, watch, caller) for row in matches)
         )
 
     @query_handler(methods.CONFIG_ENTRY_LIST_ALL, EntryView)
@@ -246,14 +251,14 @@ class ConfigEntries(StoreService):
         self, request: ConfigEntryListAllRequest, store: Store, watch: WatchSet, *, caller: ResolvedToken
     ) -> IndexedGenericConfigEntries:
         """List the entries of several kinds, by default those of Consul 1.10. An unknown kind has no entries."""
-        wanted = frozenset(request.kinds or REFERENCE_KINDS)
+        kinds = frozenset(request.kinds or REFERENCE_KINDS)
         index, rows = config_entry.by_kind(store, watch, "")
-        kept = tuple(self._visible_entry(row, watch, caller) for row in rows if entry_kind(row) in wanted)
+        entries = tuple(self._visible_entry(row, watch, caller) for row in rows if entry_kind(row) in kinds)
         if not request.knows_header_fields:  # Consul's servers in a secondary datacenter replicate with this method
             from pyconsul_agent.structs.header_patterns import entry_for_earlier_agents
 
-            kept = tuple(map(entry_for_earlier_agents, kept))
-        return IndexedGenericConfigEntries(index=index, entries=kept)
+            entries = tuple(map(entry_for_earlier_agents, entries))
+        return IndexedGenericConfigEntries(index=index, entries=entries)
 
     @rpc_handler(methods.CONFIG_ENTRY_RESOLVE_SERVICE_CONFIG)
     async def resolve_service_config(self, request: ServiceConfigRequest) -> ServiceConfigResponse:

@@ -98,9 +98,9 @@ class ConnectCA(StoreService):
 
         def query(watch: WatchSet) -> IndexedCARoots:
             index, rows = connect_ca.roots(self._store, watch)
-            changed, config = connect_ca.config(self._store, watch)
+            config_index, config = connect_ca.config(self._store, watch)
             return IndexedCARoots(
-                index=max(index, changed),
+                index=max(index, config_index),
                 trust_domain=trust_domain(config.cluster_id) if config is not None else "",
                 active_root_id=next((row.id for row in rows if row.active), ""),
                 roots=tuple(map(_public_root, rows)) or None,

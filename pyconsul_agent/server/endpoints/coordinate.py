@@ -65,9 +65,11 @@ class Coordinates(StoreService):
     async def flush(self) -> None:
         """Write the queued coordinates. Failures are only logged, because the nodes will send newer ones."""
         rows, self._pending_updates = list(self._pending_updates.values()), {}
-        for at in range(0, len(rows), BATCH_ROWS):
+        for offset in range(0, len(rows), BATCH_ROWS):
             try:
-                await propose(self._proposer, CommandType.COORDINATES | IGNORE_UNKNOWN, rows[at : at + BATCH_ROWS])
+                await propose(
+                    self._proposer, CommandType.COORDINATES | IGNORE_UNKNOWN, rows[offset : offset + BATCH_ROWS]
+                )
             except RPCError as error:
                 self._log.warn("Batch update failed", error=str(error))
                 return

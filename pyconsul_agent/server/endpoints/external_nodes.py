@@ -27,13 +27,13 @@ def with_external_markers(store: Store, node: str, meta: Meta) -> Meta:
 
     compat: Consul replaces all metadata, so registering another service stops the node's checks.
     """
-    known = store.tables.nodes.get(fold(node))
-    stored = (known.meta if known else None) or {}
-    if stored.get(EXTERNAL_NODE) != "true" or EXTERNAL_NODE in (meta or {}) or not _runs_checks(store):
+    existing_node = store.tables.nodes.get(fold(node))
+    stored_meta = (existing_node.meta if existing_node else None) or {}
+    if stored_meta.get(EXTERNAL_NODE) != "true" or EXTERNAL_NODE in (meta or {}) or not _runs_checks(store):
         return meta
     if store.tables.checks.get(check_key(node, SERF_HEALTH)):
         return meta
-    return {**{key: stored[key] for key in (EXTERNAL_NODE, EXTERNAL_PROBE) if key in stored}, **(meta or {})}
+    return {**{key: stored_meta[key] for key in (EXTERNAL_NODE, EXTERNAL_PROBE) if key in stored_meta}, **(meta or {})}
 
 
 def check_storable(store: Store, gate: VersionGate, node: str, meta: Meta, checks: Iterable[HealthCheck]) -> None:
@@ -41,8 +41,8 @@ def check_storable(store: Store, gate: VersionGate, node: str, meta: Meta, check
 
     `meta` is the node's new metadata, or None if it is unchanged. compat: Consul drops these fields.
     """
-    if meta is None and (known := store.tables.nodes.get(fold(node))):
-        meta = known.meta
+    if meta is None and (existing_node := store.tables.nodes.get(fold(node))):
+        meta = existing_node.meta
     if (meta or {}).get(EXTERNAL_NODE) != "true" or not _runs_checks(store):
         return
     for check in checks:

@@ -66,8 +66,8 @@ class Health(StoreService):
 
         def query(store: Store, watch: WatchSet) -> Steps[IndexedExternalChecks]:
             rows = yield from external_checks(store, Runners(self._store), request.node)
-            kept = yield from filter_rows(request.filter, ExternalCheck, rows)
-            return IndexedExternalChecks(index=store.index(CHECKS, NODES), checks=kept)
+            matches = yield from filter_rows(request.filter, ExternalCheck, rows)
+            return IndexedExternalChecks(index=store.index(CHECKS, NODES), checks=matches)
 
         at_once = replace(request, min_query_index=0)
         return self._blocking.run(at_once, on_frozen_view(self._store, caller.authorizer, query))

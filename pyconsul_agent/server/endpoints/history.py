@@ -156,7 +156,7 @@ class History(RPCService):
             raise PermissionDenied("Permission denied: searching by token needs acl:read")
         selection = self._selection(journal, request, caller.authorizer)
         after, deadline = request.after, self._blocking.deadline(request)
-        waits = request.follows and request.min_query_index > 0 and not request.before
+        can_block = request.follows and request.min_query_index > 0 and not request.before
 
         def untouched_so_far() -> None:
             nonlocal after
@@ -173,20 +173,20 @@ class History(RPCService):
             if reason := self._not_of_this_log(journal, request):
                 return self._gone_reply(journal, reason)
             selection.oldest_ns = journal.oldest_ns
-            page, through = Page(request, selection), request.after if request.rest else journal.head
-            through = min(through, request.before - 1) if request.before else through
-            if not await _fill_page(page, reader, journal, request, after - bool(request.rest), through):
+            page, end_index = Page(request, selection), request.after if request.rest else journal.head
+            end_index = min(end_index, request.before - 1) if request.before else end_index
+            if not await _fill_page(page, reader, journal, request, after - bool(request.rest), end_index):
                 if request.follows:
                     return self._gone_reply(journal, _dropped_message(journal))
-            elif page.changes or selection.unattributed or not waits:
-                return self._reply(journal, page, request, max(after, through))
+            elif page.changes or selection.unattributed or not can_block:
+                return self._reply(journal, page, request, max(after, end_index))
             # Sleep only if nothing was committed while the page was read from disk. Such a commit came before the watch
             # was registered, so it would not wake this reader. In that case, read again instead.
-            elif through == journal.head:
-                after = max(after, through)
-                waits = await self._blocking.sleep(request, selection.watch(), deadline, untouched_so_far)
+            elif end_index == journal.head:
+                after = max(after, end_index)
+                can_block = await self._blocking.sleep(request, selection.watch(), deadline, untouched_so_far)
             else:
-                after, waits = max(after, through), asyncio.get_running_loop().time() < deadline
+                after, can_block = max(after, end_index), asyncio.get_running_loop().time() < deadline
 
     def _selection(self, journal: Journal, request: ChangesRequest, rights: Authorizer) -> Selection:
         return Selection(request, rights, journal.values, journal.oldest_ns, lists=self._key_list_policy)
@@ -205,15 +205,15 @@ class History(RPCService):
         return None
 
     def _reply(self, journal: Journal, page: Page, request: ChangesRequest, through: int) -> IndexedChanges:
-        more = page.is_full or page.is_closed
-        index = page.changes[-1].index if more and not request.newest else through
+        has_more = page.is_full or page.is_closed
+        index = page.changes[-1].index if has_more and not request.newest else through
         # A follower that is behind the reader does not know which term the reader's index is in.
         history = journal.terms.history_at(journal.head) if index <= journal.head else request.history
         return self._blocking.finish(
             IndexedChanges(
                 index=index,
                 changes=tuple(page.changes),
-                more=more,
+                more=has_more,
                 rest=page.rest,
                 since_index=journal.complete_after,
                 since_time=to_go_time(journal.complete_since_ns),
@@ -250,15 +250,15 @@ class History(RPCService):
             prefix=request.prefix,
             values=True,
         )
-        own = Plan()
-        gone = await self._collect_changes(own, rpc_request, index)
-        plan, silent = await self._complete_plan(None if gone else own, rpc_request, index)
+        local_plan = Plan()
+        missing_reason = await self._collect_changes(local_plan, rpc_request, index)
+        plan, silent = await self._complete_plan(None if missing_reason else local_plan, rpc_request, index)
         # If a snapshot was restored while the journals were read, the plan describes a state that no longer exists.
         if self._store.generation != generation or not self._is_state_settled():
             raise RPCError(RESTORING_ERROR)
         if plan is None:
             history = "" if self._journal_and_reader is None else self._journal_and_reader[0].terms.history_at(index)
-            return RollbackReply(index=index, history=history, gone=self._explain_missing(gone, silent))
+            return RollbackReply(index=index, history=history, gone=self._explain_missing(missing_reason, silent))
         if plan.refusal or request.planned_at > index:
             return RollbackReply(index=index, refusal=plan.refusal or WRITTEN_SINCE_PLAN)
         reply, ops = plan.steps_for(keys, self._store.expiries.rows, index, request.prefix, request.planned_at)
@@ -375,8 +375,8 @@ class History(RPCService):
     async def _unconfirmed_servers(self, token: str) -> tuple[str, ...]:
         """Wait for the servers to finish all pending erasures, and return the names of those that did not confirm."""
         servers, request = self._servers(), JournalHeadRequest(token=token, erased_through=self._applied_index())
-        confirmed = await asyncio.gather(*(self._confirms_erasure(server_id, request) for server_id in servers))
-        pending = (name for name, has_erased in zip(servers.values(), confirmed, strict=True) if not has_erased)
+        confirmations = await asyncio.gather(*(self._confirms_erasure(server_id, request) for server_id in servers))
+        pending = (name for name, has_erased in zip(servers.values(), confirmations, strict=True) if not has_erased)
         return tuple(sorted(pending))
 
     async def _confirms_erasure(self, server_id: str, asked: JournalHeadRequest) -> bool:
@@ -396,12 +396,12 @@ class History(RPCService):
         """Return the position of this server's journal, after waiting for it to erase values up to `erased_through`."""
         if self._journal_and_reader is None:
             return JournalHead(has_erased=True)
-        journal, through, loop = self._journal_and_reader[0], request.erased_through, asyncio.get_running_loop()
+        journal, erased_through, loop = self._journal_and_reader[0], request.erased_through, asyncio.get_running_loop()
         deadline = loop.time() + ERASE_WAIT_S
-        while not journal.has_erased(through) and loop.time() < deadline:
+        while not journal.has_erased(erased_through) and loop.time() < deadline:
             await sleep(ERASE_POLL_S)
         history = journal.terms.history_at(journal.head) if self._is_state_settled() else ""
-        return JournalHead(index=journal.head, history=history, has_erased=journal.has_erased(through))
+        return JournalHead(index=journal.head, history=history, has_erased=journal.has_erased(erased_through))
 
 
 def _dropped_message(journal: Journal) -> str:

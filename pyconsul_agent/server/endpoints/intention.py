@@ -85,9 +85,9 @@ class Intentions(StoreService):
 
     def endpoints(self) -> list[Endpoint]:
         """Return the endpoints. As in Consul, each server rejects reads locally if Connect is disabled."""
-        where = Where.FORWARD if self._may_be_on else Where.LOCAL
+        routing = Where.FORWARD if self._may_be_on else Where.LOCAL
         return [
-            endpoint if endpoint.method.write else replace(endpoint, method=replace(endpoint.method, where=where))
+            endpoint if endpoint.method.write else replace(endpoint, method=replace(endpoint.method, where=routing))
             for endpoint in super().endpoints()
         ]
 
@@ -103,14 +103,18 @@ class Intentions(StoreService):
     ) -> IndexedIntentions:
         """Read one intention by ID, or by source and destination name."""
         self._require_connect()
-        exact = request.exact
-        if exact is not None:
+        exact_query = request.exact
+        if exact_query is not None:
             # Authorize before the lookup, so that only callers who may read the intention learn whether it exists.
-            named = Intention(
-                source_name=exact.source_name, source_peer=exact.source_peer, destination_name=exact.destination_name
+            probe = Intention(
+                source_name=exact_query.source_name,
+                source_peer=exact_query.source_peer,
+                destination_name=exact_query.destination_name,
             )
-            require_allowed(can_see_intention(caller.authorizer, named))
-            index, row = intention.get_exact(store, watch, exact.source_name, exact.destination_name, exact.source_peer)
+            require_allowed(can_see_intention(caller.authorizer, probe))
+            index, row = intention.get_exact(
+                store, watch, exact_query.source_name, exact_query.destination_name, exact_query.source_peer
+            )
         else:
             index, row = intention.get(store, watch, request.intention_id)
         if row is None:
@@ -125,12 +129,12 @@ class Intentions(StoreService):
         """List all intentions, highest precedence first."""
         self._require_connect()
         index, rows, has_hidden = self._visible_intentions(watch, caller.authorizer)
-        moved = intention.in_config_entries(store.tables)
-        kept = run_steps(filter_rows(request.filter, Intention, rows))
+        is_migrated = intention.in_config_entries(store.tables)
+        matches = run_steps(filter_rows(request.filter, Intention, rows))
         return IndexedIntentions(
             index=index,
-            intentions=kept or (),
-            data_origin=CONFIG_ORIGIN if moved else LEGACY_ORIGIN,
+            intentions=matches or (),
+            data_origin=CONFIG_ORIGIN if is_migrated else LEGACY_ORIGIN,
             results_filtered_by_acls=has_hidden,
         )
 
@@ -142,38 +146,38 @@ class Intentions(StoreService):
         if rights.intentions.highest < READ:
             return intention.index_of_all(self._store, watch), (), intention.any_exist(self._store.tables)
         index, rows = intention.list_all(self._store, watch)
-        seen = [row for row in rows if can_see_intention(rights, row)]
-        return index, seen, len(seen) < len(rows)
+        visible_rows = [row for row in rows if can_see_intention(rights, row)]
+        return index, visible_rows, len(visible_rows) < len(rows)
 
     @query_handler(methods.INTENTION_MATCH)
     def match(self, request: IntentionQueryRequest, store: Store, watch: WatchSet) -> IndexedIntentionMatches:
         """List the intentions that apply to each of several sources or destinations."""
         self._require_connect()
-        asked = request.match
-        if asked is None:
+        query = request.match
+        if query is None:
             raise RPCError("Match must be specified on args")
-        index, found = 0, []
-        for entry in asked.entries or ():
-            index, rows = intention.match(store, watch, entry.name, by_source=asked.type == "source")
+        index, matches = 0, []
+        for entry in query.entries or ():
+            index, rows = intention.match(store, watch, entry.name, by_source=query.type == "source")
             if not entry.knows_header_fields and any(newer_header_field(row.permissions or ()) for row in rows):
                 from pyconsul_agent.structs.header_patterns import for_earlier_agents
 
                 rows = [for_earlier_agents(row) for row in rows]
-            found.append(tuple(enforceable_intentions(rows) if entry.partition is None else rows) or None)
-        return IndexedIntentionMatches(index=index, matches=tuple(found))
+            matches.append(tuple(enforceable_intentions(rows) if entry.partition is None else rows) or None)
+        return IndexedIntentionMatches(index=index, matches=tuple(matches))
 
     @rpc_handler(methods.INTENTION_CHECK)
     async def check(self, request: IntentionQueryRequest) -> IntentionQueryCheckResponse:
         """Return whether a source may connect to a destination. If no intention matches, the default policy applies."""
         self._require_connect()
-        asked = request.check
-        if asked is None:
+        query = request.check
+        if query is None:
             raise RPCError("Check must be specified on args")
-        if asked.source_type != CONSUL_SOURCE_TYPE:
-            raise RPCError(f"unsupported SourceType: {quote(asked.source_type)}")
-        _, rows = intention.match(self._store, WatchSet(), asked.destination_name, by_source=False)
+        if query.source_type != CONSUL_SOURCE_TYPE:
+            raise RPCError(f"unsupported SourceType: {quote(query.source_type)}")
+        _, rows = intention.match(self._store, WatchSet(), query.destination_name, by_source=False)
         for row in enforceable_intentions(rows):
-            if row.source_name in (WILDCARD, asked.source_name):
+            if row.source_name in (WILDCARD, query.source_name):
                 return IntentionQueryCheckResponse(allowed=row.action == "allow" and not row.permissions)
         return IntentionQueryCheckResponse(allowed=self._default_allow)
 
@@ -187,12 +191,12 @@ class Intentions(StoreService):
             raise RPCError("the request contains no intention")
         row = request.intention
         self._authorize_write(caller, row)
-        for name, given in (
+        for name, value in (
             ("SourcePeer", row.source_peer),
             ("SourceSamenessGroup", row.source_sameness_group),
             ("JWT", row.jwt),
         ):
-            if given:
+            if value:
                 raise RPCError(f"{name} field is not supported on this endpoint. Use config entries instead")
         needs_jwt = any(permission.jwt for permission in row.permissions or ())
         if needs_jwt and (problem := self._version_gate.refusal("later_entries", "IntentionPermission.JWT")):
@@ -233,17 +237,19 @@ class Intentions(StoreService):
             return False
         if not any(source.peer and source.name == name for source in entry.sources or ()):
             return False
-        kept = [source for source in entry.sources or () if source.peer or source.name != name]
-        changed = validate_entry(replace(entry, sources=(*kept, mutation.value) if mutation.value else tuple(kept)))
-        body = ConfigEntryRequest(op=UPSERT_CAS, datacenter=request.datacenter, entry=changed, token=request.token)
+        other_sources = [source for source in entry.sources or () if source.peer or source.name != name]
+        new_entry = validate_entry(
+            replace(entry, sources=(*other_sources, mutation.value) if mutation.value else tuple(other_sources))
+        )
+        body = ConfigEntryRequest(op=UPSERT_CAS, datacenter=request.datacenter, entry=new_entry, token=request.token)
         if not await propose(self._proposer, CommandType.CONFIG_ENTRY, body):
             raise RPCError(f"the intentions of {quote(entry.name)} were modified concurrently; try again")
         return True
 
     def _authorize_write(self, caller: ResolvedToken, row: Intention) -> None:
         """Require write access to both the old and the new destination, including the name as it is stored."""
-        known = self._find_stored(row) if row.id else None
-        names = [] if known is None else [known.destination_name]
+        existing_row = self._find_stored(row) if row.id else None
+        names = [] if existing_row is None else [existing_row.destination_name]
         if row.destination_name or not row.id:
             _, entry = config_entry.get(self._store, WatchSet(), SERVICE_INTENTIONS, row.destination_name)
             names += [row.destination_name] if entry is None else [row.destination_name, entry_name(entry)]
@@ -266,10 +272,10 @@ class Intentions(StoreService):
             raise RPCError(f"Intention lookup failed: {error}") from None
 
     def _update_mutation(self, row: Intention) -> IntentionMutation:
-        known = self._find_stored(row)
-        if known is None:
+        existing_row = self._find_stored(row)
+        if existing_row is None:
             raise RPCError(f"Cannot modify non-existent intention: '{row.id}'")
-        if row.destination_name != known.destination_name:
+        if row.destination_name != existing_row.destination_name:
             names_partition = self._version_gate.presented.intention_errors_name_partition
             fields = "Destination partition/namespace/name" if names_partition else "DestinationNS or DestinationName"
             raise RPCError(f"Cannot modify {fields} for an intention once it exists.")
@@ -291,8 +297,8 @@ class Intentions(StoreService):
             return IntentionMutation(
                 destination=ServiceName(name=row.destination_name), source=ServiceName(name=row.source_name)
             )
-        known = self._find_stored(row)
-        if known is None:
+        existing_row = self._find_stored(row)
+        if existing_row is None:
             raise RPCError(f"Cannot delete non-existent intention: '{row.id}'")
         return IntentionMutation(id=row.id)
 

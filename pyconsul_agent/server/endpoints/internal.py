@@ -78,9 +78,9 @@ class Internal(StoreService):
         """List all instances, or those of one kind, with their nodes and checks."""
         kind = request.service_kind if request.use_service_kind else None
         index, rows = yield from health.service_dump(store, watch, kind)
-        mapped, gateways = catalog.gateway_services(store, watch, "")
+        gateways_index, gateways = catalog.gateway_services(store, watch, "")
         return IndexedNodesWithGateways(
-            index=max(index, mapped),
+            index=max(index, gateways_index),
             nodes=(yield from filter_rows(request.filter, CheckServiceNode, rows)),
             gateways=tuple(gateways) or None,
         )
@@ -95,8 +95,8 @@ class Internal(StoreService):
         index, mappings = catalog.gateway_services(store, watch, request.service_name)
         dump: list[ServiceInfo] = []
         for mapping in mappings:
-            own, rows = health.service_nodes(store, watch, mapping.service.name)
-            index = max(index, own)
+            service_index, rows = health.service_nodes(store, watch, mapping.service.name)
+            index = max(index, service_index)
             dump += [
                 ServiceInfo(node=row.node, service=row.service, checks=row.checks, gateway_service=mapping)
                 for row in rows

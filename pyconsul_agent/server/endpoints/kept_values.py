@@ -63,21 +63,21 @@ class KeptValuesSetting(RPCService):
         prefixes = tuple(sorted(set(request.prefixes or ())))
         if len(prefixes) > KEPT_PREFIXES_MAX or any(len(prefix) > KEPT_PREFIX_BYTES_MAX for prefix in prefixes):
             raise RPCError(f"at most {KEPT_PREFIXES_MAX} prefixes of up to {KEPT_PREFIX_BYTES_MAX} bytes can be kept")
-        wanted = Setting() if request.reset else Setting(FROM_COMMAND, prefixes)
+        new_setting = Setting() if request.reset else Setting(FROM_COMMAND, prefixes)
         # An earlier change that adds a prefix may be in the log but not applied yet. Compared with the older setting,
         # this request would appear to drop nothing, and would erase that prefix's values without consent.
         # The barrier covers that case. The lock covers two requests that pass the barrier before either has proposed.
         async with self._change_lock:
             await self._proposer.barrier()
-            before, after = self._current_setting(), wanted.effective(self._config)
-            dropped = tuple(prefix for prefix in before.prefixes if not prefix.startswith(after.prefixes))
-            if dropped and not request.erase:
-                return KeptPrefixes(prefixes=before.prefixes, source=before.source, would_erase=dropped)
-            await KEPT_VALUES.put(self._proposer, wanted)
-        shown = [prefix.decode(errors="replace") for prefix in after.prefixes]
+            before, after = self._current_setting(), new_setting.effective(self._config)
+            dropped_prefixes = tuple(prefix for prefix in before.prefixes if not prefix.startswith(after.prefixes))
+            if dropped_prefixes and not request.erase:
+                return KeptPrefixes(prefixes=before.prefixes, source=before.source, would_erase=dropped_prefixes)
+            await KEPT_VALUES.put(self._proposer, new_setting)
+        prefix_texts = [prefix.decode(errors="replace") for prefix in after.prefixes]
         self._log.info(
             "updated the key prefixes whose values are kept in the journal",
-            prefixes=str(shown),
+            prefixes=str(prefix_texts),
             actor=current_actor() or UNKNOWN,
         )
         pending = await self._unconfirmed_servers(request.token)

@@ -71,17 +71,19 @@ class ExpiringKeys(RPCService):
         may_see = rights.key_list if request.recurse and self._key_list_policy else rights.key_read
 
         def describe(keys: Sequence[bytes]) -> list[KeyExpiry]:
-            now, wall_ns, found = self._clock.monotonic(), self._clock.wall_ns(), []
+            now, wall_ns, expiries = self._clock.monotonic(), self._clock.wall_ns(), []
             for key in keys:
                 if key in timers.rows and may_see(key):
                     remaining = duration(timers.remaining_s(key, now))
-                    at = to_go_time(wall_ns + remaining)
-                    found.append(
-                        KeyExpiry(key=key, expire_after=timers.rows[key].after, remaining=remaining, expires_at=at)
+                    expires_at = to_go_time(wall_ns + remaining)
+                    expiries.append(
+                        KeyExpiry(
+                            key=key, expire_after=timers.rows[key].after, remaining=remaining, expires_at=expires_at
+                        )
                     )
-            return found
+            return expiries
 
         keys = sorted(key for key in timers.rows if key.startswith(request.key)) if request.recurse else [request.key]
-        found = await run_paced(in_slices(keys, describe, LARGE_ROW_COUNT))
+        expiries = await run_paced(in_slices(keys, describe, LARGE_ROW_COUNT))
         index = self._store.index(kv.KVS, kv.TOMBSTONES)
-        return self._blocking.finish(IndexedKeyExpiries(index=index, expiries=tuple(found) or None))
+        return self._blocking.finish(IndexedKeyExpiries(index=index, expiries=tuple(expiries) or None))

@@ -53,11 +53,11 @@ class Keyrings(RPCService):
     @rpc_handler(methods.INTERNAL_KEYRING_OPERATION)
     async def operate(self, request: KeyringRequest, *, caller: ResolvedToken) -> KeyringResponses:
         """Run the operation in every pool that it applies to. Errors from members are reported in the responses."""
-        reads = request.operation == "list"
-        if not (caller.authorizer.keyring_read() if reads else caller.authorizer.keyring_write()):
+        is_read = request.operation == "list"
+        if not (caller.authorizer.keyring_read() if is_read else caller.authorizer.keyring_write()):
             if self._explains_denials:
-                raise PermissionDenied(lacks="keyring:read" if reads else "keyring:write")
-            raise RPCError("Reading keyring denied by ACLs" if reads else "Modifying keyring denied due to ACLs")
+                raise PermissionDenied(lacks="keyring:read" if is_read else "keyring:write")
+            raise RPCError("Reading keyring denied by ACLs" if is_read else "Modifying keyring denied due to ACLs")
         if request.local_only and request.operation != "list":
             raise RPCError("argument error: LocalOnly can only be used for List operations")
         if request.operation not in OPERATIONS:
@@ -68,9 +68,9 @@ class Keyrings(RPCService):
             await self._run_in_pool(self._wan, request, wan=True),
             await self._run_in_pool(self._lan, request, wan=False),
         ]
-        others = [name for name in self._datacenters() if name != self._datacenter]
-        forwarded = replace(request, forwarded=True)
-        for reply in await asyncio.gather(*(self._call_datacenter(name, forwarded) for name in others)):
+        other_datacenters = [name for name in self._datacenters() if name != self._datacenter]
+        remote_request = replace(request, forwarded=True)
+        for reply in await asyncio.gather(*(self._call_datacenter(name, remote_request) for name in other_datacenters)):
             answers += reply.responses or ()
         return KeyringResponses(responses=tuple(answers))
 

@@ -86,11 +86,11 @@ class NodeOperations(RPCService):
             raise RPCError("Unknown order")
         if order.action == DEREGISTER and not order.service_id:
             raise RPCError("Must provide service ID")
-        known = self._store.tables.nodes.get(fold(request.node))
-        node = known.node if known is not None else request.node
+        existing_node = self._store.tables.nodes.get(fold(request.node))
+        node = existing_node.node if existing_node is not None else request.node
         row = self._store.tables.services.get(service_key(node, order.service_id)) if order.service_id else None
         _authorize(caller.authorizer, node, order, row.service.service if row is not None else "")
-        if known is None:
+        if existing_node is None:
             return OrderOutcome(problem=f"There is no node {quote(node)} in the catalog.")
         if order.service_id and row is None:
             return OrderOutcome(problem=f"{node} has no service with the ID {quote(order.service_id)}.")

@@ -55,8 +55,10 @@ class Peerings(StoreService):
             raise RPCError("must provide PeerName")
         index, by_peer = _exports(store, watch, with_chains=False)
         names = sorted(by_peer.get(request.peer_name.lower(), ()))
-        shown = (name for name in names if caller.authorizer.mesh_write() or caller.authorizer.service_read(name))
-        return IndexedServiceList(index=index, services=tuple(ServiceName(name=name) for name in shown) or None)
+        visible_names = (
+            name for name in names if caller.authorizer.mesh_write() or caller.authorizer.service_read(name)
+        )
+        return IndexedServiceList(index=index, services=tuple(ServiceName(name=name) for name in visible_names) or None)
 
     @query_handler(methods.INTERNAL_PEERED_UPSTREAMS)
     def upstreams(self, request: DCSpecificRequest, store: Store, watch: WatchSet) -> IndexedPeeredServiceList:
@@ -78,8 +80,8 @@ class Peerings(StoreService):
         if index and request.service_name and request.service_kind != MESH_GATEWAY_KIND:
             from pyconsul_agent.state.mesh_exports import calling_peers
 
-            changed, peers = calling_peers(store, watch, request.service_name, self._datacenter)
-            index, rows = max(index, changed), [row for row in rows if row.text(NAME).lower() in peers]
+            peers_index, peers = calling_peers(store, watch, request.service_name, self._datacenter)
+            index, rows = max(index, peers_index), [row for row in rows if row.text(NAME).lower() in peers]
         return IndexedMessages(index=index, messages=tuple(row.data for row in rows))
 
 
@@ -92,5 +94,7 @@ def _exports(store: Store, watch: WatchSet, *, with_chains: bool) -> tuple[int, 
     if not store.index(PEERING_INDEX):
         return 0, {}
     index, by_peer = exports(store, watch, with_chains=with_chains)
-    standing = {name.lower() for name in active_peerings(store)}
-    return max(index, store.index(PEERING_INDEX)), {peer: names for peer, names in by_peer.items() if peer in standing}
+    active_peers = {name.lower() for name in active_peerings(store)}
+    return max(index, store.index(PEERING_INDEX)), {
+        peer: names for peer, names in by_peer.items() if peer in active_peers
+    }

@@ -123,9 +123,10 @@ def passes_filters(row: CheckServiceNode, query: ServiceQuery) -> bool:
         return False
     if any(service_meta.get(name) != value for name, value in (query.service_meta or {}).items()):
         return False
-    have = {tag.lower() for tag in row.service.tags or ()}
+    service_tags = {tag.lower() for tag in row.service.tags or ()}
     return all(
-        (tag[1:].lower() not in have) if tag.startswith("!") else tag.lower() in have for tag in query.tags or ()
+        (tag[1:].lower() not in service_tags) if tag.startswith("!") else tag.lower() in service_tags
+        for tag in query.tags or ()
     )
 
 
@@ -224,14 +225,14 @@ class PreparedQueries(StoreService):
     @rpc_handler(methods.PREPARED_QUERY_EXECUTE)
     async def execute(self, request: PreparedQueryExecuteRequest) -> PreparedQueryExecuteResponse:
         """Return the matching instances, shuffled or sorted by distance. Fail over if there are none locally."""
-        found = self._resolve(request)
-        rights = await self._execution_rights(found, request)
+        query = self._resolve(request)
+        rights = await self._execution_rights(query, request)
         rows = self._sort_instances(
-            await self._instances(found, rights, connect=request.connect), found, request, rights
+            await self._instances(query, rights, connect=request.connect), query, request, rights
         )
         rows = rows[: request.limit] if request.limit > 0 else rows
-        reply = self._blocking.finish(self._reply(found, rows))
-        return reply if rows else await self._failover(found, request, reply, rights)
+        reply = self._blocking.finish(self._reply(query, rows))
+        return reply if rows else await self._failover(query, request, reply, rights)
 
     @rpc_handler(methods.PREPARED_QUERY_EXECUTE_REMOTE)
     async def execute_remote(self, request: PreparedQueryExecuteRemoteRequest) -> PreparedQueryExecuteResponse:
@@ -246,9 +247,9 @@ class PreparedQueries(StoreService):
         self, request: PreparedQueryExecuteRequest, *, caller: ResolvedToken
     ) -> PreparedQueryExplainResponse:
         """Return the query that would be executed. A template is rendered for the requested name."""
-        found = self._resolve(request)
-        require_allowed(not _has_name(found) or caller.authorizer.query_read(found.name))
-        return self._blocking.finish(PreparedQueryExplainResponse(query=found))
+        query = self._resolve(request)
+        require_allowed(not _has_name(query) or caller.authorizer.query_read(query.name))
+        return self._blocking.finish(PreparedQueryExplainResponse(query=query))
 
     def _lookup(self, watch: WatchSet, query_id: str) -> tuple[int, PreparedQuery | None]:
         try:
@@ -261,15 +262,15 @@ class PreparedQueries(StoreService):
         name = request.query_id_or_name
         if not name:
             raise RPCError("Missing Query ID")
-        found = prepared_query.resolve(self._store, name)
-        if found is None:
+        query = prepared_query.resolve(self._store, name)
+        if query is None:
             raise RPCError("Query not found")
-        if not is_template(found):
-            return found
-        if row_id(name) == row_id(found.id):
+        if not is_template(query):
+            return query
+        if row_id(name) == row_id(query.id):
             raise RPCError("prepared query templates can only be resolved up by name, not by ID")
         try:
-            return template.render(found, name, segment=request.agent.segment)
+            return template.render(query, name, segment=request.agent.segment)
         except template.BadTemplate as error:
             raise RPCError(str(error)) from error
 
@@ -328,18 +329,20 @@ class PreparedQueries(StoreService):
         """Try the query's failover datacenters and cluster peers in order, and return the first reply
         with instances.
         """
-        tried, is_incomplete = 0, False
+        failovers, is_incomplete = 0, False
         for target in failover_targets(found.service.failover, self._other_datacenters()):
-            tried += 1
+            failovers += 1
             if target.peer:
                 reply = await self._execute_at_peer(found, request, rights, target.peer)
                 if reply.nodes:
                     break
                 continue
             datacenter = target.datacenter
-            asked = convert_struct(request, PreparedQueryExecuteRemoteRequest, datacenter=datacenter, query=found)
+            remote_request = convert_struct(
+                request, PreparedQueryExecuteRemoteRequest, datacenter=datacenter, query=found
+            )
             try:
-                reply = await self._remote(methods.PREPARED_QUERY_EXECUTE_REMOTE, asked)
+                reply = await self._remote(methods.PREPARED_QUERY_EXECUTE_REMOTE, remote_request)
             except RPCError as error:
                 self._log.warn(
                     "Failed querying for service in datacenter",
@@ -351,7 +354,7 @@ class PreparedQueries(StoreService):
                 continue
             if reply.nodes:
                 break
-        return replace(reply, failovers=tried, is_incomplete=is_incomplete and not reply.nodes)
+        return replace(reply, failovers=failovers, is_incomplete=is_incomplete and not reply.nodes)
 
     async def _execute_at_peer(
         self, found: PreparedQuery, request: PreparedQueryExecuteRequest, rights: Authorizer, peer: str

@@ -66,7 +66,7 @@ def query_handler(
 
     def declare(function: FunctionT) -> FunctionT:
         takes_who = _takes_caller(function)
-        viewed: Any = on_frozen_view if isgeneratorfunction(function) else with_filtered_view
+        run_on_view: Any = on_frozen_view if isgeneratorfunction(function) else with_filtered_view
 
         def found(reply: object) -> bool:
             return not row or getattr(reply, row) is not None
@@ -84,7 +84,7 @@ def query_handler(
                 elif method.reads_peers and request.peer_name:
                     read = on_frozen_view(store, caller.authorizer, query, peer=request.peer_name)
                 else:
-                    read = viewed(store, caller.authorizer, query, view)
+                    read = run_on_view(store, caller.authorizer, query, view)
                 return blocking.run(request, read, found=found)
 
             return Endpoint(method, run, needs_token=takes_who or view is not None)

@@ -89,10 +89,10 @@ class Sessions(StoreService):
         if request.op != "destroy":
             require_allowed(caller.authorizer.session_write(session.node), "session:write", session.node)
         elif caller is not UNRESTRICTED:
-            known = await self._find_session(session.id)
-            if known is None:
+            existing_session = await self._find_session(session.id)
+            if existing_session is None:
                 return ""  # an unknown session cannot be authorized, so write nothing
-            _authorize_write(caller, known)
+            _authorize_write(caller, existing_session)
         if request.op == "create":
             session = replace(session, id=self._fresh_id())
             if self._ensure_node_registered is not None:
@@ -109,14 +109,14 @@ class Sessions(StoreService):
     async def _find_session(self, session_id: str) -> Session | None:
         """Look up a session. Return None only after this server has proven that its state is current."""
         try:
-            known = find_session(self._store, session_id)
+            session = find_session(self._store, session_id)
         except RPCError as error:
             raise RPCError(f"{APPLY_FAILED}{error}") from error
         # Another leader may have created the session and acknowledged it before this server applied the entry. Without
         # catching up first, a destroy would report success and leave the session and its locks in place.
-        if known is None and self._verify_leadership is not None:
+        if session is None and self._verify_leadership is not None:
             await self._verify_leadership()
-        return known or find_session(self._store, session_id)
+        return session or find_session(self._store, session_id)
 
     def _fresh_id(self) -> str:
         for _ in range(ID_TRIES_MAX):

@@ -90,15 +90,15 @@ def _is_imported(row: Any) -> bool:
 
 def _coordinates(store: Store, node: str) -> CoordinateSet:
     """Return a node's coordinates by segment."""
-    found = store.tables.coordinates.scan(node_prefix(node))
-    return {row.segment: row.coord for row in found if row.coord is not None}
+    rows = store.tables.coordinates.scan(node_prefix(node))
+    return {row.segment: row.coord for row in rows if row.coord is not None}
 
 
 def node_id_problem(text: str) -> str | None:
     """Return the error that Go's parser reports for an invalid UUID, or None if it is valid."""
     if len(text.encode("utf-8", "surrogateescape")) != 36:
         return "uuid string is wrong length"
-    if any(text[at] != "-" for at in (8, 13, 18, 23)):
+    if any(text[position] != "-" for position in (8, 13, 18, 23)):
         return "uuid is improperly formatted"
     digits = text[0:8] + text[9:13] + text[14:18] + text[19:23] + text[24:36]
     for character in digits:

@@ -62,8 +62,8 @@ class Topology(StoreService):
                 chain = f'failed to fetch discovery chain for "{name}": {NO_CA_CONFIG}'
                 raise RPCError(f'failed to get sources for discovery chain target "{name}": {chain}')
             mesh = MeshView(self._store, watch, self._datacenter, default_allow=self._default_allow)
-            found = mesh.topology_of(name, request.service_kind, caller.authorizer.service_read)
-            return IndexedServiceTopology(index=mesh.index, service_topology=found)
+            topology = mesh.topology_of(name, request.service_kind, caller.authorizer.service_read)
+            return IndexedServiceTopology(index=mesh.index, service_topology=topology)
 
         return await self._blocking.run(request, query)
 
@@ -94,16 +94,16 @@ class Topology(StoreService):
         self, request: IntentionQueryRequest, store: Store, watch: WatchSet, *, caller: ResolvedToken
     ) -> IndexedIntentions:
         """List the intentions whose destination is a service behind a gateway."""
-        asked = request.match.entries if request.match is not None else None
-        if not asked:
+        entries = request.match.entries if request.match is not None else None
+        if not entries:
             raise RPCError("expected a gateway name")
-        index, mappings = catalog.gateway_services(store, watch, asked[0].name)
-        found: dict[str, Intention] = {}
+        index, mappings = catalog.gateway_services(store, watch, entries[0].name)
+        intentions_by_id: dict[str, Intention] = {}
         for mapping in mappings:
-            own, rows = intention.match(store, watch, mapping.service.name, by_source=False)
-            index = max(index, own)
+            match_index, rows = intention.match(store, watch, mapping.service.name, by_source=False)
+            index = max(index, match_index)
             for row in rows:
                 # compat: Consul 1.10 deduplicates intentions by ID, but intentions from config entries have no ID.
                 if can_see_intention(caller.authorizer, row):
-                    found.setdefault(row.id, row)
-        return IndexedIntentions(index=index, intentions=tuple(found.values()))
+                    intentions_by_id.setdefault(row.id, row)
+        return IndexedIntentions(index=index, intentions=tuple(intentions_by_id.values()))

@@ -93,28 +93,30 @@ class Txn(RPCService):
     @rpc_handler(methods.TXN_APPLY)
     async def apply(self, request: TxnRequest, *, caller: ResolvedToken) -> TxnResponse:
         """Apply a transaction. Rejected operations are listed in the reply's errors, with their positions."""
-        asked = self._validate_ops(request.ops or (), caller)
-        if not asked.errors and caller is not UNRESTRICTED and not any(map(_is_write, asked.ops)):
+        batch = self._validate_ops(request.ops or (), caller)
+        if not batch.errors and caller is not UNRESTRICTED and not any(map(_is_write, batch.ops)):
             return await self._run_read_only(request, caller)
-        errors = asked.errors
+        errors = batch.errors
         # A lock holder's session may have its destroy proposed but not applied. A transaction proposed now would follow
         # that entry and take the lock without the lock delay. So wait for earlier entries to be applied, and validate
         # again against the resulting state.
-        if not errors and self._needs_dry_run(asked):
+        if not errors and self._needs_dry_run(batch):
             await self._proposer.barrier()
-            asked = self._validate_ops(request.ops or (), caller)
-            errors = asked.errors or (
-                asked.errors_by_position(self._dry_run(asked)) if self._needs_dry_run(asked) else ()
+            batch = self._validate_ops(request.ops or (), caller)
+            errors = batch.errors or (
+                batch.errors_by_position(self._dry_run(batch)) if self._needs_dry_run(batch) else ()
             )
         if errors:
             return TxnResponse(results=None, errors=errors)
-        body = replace(request, ops=tuple(asked.ops))
+        body = replace(request, ops=tuple(batch.ops))
         # Catalog rows have fields that change in encoding, such as floats, so every server must decode those.
-        proposed = self._proposed_requests if all(op == TxnOp(kv=op.kv) for op in asked.ops) else None
-        result = await propose(self._proposer, CommandType.TXN, body, prefix="raft apply failed: ", proposed=proposed)
+        request_cache = self._proposed_requests if all(op == TxnOp(kv=op.kv) for op in batch.ops) else None
+        result = await propose(
+            self._proposer, CommandType.TXN, body, prefix="raft apply failed: ", proposed=request_cache
+        )
         if not isinstance(result, transactions.Outcome):
             raise RPCError(f"unexpected return type {type(result).__name__}")
-        return await asked.reply(TxnResponse, result)
+        return await batch.reply(TxnResponse, result)
 
     def _needs_dry_run(self, asked: _ValidatedOps) -> bool:
         """Return whether the operations must succeed on the current state before they may enter the log.
@@ -141,24 +143,24 @@ class Txn(RPCService):
         """
         if self._verify_leadership is not None:
             await self._verify_leadership()
-        asked = self._validate_ops(request.ops or (), caller)
-        if asked.errors:
-            return TxnResponse(results=None, errors=asked.errors)
-        return await asked.reply(TxnResponse, self._dry_run(asked))
+        batch = self._validate_ops(request.ops or (), caller)
+        if batch.errors:
+            return TxnResponse(results=None, errors=batch.errors)
+        return await batch.reply(TxnResponse, self._dry_run(batch))
 
     @rpc_handler(methods.TXN_READ)
     async def read(self, request: TxnReadRequest, *, caller: ResolvedToken) -> TxnReadResponse:
         """Run a read-only transaction."""
-        asked = self._validate_ops(request.ops or (), caller, read=True)
-        if asked.errors:
-            refusal = TxnReadResponse(results=None, errors=asked.errors)
+        batch = self._validate_ops(request.ops or (), caller, read=True)
+        if batch.errors:
+            refusal = TxnReadResponse(results=None, errors=batch.errors)
             # compat: later versions omit the index and leader metadata if the state was not read.
             return (
                 refusal
                 if self._version_gate.presented.rejected_txn_read_has_no_meta
                 else self._blocking.finish(refusal)
             )
-        return self._blocking.finish(await asked.reply(TxnReadResponse, self._dry_run(asked)))
+        return self._blocking.finish(await batch.reply(TxnReadResponse, self._dry_run(batch)))
 
     def _dry_run(self, asked: _ValidatedOps) -> transactions.Outcome:
         """Return the outcome that the operations would have now, without writing anything."""
@@ -169,8 +171,8 @@ class Txn(RPCService):
             txn.abort()
 
     def _validate_ops(self, ops: Sequence[TxnOp], caller: ResolvedToken, *, read: bool = False) -> _ValidatedOps:
-        reworded = self._version_gate.presented.reworded_registration_errors
-        judge = None if caller is UNRESTRICTED else TxnAuthorizer(self._store, caller.authorizer, reworded=reworded)
+        is_reworded = self._version_gate.presented.reworded_registration_errors
+        judge = None if caller is UNRESTRICTED else TxnAuthorizer(self._store, caller.authorizer, reworded=is_reworded)
         done, places, errors = [], [], []
         for position, op in enumerate(ops):
             try:
@@ -181,8 +183,8 @@ class Txn(RPCService):
                         continue
                 self._check_lock_delay(op)
             except RPCError as error:
-                shown = explain_denial(error, caller) if self._version_gate.presented.names_permissions else error
-                errors.append(TxnError(op_index=position, what=truncate_message(str(shown))))
+                denial = explain_denial(error, caller) if self._version_gate.presented.names_permissions else error
+                errors.append(TxnError(op_index=position, what=truncate_message(str(denial))))
             else:
                 done.append(op)
                 places.append(position)
@@ -235,8 +237,8 @@ class Txn(RPCService):
                 check_native_port(self._store, self._version_gate, op.service.node, service)
                 check_service_meta(self._store, op.service.node, service)
             elif blocking := checks_to_delete_first(self._store, self._version_gate, op.service.node, service.id):
-                what = f'deleting an instance whose check "{blocking[0].check_id}" spells the service ID differently'
-                raise RPCError(self._version_gate.own_refusal(what))
+                feature = f'deleting an instance whose check "{blocking[0].check_id}" spells the service ID differently'
+                raise RPCError(self._version_gate.own_refusal(feature))
             return replace(op, service=replace(op.service, service=service))
         elif op.check is not None and op.check.verb != "get":
             # compat: only the ID is filled in here, not the type

@@ -57,11 +57,11 @@ class UsageOperator(StoreService):
         watch.table(SERVICES)
         services = [row.service for row in self._store.tables.services.rows.values()]
         kinds = Counter(CONNECT_NATIVE if service.connect.native else service.kind for service in services)
-        counted = ServiceUsage(
+        usage = ServiceUsage(
             services=len({service.service.lower() for service in services}),
             service_instances=len(services),
             connect_service_instances={kind: kinds[kind] for kind in (CONNECT_NATIVE, CONNECT_PROXY, *GATEWAY_KINDS)},
             billable_service_instances=sum(not service.kind and service.service != "consul" for service in services),
             nodes=len(self._store.tables.nodes),
         )
-        return Usage(index=self._store.index(NODES, SERVICES), usage={self._datacenter: counted})
+        return Usage(index=self._store.index(NODES, SERVICES), usage={self._datacenter: usage})

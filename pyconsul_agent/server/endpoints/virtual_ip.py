@@ -45,12 +45,12 @@ class ManualIPs(RPCService):
         service = PeeredServiceName(service_name=ServiceName(name=request.service))
         row = ServiceVirtualIP(service=service, manual_ips=request.addresses)
         reply: ManualIPsResponse = await propose(self._proposer, CommandType.UPDATE_VIRTUAL_IP, row)
-        seen = tuple(
+        visible_services = tuple(
             service
             for service in reply.unassigned_from or ()
             if caller.authorizer.service_read(service.service_name.name)
         )
-        return replace(reply, unassigned_from=seen or None)
+        return replace(reply, unassigned_from=visible_services or None)
 
 
 def _validate_addresses(addresses: tuple[str, ...]) -> None:

@@ -87,9 +87,9 @@ class Admission(RPCService):
         # machine's row, so that reply must be confirmed behind the barrier below.
         if isinstance(decision, GrantReply) and decision != RETIRED_REPLY:
             return decision
-        departed = self._name_holder(request) if isinstance(decision, Machine) else None
-        if departed is not None and await self._is_holder_running(departed, request):
-            refusal = f"the name {departed.name} is taken by a running machine: choose another with -node"
+        probed_holder = self._name_holder(request) if isinstance(decision, Machine) else None
+        if probed_holder is not None and await self._is_holder_running(probed_holder, request):
+            refusal = f"the name {probed_holder.name} is taken by a running machine: choose another with -node"
             return GrantReply(refusal=refusal)
         with acting_as("enrollment"):
             async with self._machines.lock_for_change() as trust:
@@ -97,9 +97,11 @@ class Admission(RPCService):
                 # the token's last use, the token may have been revoked, or the name's holder may have come back.
                 if isinstance(decision := self._decide(request), GrantReply):
                     return decision
-                displaced = self._name_holder(request)
-                if displaced is not None and (displaced != departed or self._is_alive_in_gossip(displaced, request)):
-                    raise LivenessUnknown(f"{UNDECIDED_ERROR}: {displaced.name} has just enrolled or returned")
+                current_holder = self._name_holder(request)
+                if current_holder is not None and (
+                    current_holder != probed_holder or self._is_alive_in_gossip(current_holder, request)
+                ):
+                    raise LivenessUnknown(f"{UNDECIDED_ERROR}: {current_holder.name} has just enrolled or returned")
                 await self._write(trust, decision)
         return GrantReply()
 
@@ -130,16 +132,16 @@ class Admission(RPCService):
         return False
 
     async def _write(self, trust: Trust, machine: Machine) -> None:
-        earlier = self._rows.machine(machine.name)
-        is_same = earlier is not None and earlier.fingerprint == machine.fingerprint
-        if earlier is not None and earlier.join_token != machine.join_token:
-            await self._machines.record_token_use(earlier)
+        existing_row = self._rows.machine(machine.name)
+        is_same = existing_row is not None and existing_row.fingerprint == machine.fingerprint
+        if existing_row is not None and existing_row.join_token != machine.join_token:
+            await self._machines.record_token_use(existing_row)
         await self._rows.put(machine)
-        if earlier is not None and is_same and earlier.role == machine.role:
+        if existing_row is not None and is_same and existing_row.role == machine.role:
             return
-        if earlier is not None and not is_same:
+        if existing_row is not None and not is_same:
             await self._machines.count_departure()
-            self._log.info("ephemeral machine retired: another machine is taking its name", node=earlier.name)
+            self._log.info("ephemeral machine retired: another machine is taking its name", node=existing_row.name)
         token = self._rows.join_token(machine.join_token)
         if token is not None and not token.retire_after_s and self._is_used_up(token):
             # Publish a new generation, as a revocation does, so that a restore cannot revive the used-up token.

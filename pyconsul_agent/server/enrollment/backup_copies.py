@@ -93,12 +93,12 @@ class BackupCopies:
 
     async def run(self) -> None:
         """Upload backups whenever requested, retrying after failures, until cancelled."""
-        copied = failures = 0
+        copied_version = failures = 0
         while True:
-            await self._save_notifier.after(copied)
+            await self._save_notifier.after(copied_version)
             # Take the version before the round. A backup saved after the round lists the directory is missed by it, and
             # must trigger another round.
-            requested = self._save_notifier.version
+            target_version = self._save_notifier.version
             try:
                 await self._sync_bucket()
             except (NetError, OSError) as error:
@@ -109,36 +109,38 @@ class BackupCopies:
                 await sleep(backoff_s(failures, RETRY_S, RETRY_S_MAX))
                 failures += 1
             else:
-                copied, failures, self._failure = requested, 0, ""
-                is_current = copied == self._save_notifier.version
+                copied_version, failures, self._failure = target_version, 0, ""
+                is_current = copied_version == self._save_notifier.version
                 self._waiting_since = None if is_current else self._env.clock.monotonic()
 
     async def _sync_bucket(self) -> None:
         """Upload the backups that are missing from the bucket, and only then delete expired copies."""
         now = self._agreed_time.estimate_s()
-        both = (self._regular_series, self._pre_restore_series)
-        local = [await self._worker(partial(self._local_sizes, series.folder, now)) for series in both]
-        wanted = [name for sizes in local for name in sizes]
-        self._unverified_uploads.intersection_update(wanted)
-        stored = await self._bucket.sizes(self._owner, wanted)
-        for series, sizes in zip(both, local, strict=True):
-            stored |= await self._copy_missing(series, sizes, stored, now)
-        if expired := [name for series in both for name in self._expired_names(series, list(stored), now)]:
-            await self._bucket.delete(expired)
+        all_series = (self._regular_series, self._pre_restore_series)
+        local = [await self._worker(partial(self._local_sizes, series.folder, now)) for series in all_series]
+        local_names = [name for sizes in local for name in sizes]
+        self._unverified_uploads.intersection_update(local_names)
+        remote_sizes = await self._bucket.sizes(self._owner, local_names)
+        for series, sizes in zip(all_series, local, strict=True):
+            remote_sizes |= await self._copy_missing(series, sizes, remote_sizes, now)
+        if expired_names := [
+            name for series in all_series for name in self._expired_names(series, list(remote_sizes), now)
+        ]:
+            await self._bucket.delete(expired_names)
 
     async def _copy_missing(
         self, series: Series, local: Mapping[str, int], stored: Mapping[str, int], now: int
     ) -> dict[str, int]:
         """Upload a series' missing backups, newest first. Return the sizes of the new copies."""
-        folder, copied = series.folder, {}
-        expired = self._expired_names(series, list({**stored, **local}), now)
+        folder, copied_sizes = series.folder, {}
+        expired_names = self._expired_names(series, list({**stored, **local}), now)
         times = oldest_first(folder.parse_timestamps(local), now)
         for time in reversed(times):
             name, path = folder.name_at(time), folder.path_at(time)
             is_newest = series is self._regular_series and time == times[-1]
             # The previous run of this agent may have stopped between an upload and its verification.
             is_doubtful = name in self._unverified_uploads or (is_newest and not self._has_verified)
-            if name in expired or (stored.get(name) == local[name] and not is_doubtful):
+            if name in expired_names or (stored.get(name) == local[name] and not is_doubtful):
                 continue
             if not await self._is_intact(path):  # a damaged file must not overwrite a good copy
                 if is_newest:
@@ -149,9 +151,9 @@ class BackupCopies:
             await self._bucket.copy(path, local[name], exists=name in stored)
             self._unverified_uploads.remove(name)
             self._has_verified |= is_newest
-            copied[name] = local[name]
+            copied_sizes[name] = local[name]
             self._log.info("backup copied and verified", url=self._bucket.url_of(name))
-        return copied
+        return copied_sizes
 
     def _expired_names(self, series: Series, names: Sequence[str], now: int) -> list[str]:
         if not self._deletes_expired:

@@ -44,15 +44,15 @@ class BackupFolder:
 
     def parse_timestamps(self, names: Iterable[str]) -> list[int]:
         """Return the timestamps in the file names that belong to this backup series."""
-        found = []
+        timestamps = []
         for name in names:
             try:
                 time = int(datetime.strptime(name, TIME_FORMAT + self._name_suffix).replace(tzinfo=UTC).timestamp())
             except ValueError:
                 continue
             if self.name_at(time) == name:
-                found.append(time)
-        return found
+                timestamps.append(time)
+        return timestamps
 
     def times(self, now: int) -> list[int]:
         """Return the timestamps of the existing backups, oldest first."""
@@ -76,9 +76,9 @@ class BackupFolder:
 
         Yields between short steps. May also raise DecodeError.
         """
-        for piece in backup:
+        for chunk in backup:
             self._require_space(size)
-            self._files.append(self._unverified_path, piece)
+            self._files.append(self._unverified_path, chunk)
             yield
         self._files.append(self._unverified_path, b"", sync=True)
         reader = ArchiveReader(lambda state: None)
@@ -96,19 +96,19 @@ class BackupFolder:
         """Delete expired backups, and more if the next one would not fit. Return the paths of those deleted early."""
         for time in retention.expired(self.times(now), now):
             self._files.remove(self.path_at(time))
-        times, early = self.times(now), []
+        times, deleted_paths = self.times(now), []
         for time in times[:-KEPT_WHEN_FULL]:
             if self._spare_bytes(state_bytes) > 2 * self._files.size(self.path_at(times[-1])):
                 break
             self._files.remove(self.path_at(time))
-            early.append(self.path_at(time))
-        return early
+            deleted_paths.append(self.path_at(time))
+        return deleted_paths
 
     def _spare_bytes(self, state_bytes: int) -> int:
-        free, total = self._files.space(self._path)
-        return free - min(self._reserve_bytes, total // 4) - 2 * state_bytes
+        free_bytes, total = self._files.space(self._path)
+        return free_bytes - min(self._reserve_bytes, total // 4) - 2 * state_bytes
 
     def _require_space(self, state_bytes: int) -> None:
-        if (spare := self._spare_bytes(state_bytes)) < 0:
-            text = f"the disk is too full: free {-spare // MIB + 1} more megabytes to leave room for raft"
+        if (spare_bytes := self._spare_bytes(state_bytes)) < 0:
+            text = f"the disk is too full: free {-spare_bytes // MIB + 1} more megabytes to leave room for raft"
             raise OSError(errno.ENOSPC, text, self._path)

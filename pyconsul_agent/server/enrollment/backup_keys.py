@@ -62,10 +62,10 @@ class BackupKeys:
             self._newest_key = in_state
         if self._newest_key.version:
             return self._newest_key
-        own = self._identity_store
-        has_caught_up = self._raft.settled and self._rows.trust().generation >= own.trust.generation
-        if own.identity.founding or has_caught_up:
-            return self._derive_key(own.trust.seeds[-1])
+        identity_store = self._identity_store
+        has_caught_up = self._raft.settled and self._rows.trust().generation >= identity_store.trust.generation
+        if identity_store.identity.founding or has_caught_up:
+            return self._derive_key(identity_store.trust.seeds[-1])
         return None
 
     async def establish(self) -> None:
@@ -75,10 +75,10 @@ class BackupKeys:
             return
         if not key.version:
             try:
-                earlier = await self._env.blocking(partial(self._read_keys, backup.KEY_FILE))
+                old_keys = await self._env.blocking(partial(self._read_keys, backup.KEY_FILE))
             except (OSError, DecodeError):  # `follow` reports the error and preserves a damaged file
-                earlier = []
-            keys = backup.merged_keys(map(bytes.fromhex, key.private_keys), earlier)
+                old_keys = []
+            keys = backup.merged_keys(map(bytes.fromhex, key.private_keys), old_keys)
             key = replace(key, version=1, private_keys=tuple(private_key.hex() for private_key in keys))
         if key.version > self._key_in_state().version:
             await self._publish_key(key)
@@ -94,9 +94,9 @@ class BackupKeys:
 
     async def follow(self) -> None:
         """Keep this server's files up to date, until cancelled."""
-        stored = None
+        stored_key = None
         while True:
-            if (key := self.current()) is not None and key != stored:
+            if (key := self.current()) is not None and key != stored_key:
                 try:
                     await self._env.blocking(partial(self._store, key))
                 except OSError as error:
@@ -104,7 +104,7 @@ class BackupKeys:
                         self._log.error("cannot store the backup key, trying again", error=format_os_error(error))
                     self.failure = format_os_error(error)
                 else:
-                    stored, self.failure = key, ""
+                    stored_key, self.failure = key, ""
             await sleep(POLL_S)
 
     def _derive_key(self, seed: str) -> BackupKey:
@@ -135,8 +135,8 @@ class BackupKeys:
     def _read_record(self) -> BackupKey:
         path = self._path(RECORD_FILE)
         try:
-            stored = decode(BackupKey, parse(self._files.read(path))) if self._files.exists(path) else None
-            return self._of_this_cluster(stored)
+            record = decode(BackupKey, parse(self._files.read(path))) if self._files.exists(path) else None
+            return self._of_this_cluster(record)
         except (OSError, ValueError, DecodeError):  # the error is not logged, because it might contain a key
             self._log.warn("cannot read the stored backup key, using the one in the cluster's state", path=path)
             return BackupKey()
@@ -155,9 +155,9 @@ class BackupKeys:
             self._files.remove(self._path(backup.KEY_FILE))
 
     def _add_keys(self, name: str, keys: list[bytes]) -> None:
-        stored = self._keys_or_set_aside(name)
-        if (merged := backup.merged_keys(keys, stored)) != stored:
-            self._files.write_atomic(self._path(name), backup.encode_keys(merged))
+        stored_keys = self._keys_or_set_aside(name)
+        if (merged_keys := backup.merged_keys(keys, stored_keys)) != stored_keys:
+            self._files.write_atomic(self._path(name), backup.encode_keys(merged_keys))
 
     def _keys_or_set_aside(self, name: str) -> list[bytes]:
         try:

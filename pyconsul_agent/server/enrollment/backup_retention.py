@@ -24,14 +24,16 @@ class Retention(Record, kw_only=True):
 
     def expired(self, times: Iterable[int], now: int) -> list[int]:
         """Return the times of the backups to delete."""
-        ordered = oldest_first(times, now)
+        sorted_times = oldest_first(times, now)
         if self.retain is not None:
-            kept = self._newest(ordered, self.retain)
+            retained_times = self._newest(sorted_times, self.retain)
         else:
-            kept = self._newest(ordered, NEWEST_KEPT) | _periodic_backups([time for time in ordered if time <= now])
+            retained_times = self._newest(sorted_times, NEWEST_KEPT) | _periodic_backups(
+                [time for time in sorted_times if time <= now]
+            )
             # Either the clock was ahead when these were saved, or it is behind now and they are the good ones.
-            kept |= _periodic_backups([time for time in ordered if time > now])
-        return [time for time in ordered if time not in kept]
+            retained_times |= _periodic_backups([time for time in sorted_times if time > now])
+        return [time for time in sorted_times if time not in retained_times]
 
     def _newest(self, ordered: list[int], count: int) -> set[int]:
         """Return the `count` backups to keep.
@@ -39,11 +41,11 @@ class Retention(Record, kw_only=True):
         Backups that closely follow another are dropped first, so that extra saves after rotations do not shorten the
         history.
         """
-        kept = list(ordered)
-        while len(kept) > count:
-            extras = (time for before, time in pairwise(kept[:-1]) if 0 < time - before < self.interval_s / 2)
-            kept.remove(next(extras, kept[0]))
-        return set(kept)
+        retained_times = list(ordered)
+        while len(retained_times) > count:
+            extras = (time for before, time in pairwise(retained_times[:-1]) if 0 < time - before < self.interval_s / 2)
+            retained_times.remove(next(extras, retained_times[0]))
+        return set(retained_times)
 
 
 def oldest_first(times: Iterable[int], now: int) -> list[int]:

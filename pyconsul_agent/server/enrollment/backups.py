@@ -131,11 +131,11 @@ class Backups:
     async def _run_backup(self) -> None:
         if not self._saved_generation:
             await self._resume_schedule()
-        due = self._started_at + FIRST_AFTER_S
-        await sleep(max(due - self._now(), 0))
+        due_at = self._started_at + FIRST_AFTER_S
+        await sleep(max(due_at - self._now(), 0))
         if self._saved_at is not None:
-            due = self._saved_at + self._interval_s
-        await self._identity_store.changed.until(self._is_outdated, due)
+            due_at = self._saved_at + self._interval_s
+        await self._identity_store.changed.until(self._is_outdated, due_at)
         try:
             await self._catch_up()
             await self._save()
@@ -187,17 +187,17 @@ class Backups:
         raft = self._core.raft
         async with timeout(CATCH_UP_S_MAX):
             if raft.is_leader:
-                wanted = raft.last_index
+                target_index = raft.last_index
                 await raft.verify()
             elif (leader := self._core.directory.server_at(raft.leader_address)) is not None:
-                wanted = (await self._core.pool.call(leader, STATUS_RAFT_STATS, Empty())).last_index
+                target_index = (await self._core.pool.call(leader, STATUS_RAFT_STATS, Empty())).last_index
             else:
                 raise NoLeader
             # This server may have adopted a new generation from another server before its own state has it, or may hold
             # a restore that is later undone. A backup taken then would count as current although it is not.
             while not (
                 raft.settled
-                and raft.applied_index >= wanted
+                and raft.applied_index >= target_index
                 and self._rows.trust().generation >= self._identity_store.trust.generation
             ):
                 await sleep(CATCH_UP_LOOK_S)

@@ -43,19 +43,19 @@ class TakeoverConfirmation(RPCService):
 
         No machine can be ahead of the leader, unless the servers have lost committed changes to the trust record.
         """
-        own = self._identity_store.trust.generation
+        own_generation = self._identity_store.trust.generation
         if (
-            generation > own
-            and not is_after_restore(generation, own)
+            generation > own_generation
+            and not is_after_restore(generation, own_generation)
             and len(self._newer_generations) < MACHINES_AHEAD_MAX
         ):
             self._newer_generations[name.lower()] = generation
 
     def machines_ahead(self) -> tuple[str, ...]:
         """Return the machines that are locked out because they have secrets which the servers have lost."""
-        own = self._identity_store.trust.generation
+        own_generation = self._identity_store.trust.generation
         self._newer_generations = {
-            name: generation for name, generation in self._newer_generations.items() if generation > own
+            name: generation for name, generation in self._newer_generations.items() if generation > own_generation
         }
         return tuple(sorted(self._newer_generations))
 
@@ -66,17 +66,17 @@ class TakeoverConfirmation(RPCService):
     @rpc_handler(enrollment.TAKE_OVER)
     async def take_over(self, request: OperatorRequest) -> Progress:
         """Allow this cluster, from now on, to take over any machine that has no leader."""
-        own = self._identity_store
-        if own.identity.is_trial:
+        identity_store = self._identity_store
+        if identity_store.identity.is_trial:
             raise RPCError(TRIAL_RESTORE_REFUSAL)
         if self.machines_ahead():
             await self._republish_trust(max(self._newer_generations.values()))
             return await self._progress(request)
-        if not own.trust.restored:
+        if not identity_store.trust.restored:
             raise RPCError("this cluster was neither restored nor recovered: run this on the server that was")
         await self._earlier_cluster().refuse_if_alive()
         async with self._machines.lock_for_change() as trust:
-            terms = replace(trust.takeover, began=own.now, confirmed=own.now)
+            terms = replace(trust.takeover, began=identity_store.now, confirmed=identity_store.now)
             await self._machines.publish(replace(trust, takeover=terms))
         self._log.warn("the operator has declared the earlier servers lost: taking over their machines")
         return await self._progress(request)

@@ -56,20 +56,20 @@ class Issuer(RPCService):
         fingerprint = certificates.fingerprint(key)
         async with self._machines.lock_for_change() as trust:
             self._refuse_conflict(trust, Machine(name=name, role=role, fingerprint=fingerprint))
-            ends = min(self._now() + request.ttl_s, rotation_due(trust))
+            expires_at = min(self._now() + request.ttl_s, rotation_due(trust))
             # Credentials issued between two stages of a rotation could contain a secret that a later stage drops, and
             # their holder cannot fetch the replacement. The lock keeps a rotation from starting after this check.
-            if trust.stage or ends <= self._now():
+            if trust.stage or expires_at <= self._now():
                 raise RPCError("a rotation or removal is in progress: try again when it has finished")
-            holds = secrets_digest(trust, role)
-            await self._rows.put(Machine(name=name, role=role, fingerprint=fingerprint, ends=ends, holds=holds))
+            digest = secrets_digest(trust, role)
+            await self._rows.put(Machine(name=name, role=role, fingerprint=fingerprint, ends=expires_at, holds=digest))
         is_agent, seed = role == CONSUL, trust.seeds[-1]
         return Credentials(
             datacenter=trust.datacenter,
             domain=trust.domain,
             authority=trust.authorities[0].certificate,
-            certificate=certificates.sign(trust, CLIENT if is_agent else HTTPS, key, ends),
-            ends=ends,
+            certificate=certificates.sign(trust, CLIENT if is_agent else HTTPS, key, expires_at),
+            ends=expires_at,
             servers=self._server_addresses(),
             gossip_key=base64.b64encode(bytes.fromhex(trust.gossip_keys[0])).decode() if is_agent else "",
             agent_token=grants.token_secret(seed, fingerprint) if is_agent else "",

@@ -157,7 +157,7 @@ class GrantService:
         return request
 
     def _greeting(self, peer: Address) -> Greeting:
-        trust, earlier = self._identity_store.trust, self._earlier_cluster()
+        trust, earlier_cluster = self._identity_store.trust, self._earlier_cluster()
         return Greeting(
             succession=trust.succession,
             now=self._identity_store.now,
@@ -166,8 +166,8 @@ class GrantService:
             has_leader=bool(self._raft.leader_address),
             nonce=self._nonces.put(peer, self._env.token_bytes(NONCE_BYTES).hex()),
             takeover=replace(trust.takeover, earlier_servers=(), barred=()),
-            has_followers=earlier.has_followers,
-            leader_spans=earlier.leader_spans(),
+            has_followers=earlier_cluster.has_followers,
+            leader_spans=earlier_cluster.leader_spans(),
             lacks_log=self._raft.log_state != LogState.COMPLETE,
             can_recover=True,
         )
@@ -181,8 +181,8 @@ class GrantService:
         return certificates.verify_signing_request(csr, server), False
 
     async def _reply(self, request: GrantRequest, key: PublicKey, signs_nonce: bool) -> GrantReply:
-        own, fingerprint = self._identity_store, certificates.fingerprint(key)
-        if fingerprint in own.trust.removed:
+        identity_store, fingerprint = self._identity_store, certificates.fingerprint(key)
+        if fingerprint in identity_store.trust.removed:
             if request.objects and signs_nonce:
                 self._earlier_cluster().note_removed_rival(
                     request.name if NODE_NAME_PATTERN.fullmatch(request.name) else "a server"
@@ -202,9 +202,9 @@ class GrantService:
         # A request with a join token goes to the leader even if the key is known. An earlier attempt may have been
         # interrupted after the row was written, but before the rest of the enrollment was.
         if request.secret or not self._is_enrolled(admission):
-            admitted = await self._admit(admission)
-            if admitted.refusal:
-                return admitted
+            admit_reply = await self._admit(admission)
+            if admit_reply.refusal:
+                return admit_reply
         elif signs_nonce:
             await self._mark_signs_nonce(admission)
         if not self._is_enrolled(admission):
@@ -223,24 +223,31 @@ class GrantService:
 
         A blocking request first waits for a newer generation of the trust record.
         """
-        own, fingerprint = self._identity_store, certificates.fingerprint(key)
+        identity_store, fingerprint = self._identity_store, certificates.fingerprint(key)
         if request.wait_ms > 0:
             deadline = self._env.clock.monotonic() + min(request.wait_ms / 1000, WAIT_S)
-            await own.changed.until(lambda: own.trust.generation > request.generation, deadline)
+            await identity_store.changed.until(lambda: identity_store.trust.generation > request.generation, deadline)
         # Check again after waiting. The generation that ended the wait may be this machine's own removal, and it must
         # not receive the secrets that replace the ones it knows.
-        if fingerprint in own.trust.removed:
+        if fingerprint in identity_store.trust.removed:
             return REMOVED_REPLY
         # The machine may already have received a newer generation from a server that is ahead of this one. A grant from
         # here would then contain outdated secrets, so make it try again.
-        if not (role := self._role_of_key(request.name, fingerprint)) or own.trust.generation < request.generation:
+        if (
+            not (role := self._role_of_key(request.name, fingerprint))
+            or identity_store.trust.generation < request.generation
+        ):
             raise RPCError(NOT_CAUGHT_UP_ERROR)
-        if request.wait_ms > 0 and own.trust.generation == request.generation:
+        if request.wait_ms > 0 and identity_store.trust.generation == request.generation:
             return GrantReply()
         lifetime_s, names = self._lifetime_s, self._https_names
         if role == CLIENT and (machine := self._rows.machine(request.name)) is not None:
-            return GrantReply(grant=grants.client_grant(own.trust, machine, key, own.now, lifetime_s, names))
-        return GrantReply(grant=grants.make_grant(own.trust, role, key, own.now, lifetime_s, names))
+            return GrantReply(
+                grant=grants.client_grant(identity_store.trust, machine, key, identity_store.now, lifetime_s, names)
+            )
+        return GrantReply(
+            grant=grants.make_grant(identity_store.trust, role, key, identity_store.now, lifetime_s, names)
+        )
 
     def _is_of_earlier_cluster(self, request: GrantRequest, fingerprint: str) -> bool:
         trust = self._identity_store.trust

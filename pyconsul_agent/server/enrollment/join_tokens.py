@@ -107,12 +107,12 @@ class JoinTokenEndpoints(RPCService):
         return replace(_token_info(row, 0), token=JoinToken(row.role, ca_fingerprint(authority), secret).text())
 
     async def _delete_expired(self) -> None:
-        stored, uses = self._rows.join_tokens(), self._use_counts()
-        is_full = len(stored) >= JOIN_TOKENS_MAX
+        stored_tokens, use_counts = self._rows.join_tokens(), self._use_counts()
+        is_full = len(stored_tokens) >= JOIN_TOKENS_MAX
         kept_s = 0 if is_full else ENDED_KEPT_S
-        for old in stored:
+        for old in stored_tokens:
             # A partition can retire all of a token's machines at once, so having none does not show that it is unused.
-            is_needed = _lets_machines_return(old) and (uses[old.id] > 0 or not is_full)
+            is_needed = _lets_machines_return(old) and (use_counts[old.id] > 0 or not is_full)
             if old.ends + kept_s <= self._agreed_now() and not is_needed:
                 await self._rows.delete(old)
 
@@ -121,9 +121,9 @@ class JoinTokenEndpoints(RPCService):
         """Return the join tokens with which a machine can still enroll."""
         if not self._is_ready():
             raise NoLeader
-        uses, now = self._use_counts(), self._now()
+        use_counts, now = self._use_counts(), self._now()
         rows = (row for row in self._rows.join_tokens() if row.ends > now or _lets_machines_return(row))
-        return JoinTokens(tokens=tuple(_token_info(row, uses[row.id]) for row in rows))
+        return JoinTokens(tokens=tuple(_token_info(row, use_counts[row.id]) for row in rows))
 
     @rpc_handler(enrollment.TOKEN_REVOKE)
     async def revoke(self, request: OperatorRequest) -> JoinTokenInfo:

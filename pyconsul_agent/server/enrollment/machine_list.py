@@ -83,9 +83,9 @@ class MachineList:
         """Commit `trust` as the next generation."""
         # Create the ACL tokens first. A machine that receives the generation uses its new token immediately.
         await self._tokens.reconcile(trust, self._rows.machines())
-        following = replace(trust, generation=max(trust.generation, self._rows.trust().generation) + 1)
-        await self._rows.put(following)
-        self._published_trust = following
+        next_trust = replace(trust, generation=max(trust.generation, self._rows.trust().generation) + 1)
+        await self._rows.put(next_trust)
+        self._published_trust = next_trust
 
     async def count_departure(self, name: str = "") -> None:
         """Record that a machine's row was just deleted or replaced. Must be called within `lock_for_change`.
@@ -123,8 +123,8 @@ class MachineList:
         if not trust.restored:
             raise self.unknown_machine_error(name, "no machine of that name is enrolled")
         if name.lower() not in terms.barred and NODE_NAME_PATTERN.fullmatch(name):
-            barred = (*terms.barred, name.lower())[-BARRED_NAMES_MAX:]
-            await self.publish(replace(trust, takeover=replace(terms, barred=barred)))
+            barred_names = (*terms.barred, name.lower())[-BARRED_NAMES_MAX:]
+            await self.publish(replace(trust, takeover=replace(terms, barred=barred_names)))
         raise self.unknown_machine_error(
             name,
             "no machine of that name is enrolled. If its record was lost in the restore, it can no longer return under "
@@ -148,20 +148,20 @@ class MachineList:
         """Bring the rows, the trust record and the ACL tokens into agreement, after a crash, a restore or a change."""
         if self.is_complete:
             return
-        rows, own = self._rows, self._identity_store
+        rows, identity_store = self._rows, self._identity_store
         if rows.trust().format > FORMAT_VERSION:
             raise RPCError(NewerFormat("the cluster's trust record", rows.trust().format).reason)
         if not rows.trust().generation:  # any existing rows came from another cluster's snapshot
             await self._delete([*rows.machines(), *rows.join_tokens()])
-            for prepared in own.identity.join_tokens if own.identity.founding else ():
-                await rows.put(prepared)
+            for join_token in identity_store.identity.join_tokens if identity_store.identity.founding else ():
+                await rows.put(join_token)
         # The identity file is updated shortly after a generation is published. If a snapshot is restored in between,
         # neither the file nor the state has that generation, and only `_published_trust` preserves its removals.
-        newest = max(own.trust, self._published_trust, key=lambda each: each.generation)
+        newest = max(identity_store.trust, self._published_trust, key=lambda each: each.generation)
         ephemeral_tokens = self._roster.ephemeral_tokens(newest)
         await self._undo_restore(newest, ephemeral_tokens)
         if rows.trust().generation < newest.generation:  # a new cluster, or a restored state
-            if not own.identity.founding:  # restored join tokens may have been revoked since the snapshot
+            if not identity_store.identity.founding:  # restored join tokens may have been revoked since the snapshot
                 await self._delete([token for token in rows.join_tokens() if token not in ephemeral_tokens])
                 self._log.warn(
                     "the restore or recovery revoked the join tokens, which does not affect enrolled machines: "
@@ -170,17 +170,24 @@ class MachineList:
                 )
             await self.publish(self._with_removals_of_state(newest))
         await self._delete(self._rows_of_removed(rows.trust()))
-        if rows.machine(own.identity.name) is None and own.fingerprint in rows.trust().servers:
-            await rows.put(Machine(name=own.identity.name, role=SERVER, fingerprint=own.fingerprint, signs_nonce=True))
+        if rows.machine(identity_store.identity.name) is None and identity_store.fingerprint in rows.trust().servers:
+            await rows.put(
+                Machine(
+                    name=identity_store.identity.name,
+                    role=SERVER,
+                    fingerprint=identity_store.fingerprint,
+                    signs_nonce=True,
+                )
+            )
         trust, machines = rows.trust(), rows.machines()
         new = [
             machine.fingerprint
             for machine in machines
             if machine.role == SERVER and machine.fingerprint not in trust.servers
         ]
-        following = self._with_losses_confirmed(replace(trust, servers=(*trust.servers, *new)))
-        if following != trust:
-            await self.publish(following)
+        next_trust = self._with_losses_confirmed(replace(trust, servers=(*trust.servers, *new)))
+        if next_trust != trust:
+            await self.publish(next_trust)
         else:
             await self._tokens.reconcile(trust, machines)
         await self._expire_outdated(trust, machines)
@@ -194,8 +201,8 @@ class MachineList:
         """
         rows, roster = self._rows, self._roster
         await self._delete(roster.revived_machines())
-        lost: list[Row] = [*roster.missing_machines(newest), *ephemeral_tokens]
-        for row in lost:
+        lost_rows: list[Row] = [*roster.missing_machines(newest), *ephemeral_tokens]
+        for row in lost_rows:
             await rows.put(row)
         if roster.is_ahead and rows.departures() != roster.departures:
             await rows.put(roster.departures)
@@ -204,9 +211,9 @@ class MachineList:
         """Add the removals that a recovered server has in its log but had not yet saved to its identity file."""
         if not self._identity_store.identity.is_recovering:
             return trust
-        removed = tuple(dict.fromkeys((*trust.removed, *self._rows.trust().removed)))
+        removed_keys = tuple(dict.fromkeys((*trust.removed, *self._rows.trust().removed)))
         return replace(
-            trust, removed=removed, servers=tuple(server for server in trust.servers if server not in removed)
+            trust, removed=removed_keys, servers=tuple(server for server in trust.servers if server not in removed_keys)
         )
 
     def _with_losses_confirmed(self, trust: Trust) -> Trust:
@@ -230,11 +237,11 @@ class MachineList:
         Tokens come first. Only a machine's row names its token, so a crash after deleting the row would leave the token
         valid.
         """
-        removed = set(trust.removed)
-        machines = [machine for machine in self._rows.machines() if machine.fingerprint in removed]
-        held = {machine.join_token for machine in machines}
+        removed_keys = set(trust.removed)
+        machines = [machine for machine in self._rows.machines() if machine.fingerprint in removed_keys]
+        token_ids = {machine.join_token for machine in machines}
         is_all = (trust.stage, trust.removal) == (SHUT, SERVER)
-        return [*(token for token in self._rows.join_tokens() if is_all or token.id in held), *machines]
+        return [*(token for token in self._rows.join_tokens() if is_all or token.id in token_ids), *machines]
 
     async def _delete(self, rows: Sequence[Row]) -> None:
         for row in rows:

@@ -57,13 +57,15 @@ class PresenceTracker:
             return
         self._observed_at += elapsed_s
         counted_s = min(elapsed_s, STEP_S_MAX) if self._raft.leader_address else 0.0
-        earlier, self._sightings = self._sightings, {}
+        old_sightings, self._sightings = self._sightings, {}
         now = self._clock.wall_ns() // 10**9
         for machine in self._rows.machines():
-            sighting = self._sightings[machine.fingerprint] = earlier.get(machine.fingerprint) or MachineObservation()
+            sighting = self._sightings[machine.fingerprint] = (
+                old_sightings.get(machine.fingerprint) or MachineObservation()
+            )
             if (member := self._alive_member(machine.name)) is not None:
                 sighting.absent_s, sighting.last_contact, sighting.release = 0.0, now, announced_release(member.tags)
-            elif machine.fingerprint in earlier:
+            elif machine.fingerprint in old_sightings:
                 sighting.absent_s += counted_s
 
     def is_alive(self, machine: Machine) -> bool:

@@ -67,17 +67,19 @@ class Retirement(RPCService):
         """Retire a machine that is gone. Repeating the call succeeds, and notifies members that missed it."""
         if not self._is_ready():
             raise NoLeader
-        retired = await self._retire(request)
+        reply = await self._retire(request)
         # `prune_unenrolled` only covers members that this server knows. After a restore, surviving machines may know
         # others.
-        if self._lan.member(retired.name) is None:
-            await self._rotation.forget(retired.name)
-        return retired
+        if self._lan.member(reply.name) is None:
+            await self._rotation.forget(reply.name)
+        return reply
 
     async def _retire(self, request: OperatorRequest) -> Retired:
-        probed = self._rows.machine(request.subject)
-        if probed is not None and await self._presence.is_living(probed):
-            raise RPCError(f"{probed.name} is alive: stop its agent first, or run `cluster remove` if it was stolen")
+        probed_machine = self._rows.machine(request.subject)
+        if probed_machine is not None and await self._presence.is_living(probed_machine):
+            raise RPCError(
+                f"{probed_machine.name} is alive: stop its agent first, or run `cluster remove` if it was stolen"
+            )
         async with self._machines.lock_for_change() as trust:
             machine = self._rows.machine(request.subject)
             if machine is None:
@@ -86,7 +88,11 @@ class Retirement(RPCService):
                 return Retired(name=request.subject)
             # The probe ran before the lock was taken. Since then, the machine may have returned, or a new one may have
             # enrolled under its name. The probe says nothing about either.
-            if probed is None or machine.fingerprint != probed.fingerprint or self._presence.is_alive(machine):
+            if (
+                probed_machine is None
+                or machine.fingerprint != probed_machine.fingerprint
+                or self._presence.is_alive(machine)
+            ):
                 raise RPCError(f"{machine.name} has just enrolled or returned, and was not retired")
             if machine.retire_after_s:
                 await self._rows.delete(machine)
@@ -126,11 +132,11 @@ class Retirement(RPCService):
     async def _retire_overdue(self) -> None:
         overdue = [machine for machine in self._rows.machines() if self._is_overdue(machine)][:BATCH_MAX]
         verdicts = await asyncio.gather(*map(self._is_gone, overdue))
-        gone = [machine for machine, is_gone in zip(overdue, verdicts, strict=True) if is_gone]
-        if not gone:
+        gone_machines = [machine for machine, is_gone in zip(overdue, verdicts, strict=True) if is_gone]
+        if not gone_machines:
             return
         async with self._machines.lock_for_change():
-            for machine in gone:
+            for machine in gone_machines:
                 # The machine may have returned or been replaced during the probes, or while earlier rows were being
                 # deleted.
                 if self._rows.machine(machine.name) == machine and self._is_overdue(machine):

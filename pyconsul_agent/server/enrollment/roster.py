@@ -81,10 +81,10 @@ class Roster:
         """Return the fingerprints of the enrolled machines, even while the state is being restored or loaded."""
         version = self._rows.version, self._version
         if self._cached_fingerprints[0] != version:
-            stated = () if self.is_ahead else self._rows.machines()
+            stored_machines = () if self.is_ahead else self._rows.machines()
             self._cached_fingerprints = (
                 version,
-                frozenset(machine.fingerprint for machine in (*self._current.machines, *stated)),
+                frozenset(machine.fingerprint for machine in (*self._current.machines, *stored_machines)),
             )
         return self._cached_fingerprints[1]
 
@@ -93,10 +93,10 @@ class Roster:
         if self._version == self._rows.version or self.is_ahead:
             return
         trust = self._rows.trust()
-        kept = self._current.machines if self._age_of_state() == self._current.age else ()
-        removed = set(trust.removed)
-        by_name = {machine.name.lower(): machine for machine in (*kept, *self._rows.machines())}
-        machines = tuple(machine for machine in by_name.values() if machine.fingerprint not in removed)
+        cached_machines = self._current.machines if self._age_of_state() == self._current.age else ()
+        removed_keys = set(trust.removed)
+        by_name = {machine.name.lower(): machine for machine in (*cached_machines, *self._rows.machines())}
+        machines = tuple(machine for machine in by_name.values() if machine.fingerprint not in removed_keys)
         self._current = StoredRoster(
             generation=trust.generation,
             machines=machines,
@@ -123,15 +123,15 @@ class Roster:
         """Return the machines that are missing from the state. `newest` is the latest known trust record."""
         if self._age_of_state() > self._current.age:
             return []
-        removed = set(newest.removed)
-        stated = {machine.fingerprint: machine for machine in self._rows.machines()}
-        lost = []
+        removed_keys = set(newest.removed)
+        stored_machines = {machine.fingerprint: machine for machine in self._rows.machines()}
+        lost_machines = []
         for machine in self._current.machines:
-            row = stated.get(machine.fingerprint)
+            row = stored_machines.get(machine.fingerprint)
             is_lost = row is None or machine.signs_nonce > row.signs_nonce or machine.role == SERVER != row.role
-            if is_lost and machine.fingerprint not in removed:
-                lost.append(machine)
-        return lost
+            if is_lost and machine.fingerprint not in removed_keys:
+                lost_machines.append(machine)
+        return lost_machines
 
     async def store(self) -> None:
         """Write the roster to disk if it has changed. A failure is logged, and the next call tries again."""

@@ -146,20 +146,20 @@ class Rotation(RPCService):
     async def remove(self, request: OperatorRequest) -> Progress:
         """Start the removal of a machine, unless it is in progress."""
         async with self._machines.lock_for_change() as trust:
-            good = [token.id for token in self._rows.join_tokens() if token.ends > self._identity_store.now]
+            valid_token_ids = [token.id for token in self._rows.join_tokens() if token.ends > self._identity_store.now]
             if (machine := self._rows.machine(request.subject)) is not None:
-                shut = stages.begin_removal(trust, machine)
+                next_trust = stages.begin_removal(trust, machine)
                 if machine.role == SERVER:
                     await self.remove_from_raft(machine)
-                await self._machines.publish(shut)
+                await self._machines.publish(next_trust)
                 self._log.info("machine removed", node=machine.name, role=machine.role)
             elif request.subject.lower() not in map(str.lower, trust.leaving):
                 await self._machines.refuse_unknown(trust, request.subject)
         is_thorough = self._rows.trust().removal == SERVER
-        revoked = tuple(token_id for token_id in good if self._rows.join_token(token_id) is None)
+        revoked_ids = tuple(token_id for token_id in valid_token_ids if self._rows.join_token(token_id) is None)
         peerings = active_peerings(self._store) if is_thorough else ()
         progress = self._progress(with_tokens=is_thorough)
-        return replace(progress, knew_backup_key=is_thorough, revoked_tokens=revoked, exposed_peerings=peerings)
+        return replace(progress, knew_backup_key=is_thorough, revoked_tokens=revoked_ids, exposed_peerings=peerings)
 
     async def advance(self) -> None:
         """Publish the next stage if it is due, or start replacing a CA that is about to expire."""
@@ -167,16 +167,16 @@ class Rotation(RPCService):
         if self._seen[:2] != (self._raft.term, trust.generation):
             self._seen = self._raft.term, trust.generation, now, stages.rotation_due(trust)
             self._ca_valid_from = certificates.valid_from(trust.authorities[0].certificate)
-        since, due = self._seen[2:]
+        stage_started_at, due_at = self._seen[2:]
         if self._identity_store.now < self._ca_valid_from:
             await self._backdate_authorities()
             return
         if trust.stage:
-            is_late = now - since > (REMOVAL_STAGE_S_MAX if trust.removal else STAGE_S_MAX)
-            following = (machine for machine in self._progress().machines if machine.is_alive and not machine.ends)
-            if not is_late and not all(machine.is_current for machine in following):
+            is_late = now - stage_started_at > (REMOVAL_STAGE_S_MAX if trust.removal else STAGE_S_MAX)
+            live_machines = (machine for machine in self._progress().machines if machine.is_alive and not machine.ends)
+            if not is_late and not all(machine.is_current for machine in live_machines):
                 return
-        elif self._identity_store.now < due or self._agreed_time.certain_s() < due:
+        elif self._identity_store.now < due_at or self._agreed_time.certain_s() < due_at:
             return
         # While the old gossip key was still accepted, a removed machine could refute its own departure and rejoin. Only
         # now is it safe to make the members forget it.
@@ -212,11 +212,11 @@ class Rotation(RPCService):
     async def _publish_next_stage(self, trust: Trust) -> None:
         now, token_bytes = self._agreed_time.estimate_s(), self._env.token_bytes
         if trust.stage:
-            following = stages.next_stage(trust, now, token_bytes)
+            next_trust = stages.next_stage(trust, now, token_bytes)
         else:
-            following = stages.begin_rotation(trust, now, token_bytes, ca=True)
-        await self._machines.publish(following)
-        self._log.info("rotation", stage=following.stage or "done")
+            next_trust = stages.begin_rotation(trust, now, token_bytes, ca=True)
+        await self._machines.publish(next_trust)
+        self._log.info("rotation", stage=next_trust.stage or "done")
 
     async def forget(self, name: str) -> None:
         """Prune a member from the whole gossip pool, even if only machines from before a restore still know it."""
@@ -234,29 +234,37 @@ class Rotation(RPCService):
 
     async def remove_from_raft(self, machine: Machine) -> None:
         """Remove a server from Raft. Call it before its key is refused, since its vote may be needed until then."""
-        its = self._raft_ids(machine)
+        raft_ids = self._raft_ids(machine)
         if machine.fingerprint == self._identity_store.fingerprint:
             await self._raft.transfer_leadership()
             # The caller retries on the new leader.
             raise NoLeader
-        for id_ in its:
+        for id_ in raft_ids:
             await self._raft.remove_server(id_)
 
     def _raft_ids(self, machine: Machine) -> list[str]:
         """Return a server's IDs in Raft. Raises RPCError if the others would have no quorum."""
         servers = self._raft.configuration()[0].servers or ()
         node = self._store.tables.nodes.get(fold(machine.name))
-        known = {server.id: self._directory.by_id(server.id) for server in servers}
-        its = [id_ for id_, info in known.items() if (info and info.name == machine.name) or (node and node.id == id_)]
+        info_by_id = {server.id: self._directory.by_id(server.id) for server in servers}
+        raft_ids = [
+            id_ for id_, info in info_by_id.items() if (info and info.name == machine.name) or (node and node.id == id_)
+        ]
         # After all servers restart, a dead server may be unknown to both gossip and the catalog. In that case, identify
         # it by elimination.
-        named = {machine.name, *(info.name for info in known.values() if info)}
-        if all(other_machine.name in named for other_machine in self._rows.machines() if other_machine.role == SERVER):
-            its += [id_ for id_, info in known.items() if info is None and id_ not in its]
-        others = [known[server.id] for server in servers if server.suffrage == Suffrage.VOTER and server.id not in its]
-        if 2 * sum(info is not None and self._is_alive(info.name) for info in others) <= len(others):
+        known_names = {machine.name, *(info.name for info in info_by_id.values() if info)}
+        if all(
+            other_machine.name in known_names for other_machine in self._rows.machines() if other_machine.role == SERVER
+        ):
+            raft_ids += [id_ for id_, info in info_by_id.items() if info is None and id_ not in raft_ids]
+        other_voters = [
+            info_by_id[server.id]
+            for server in servers
+            if server.suffrage == Suffrage.VOTER and server.id not in raft_ids
+        ]
+        if 2 * sum(info is not None and self._is_alive(info.name) for info in other_voters) <= len(other_voters):
             raise RPCError(f"without {machine.name} there would be no quorum: add a server, or retire dead ones first")
-        return its
+        return raft_ids
 
     def _is_alive(self, name: str) -> bool:
         member = self._lan.member(name)
@@ -286,9 +294,11 @@ class Rotation(RPCService):
             for machine in self._rows.machines()
         )
         tokens = self._store.tables.acl_tokens.scan() if with_tokens else ()
-        others = {
+        exposed_tokens = {
             token.accessor_id: token.description
             for token in tokens
             if token.accessor_id != ANONYMOUS_ID and not is_of_enrollment(token)
         }
-        return Progress(generation=trust.generation, stage=trust.stage, machines=machines, exposed_tokens=others)
+        return Progress(
+            generation=trust.generation, stage=trust.stage, machines=machines, exposed_tokens=exposed_tokens
+        )

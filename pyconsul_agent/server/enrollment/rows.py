@@ -47,15 +47,15 @@ class EnrollmentRows:
 
     def _usable_trust(self, entry: SystemMetadataEntry) -> Trust:
         try:
-            found, own = TRUST.codec.decode(entry.value), self._own_trust()
+            stored_trust, own_trust = TRUST.codec.decode(entry.value), self._own_trust()
         except NewerFormat as error:
             return Trust(format=error.found)
-        if found.cluster != own.cluster or found.restored > own.restored:
+        if stored_trust.cluster != own_trust.cluster or stored_trust.restored > own_trust.restored:
             return Trust()
-        forks = {found.takeover.authority, own.takeover.authority} - {""}
-        if found.restored == own.restored and len(forks) > 1:  # two restores of one backup
+        forks = {stored_trust.takeover.authority, own_trust.takeover.authority} - {""}
+        if stored_trust.restored == own_trust.restored and len(forks) > 1:  # two restores of one backup
             return Trust()
-        return found
+        return stored_trust
 
     def machine(self, name: str) -> Machine | None:
         """Return the machine with this name, ignoring case, or None."""

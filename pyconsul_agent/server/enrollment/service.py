@@ -169,15 +169,17 @@ class EnrollmentService:
 
     def server_names(self) -> list[str]:
         """Return the names of the enrolled servers, except those that are being removed."""
-        leaving = self._rows.trust().leaving
+        leaving_names = self._rows.trust().leaving
         return [
-            machine.name for machine in self._rows.machines() if machine.role == SERVER and machine.name not in leaving
+            machine.name
+            for machine in self._rows.machines()
+            if machine.role == SERVER and machine.name not in leaving_names
         ]
 
     def _gossip_addresses(self) -> tuple[str, ...]:
-        found = datacenter_servers(self._core.lan.members(), self._core.config.datacenter)
+        servers = datacenter_servers(self._core.lan.members(), self._core.config.datacenter)
         return tuple(
-            sorted(endpoint(member.address, member.port) for member, _ in found if member.status in ALIVE_STATUSES)
+            sorted(endpoint(member.address, member.port) for member, _ in servers if member.status in ALIVE_STATUSES)
         )
 
     def anonymous(self, others: RequestDispatcher) -> RequestDispatcher:
@@ -239,24 +241,24 @@ class EnrollmentService:
 
     async def follow(self) -> None:
         """Adopt each new trust record from the state, and renew this server's certificate, until cancelled."""
-        own, keys = self._identity_store, self._roster.fingerprints()
+        identity_store, keys = self._identity_store, self._roster.fingerprints()
         while True:
-            stated = self._rows.trust()
+            stored_trust = self._rows.trust()
             # An unsettled state may come from a restore that is later undone. A generation that was adopted from it
             # would stay in this server's file, although the cluster never committed it.
-            if _supersedes(stated, own.trust) and self._core.raft.settled:
-                own.renew_own_certificate(stated, self._lifetime_s, self._https_names)
-            elif own.renewal_in_s == 0:
-                own.renew_own_certificate(own.trust, self._lifetime_s, self._https_names)
-            if stated.generation and own.identity.founding:
-                own.set_identity(replace(own.identity, founding=False))
-            if own.identity.is_recovering and stated.generation >= own.trust.generation:
-                own.set_identity(replace(own.identity, is_recovering=False))
-            if stated.format > FORMAT_VERSION:
+            if _supersedes(stored_trust, identity_store.trust) and self._core.raft.settled:
+                identity_store.renew_own_certificate(stored_trust, self._lifetime_s, self._https_names)
+            elif identity_store.renewal_in_s == 0:
+                identity_store.renew_own_certificate(identity_store.trust, self._lifetime_s, self._https_names)
+            if stored_trust.generation and identity_store.identity.founding:
+                identity_store.set_identity(replace(identity_store.identity, founding=False))
+            if identity_store.identity.is_recovering and stored_trust.generation >= identity_store.trust.generation:
+                identity_store.set_identity(replace(identity_store.identity, is_recovering=False))
+            if stored_trust.format > FORMAT_VERSION:
                 self._throttled_log.emit(
-                    self._log.error, NewerFormat("the cluster's trust record", stated.format).reason
+                    self._log.error, NewerFormat("the cluster's trust record", stored_trust.format).reason
                 )
-            if not own.identity.founding:
+            if not identity_store.identity.founding:
                 await self._write_admin_token()
             # A restore may have replaced the state without being committed yet. If the roster copied that state and the
             # restore were then undone, the roster would list machines that the cluster never committed.
@@ -293,9 +295,12 @@ class EnrollmentService:
 
     async def _request_own_row(self) -> None:
         """Ask the leader to write this server's row with `signs_nonce` set. A restored snapshot may lack the row."""
-        own = self._identity_store
+        identity_store = self._identity_store
         request = AdmitRequest(
-            name=own.identity.name, fingerprint=own.fingerprint, agent_token=own.request().agent_token, signs_nonce=True
+            name=identity_store.identity.name,
+            fingerprint=identity_store.fingerprint,
+            agent_token=identity_store.request().agent_token,
+            signs_nonce=True,
         )
         try:
             problem = (await self._remote(ADMIT, request)).refusal

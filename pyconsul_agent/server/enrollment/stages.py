@@ -38,8 +38,8 @@ def secrets_digest(trust: Trust, role: str) -> str:
     """
     if trust.stage == SHUT and (role == CONSUL or trust.removal == SERVER):
         return ""
-    held = (*map(certificates.ca_fingerprint, trust.authorities), *(trust.gossip_keys if role == CONSUL else ()))
-    return hashlib.sha256(" ".join(held).encode()).hexdigest()
+    secrets = (*map(certificates.ca_fingerprint, trust.authorities), *(trust.gossip_keys if role == CONSUL else ()))
+    return hashlib.sha256(" ".join(secrets).encode()).hexdigest()
 
 
 def gossip_key_digest(trust: Trust) -> str:
@@ -49,12 +49,12 @@ def gossip_key_digest(trust: Trust) -> str:
 
 def with_retired_key(trust: Trust, machine: Machine) -> Trust:
     """Return a copy of the trust record that rejects the machine's key. No secrets are replaced."""
-    lasting = trust.lasting if machine.role == CLIENT else (*trust.lasting, machine.fingerprint)
+    lasting_keys = trust.lasting if machine.role == CLIENT else (*trust.lasting, machine.fingerprint)
     return replace(
         trust,
         servers=tuple(server for server in trust.servers if server != machine.fingerprint),
         removed=(*trust.removed, machine.fingerprint),
-        lasting=lasting[-LASTING_MAX:],
+        lasting=lasting_keys[-LASTING_MAX:],
     )
 
 
@@ -63,10 +63,10 @@ def prune_removal_records(trust: Trust) -> Trust:
 
     This sets `horizon`, after which servers accept only clients that are currently enrolled.
     """
-    kept = {*trust.lasting, *trust.removed[-REMOVED_KEYS_MAX // 2 :]}
+    retained_keys = {*trust.lasting, *trust.removed[-REMOVED_KEYS_MAX // 2 :]}
     return replace(
         trust,
-        removed=tuple(fingerprint for fingerprint in trust.removed if fingerprint in kept),
+        removed=tuple(fingerprint for fingerprint in trust.removed if fingerprint in retained_keys),
         horizon=trust.generation + 1,
     )
 

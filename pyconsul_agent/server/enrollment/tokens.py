@@ -48,18 +48,22 @@ class EnrollmentTokens:
 
     async def reconcile(self, trust: Trust, machines: Sequence[Machine]) -> None:
         """Delete the tokens that are no longer needed, and create the missing ones. Raises RPCError."""
-        wanted = {token.secret_id: token for token in _desired_tokens(trust, machines)}
+        desired_tokens = {token.secret_id: token for token in _desired_tokens(trust, machines)}
         table = self._store.tables.acl_tokens
-        spare = [
-            token.accessor_id for token in table.scan() if token.secret_id not in wanted and is_of_enrollment(token)
+        obsolete_ids = [
+            token.accessor_id
+            for token in table.scan()
+            if token.secret_id not in desired_tokens and is_of_enrollment(token)
         ]
-        for begin in range(0, len(spare), BATCH_ROWS):
-            deletion = ACLTokenBatchDeleteRequest(token_ids=tuple(spare[begin : begin + BATCH_ROWS]))
+        for begin in range(0, len(obsolete_ids), BATCH_ROWS):
+            deletion = ACLTokenBatchDeleteRequest(token_ids=tuple(obsolete_ids[begin : begin + BATCH_ROWS]))
             await propose(self._proposer, CommandType.ACL_TOKEN_DELETE, deletion)
         if acl_reads.policy(self._store, WatchSet(), DNS_POLICY.id)[1] is None:
             policy = replace(DNS_POLICY, hash=acl.policy_hash(DNS_POLICY))
             await propose(self._proposer, CommandType.ACL_POLICY_SET, ACLPolicyBatchSetRequest(policies=(policy,)))
-        missing = [self._with_hash(token) for secret, token in wanted.items() if table.get(exact_key(secret)) is None]
+        missing = [
+            self._with_hash(token) for secret, token in desired_tokens.items() if table.get(exact_key(secret)) is None
+        ]
         # Create the first token as the bootstrap token. Otherwise any caller could still run `acl bootstrap`.
         if missing and not acl_reads.bootstrap_index(self._store):
             await propose(self._proposer, CommandType.ACL_BOOTSTRAP, ACLTokenBootstrapRequest(token=missing.pop(0)))
@@ -80,11 +84,11 @@ def _desired_tokens(trust: Trust, machines: Sequence[Machine]) -> Iterator[ACLTo
     """
     yield management_token("Enrollment: admin.token of the servers", admin_secret(trust))
     link = ACLTokenPolicyLink(id=DNS_POLICY.id, name=DNS_POLICY.name)
-    removed = set(trust.removed)
+    removed_keys = set(trust.removed)
     for seed in trust.seeds:
         yield ACLToken(secret_id=token_secret(seed, DNS), description="Enrollment: DNS", policies=(link,))
         for machine in machines:
-            if machine.fingerprint not in removed and machine.role != HTTPS:
+            if machine.fingerprint not in removed_keys and machine.role != HTTPS:
                 yield ACLToken(
                     secret_id=agent_secret(seed, machine),
                     description=f"Enrollment: agent of {machine.name}",

@@ -54,8 +54,8 @@ class LinkProbe:
             while True:
                 peers = self._peers()
                 self._results = {peer.id: self._results[peer.id] for peer in peers if peer.id in self._results}
-                if due := [peer for peer in peers if self._is_due(peer)]:
-                    await run_all([self._check(peer) for peer in due])
+                if due_peers := [peer for peer in peers if self._is_due(peer)]:
+                    await run_all([self._check(peer) for peer in due_peers])
                 await sleep(RETRY_INTERVAL_S)
         finally:
             await self._pool.close()

@@ -81,7 +81,9 @@ def encode_write(rows: Sequence[Row], size: int, through: int) -> list[tuple[Blo
     `rows` are all rows up to index `through` that the segment lacks, and `size` is their total `row_size`.
     """
     large = split_rows(rows) if size > 2 * BLOCK_BYTES else (rows,)
-    *first, last = [run[at : at + BLOCK_ROWS] for run in large for at in range(0, len(run), BLOCK_ROWS)] or [rows]
+    *first, last = [
+        run[offset : offset + BLOCK_ROWS] for run in large for offset in range(0, len(run), BLOCK_ROWS)
+    ] or [rows]
     return [
         *((_build_block(run, run[-1][INDEX], closes=False), run) for run in first),
         (_build_block(last, through, closes=True), last),
@@ -89,8 +91,8 @@ def encode_write(rows: Sequence[Row], size: int, through: int) -> list[tuple[Blo
 
 
 def _build_block(rows: Sequence[Row], last: int, *, closes: bool) -> Block:
-    packed = msgpack.packb(rows, unicode_errors="surrogateescape")
-    return Block(last, sum(set(map(itemgetter(FORM), rows))), closes, packed)
+    body = msgpack.packb(rows, unicode_errors="surrogateescape")
+    return Block(last, sum(set(map(itemgetter(FORM), rows))), closes, body)
 
 
 def encode(blocks: Iterable[Block]) -> bytes:
@@ -107,15 +109,15 @@ def _framed(body: bytes) -> bytes:
 def readable_blocks(data: bytes) -> list[Block]:
     """Return the blocks in `data` up to the first one that is incomplete or damaged."""
     blocks: list[Block] = []
-    at, view = 0, memoryview(data)
-    while at + _FRAME_HEADER.size <= len(data):
-        length, checksum = _FRAME_HEADER.unpack_from(data, at)
-        body = view[at + _FRAME_HEADER.size : at + _FRAME_HEADER.size + length]
+    offset, view = 0, memoryview(data)
+    while offset + _FRAME_HEADER.size <= len(data):
+        length, checksum = _FRAME_HEADER.unpack_from(data, offset)
+        body = view[offset + _FRAME_HEADER.size : offset + _FRAME_HEADER.size + length]
         if len(body) != length or length < _BLOCK_HEADER.size or zlib.crc32(body) != checksum:
             break
-        last, forms, closes = _BLOCK_HEADER.unpack_from(body)
-        blocks.append(Block(last, forms, closes, bytes(body[_BLOCK_HEADER.size :])))
-        at += _FRAME_HEADER.size + length
+        last, forms, is_closing = _BLOCK_HEADER.unpack_from(body)
+        blocks.append(Block(last, forms, is_closing, bytes(body[_BLOCK_HEADER.size :])))
+        offset += _FRAME_HEADER.size + length
     return blocks
 
 

@@ -31,15 +31,18 @@ _LINK_FIELDS = frozenset({"Policies", "Roles"})
 
 def diff_registration(old: Any, new: Any) -> bytes:
     """Return the diff of a node, a service instance or a check."""
-    changed = _changed_fields(old, new, _OMITTED_FIELDS | {"Status", "Output"})
-    return _json_array([_field_diff_json(*field) for field in changed])
+    changes = _changed_fields(old, new, _OMITTED_FIELDS | {"Status", "Output"})
+    return _json_array([_field_diff_json(*field) for field in changes])
 
 
 def diff_acl(old: Any, new: Any) -> bytes:
     """Return the diff of an ACL object. Either `old` or `new` may be None."""
-    changed = _changed_fields(old, new, _OMITTED_FIELDS | _RECORDED_SEPARATELY)
+    changes = _changed_fields(old, new, _OMITTED_FIELDS | _RECORDED_SEPARATELY)
     return _json_array(
-        [_field_diff_json(name, _links_to_names(name, was), _links_to_names(name, now)) for name, was, now in changed]
+        [
+            _field_diff_json(name, _links_to_names(name, before), _links_to_names(name, now))
+            for name, before, now in changes
+        ]
     )
 
 
@@ -48,21 +51,23 @@ def diff_config_entry(old: Any, new: Any) -> bytes:
 
     Only the actions of intentions are shown. Other fields are only named, because the whole entry is kept as a value.
     """
-    found: list[bytes] = []
-    skipped = _OMITTED_FIELDS
+    diffs: list[bytes] = []
+    skipped_fields = _OMITTED_FIELDS
     if entry_kind(new or old) == "service-intentions":
-        skipped |= {"Sources"}
-        was, now = _intention_sources(old), _intention_sources(new)
+        skipped_fields |= {"Sources"}
+        before, now = _intention_sources(old), _intention_sources(new)
         differing = [
-            name for name in sorted(was | now) if _comparable_source(was.get(name)) != _comparable_source(now.get(name))
+            name
+            for name in sorted(before | now)
+            if _comparable_source(before.get(name)) != _comparable_source(now.get(name))
         ]
-        found = [
-            _field_diff_json(f"Sources.{name}", _source_action(was.get(name)), _source_action(now.get(name)))
+        diffs = [
+            _field_diff_json(f"Sources.{name}", _source_action(before.get(name)), _source_action(now.get(name)))
             for name in differing
         ]
     if old is not None and new is not None:
-        found += [_name_only_json(name) for name, _, _ in _changed_fields(old, new, skipped)]
-    return _json_array(found)
+        diffs += [_name_only_json(name) for name, _, _ in _changed_fields(old, new, skipped_fields)]
+    return _json_array(diffs)
 
 
 def config_names(entry: Any) -> tuple[str, str, str]:
@@ -89,12 +94,12 @@ def acl_names(table: str, row: Any) -> tuple[str, str, str]:
 
 def _changed_fields(old: Any, new: Any, skipped: frozenset[str]) -> list[tuple[str, Any, Any]]:
     """Return the Go name, old value and new value of each changed field. None equals an empty value."""
-    found = []
+    changes = []
     for field in fields(old if new is None else new):
-        name, was, now = field.metadata.get("wire"), getattr(old, field.name, None), getattr(new, field.name, None)
-        if name and name not in skipped and not field.metadata.get("json_hidden") and (was or None) != (now or None):
-            found.append((name, was, now))
-    return found
+        name, before, now = field.metadata.get("wire"), getattr(old, field.name, None), getattr(new, field.name, None)
+        if name and name not in skipped and not field.metadata.get("json_hidden") and (before or None) != (now or None):
+            changes.append((name, before, now))
+    return changes
 
 
 def _links_to_names(field: str, value: Any) -> Any:
@@ -119,8 +124,8 @@ def _source_action(source: Any) -> str | None:
 def _field_diff_json(name: str, old: Any, new: Any) -> bytes:
     if name in _REDACTED_FIELDS:
         return _name_only_json(name)
-    shown = gojson.encode(Ordered(Name=name, Old=old, New=new)).rstrip()
-    return shown if len(shown) <= FIELD_BYTES_MAX else _name_only_json(name)
+    diff_json = gojson.encode(Ordered(Name=name, Old=old, New=new)).rstrip()
+    return diff_json if len(diff_json) <= FIELD_BYTES_MAX else _name_only_json(name)
 
 
 def _name_only_json(name: str) -> bytes:

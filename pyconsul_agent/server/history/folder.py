@@ -215,16 +215,16 @@ class JournalFiles:
     def _load(self) -> tuple[list[Segment], Sequence[Term], dict[bytes, int]]:
         segments = self._list_segments()
         gaps = self._read_metadata(GAPS_FILE)
-        for segment, following in pairwise(segments):
-            segment.through = following.after
-            segment.ends_at_gap = following.after in gaps
+        for segment, next_segment in pairwise(segments):
+            segment.through = next_segment.after
+            segment.ends_at_gap = next_segment.after in gaps
         if segments:
             last = segments[-1]
             # The previous process may have exited without syncing this segment. If a new segment were synced first and
             # the power then failed, this one would lose its end while the next one's name claimed that it is complete.
             self._files.append(self._file(last), b"", sync=True)
-            written = blocks.decode(self._files.read(self._file(last)))
-            last.through = written[-1].last if written else last.after
+            last_blocks = blocks.decode(self._files.read(self._file(last)))
+            last.through = last_blocks[-1].last if last_blocks else last.after
             # The server stopped after it closed this segment at a gap, but before it created the next one. The
             # segment's end covers the entries that the snapshot skipped, which this server never applied.
             if last.through + 1 in gaps:
@@ -232,25 +232,27 @@ class JournalFiles:
         for segment in segments:
             with contextlib.suppress(OSError, DecodeError):  # a missing or damaged index is rebuilt later
                 self._open_index(segment)
-        noted = _parse_prefixes(self._read_if_there(PREFIXES_FILE)) or ()
+        saved_prefixes = _parse_prefixes(self._read_if_there(PREFIXES_FILE)) or ()
         if segments and segments[-1].format == 1:  # an earlier release ran last, and kept neither terms nor floors
-            return segments, (), dict.fromkeys(noted, segments[-1].through)
-        floors = {prefix: floor for prefix, floor in self._read_metadata(FLOORS_FILE) if prefix.startswith(noted)}
+            return segments, (), dict.fromkeys(saved_prefixes, segments[-1].through)
+        floors = {
+            prefix: floor for prefix, floor in self._read_metadata(FLOORS_FILE) if prefix.startswith(saved_prefixes)
+        }
         return segments, self._read_metadata(TERMS_FILE), floors
 
     def _list_segments(self) -> list[Segment]:
         names = self._files.list_dir(self._path) if self._files.is_dir(self._path) else []
         segments = []
-        for found in filter(None, map(_SEGMENT_NAME.fullmatch, names)):
-            after, size = int(found[1]), self._files.size(f"{self._path}/{found[0]}")
-            segments.append(Segment(after, int(found[2]), after, size, has_rows=True, format=int(found[3])))
+        for match in filter(None, map(_SEGMENT_NAME.fullmatch, names)):
+            after, size = int(match[1]), self._files.size(f"{self._path}/{match[0]}")
+            segments.append(Segment(after, int(match[2]), after, size, has_rows=True, format=int(match[3])))
         first = min((segment.after for segment in segments if segment.format > 1), default=None)
         if first is not None and any(segment.format == 1 and segment.after >= first for segment in segments):
             segments = [segment for segment in segments if segment.format == 1]  # an earlier release has run since
-        wanted = {segment.name + suffix for segment in segments for suffix in ("", INDEX_SUFFIX)}
+        expected_names = {segment.name + suffix for segment in segments for suffix in ("", INDEX_SUFFIX)}
         for name in names:
             # Remove leftover files, because they may contain values.
-            if name not in wanted and name.endswith((".tmp", INDEX_SUFFIX, f".v{FORMAT_VERSION}")):
+            if name not in expected_names and name.endswith((".tmp", INDEX_SUFFIX, f".v{FORMAT_VERSION}")):
                 self._files.remove(f"{self._path}/{name}")
         return segments
 
@@ -260,10 +262,10 @@ class JournalFiles:
         Losing such a file is safe: readers' saved positions are rejected, and values are kept only from now on.
         """
         try:
-            saved: Sequence[Any] = blocks.decode_checksummed(self._read_if_there(name) or b"")
+            records: Sequence[Any] = blocks.decode_checksummed(self._read_if_there(name) or b"")
         except DecodeError:
             return ()
-        return saved
+        return records
 
     # --- writing ------------------------------------------------------------------------------------------------------
 
@@ -293,8 +295,8 @@ class JournalFiles:
         """Append rows to a segment, creating it if necessary. See `blocks.encode_write`. May raise SegmentLost."""
 
         def write() -> None:
-            made = blocks.encode_write(rows, size, through)
-            data = blocks.encode(block for block, _ in made)
+            new_blocks = blocks.encode_write(rows, size, through)
+            data = blocks.encode(block for block, _ in new_blocks)
             if segment.size:
                 self._require_size(segment, segment.size)
             else:
@@ -308,7 +310,7 @@ class JournalFiles:
                 self._files.sync_dir(self._path)
             segment.size += len(data)
             if isinstance(index, GrowingIndex):
-                for block, its_rows in made:
+                for block, its_rows in new_blocks:
                     index.add(block, its_rows)
                 self._indexes[segment], segment.value_bytes = index, index.value_bytes
 
@@ -349,8 +351,8 @@ class JournalFiles:
 
     async def keep_only(self, segments: Sequence[Segment], prefixes: tuple[bytes, ...]) -> None:
         """Erase the values that `prefixes` do not cover. Call this before the first `append`."""
-        noted = _parse_prefixes(await self._run_in_worker(partial(self._read_if_there, PREFIXES_FILE)))
-        if noted is None or not all(prefix.startswith(prefixes) for prefix in noted):
+        saved_prefixes = _parse_prefixes(await self._run_in_worker(partial(self._read_if_there, PREFIXES_FILE)))
+        if saved_prefixes is None or not all(prefix.startswith(prefixes) for prefix in saved_prefixes):
             for segment in segments:
                 await self._run_in_worker(
                     partial(self._scrub_values, segment, lambda index, key: key.startswith(prefixes))
@@ -429,7 +431,7 @@ class JournalFiles:
             data = b""  # its first reader reports the damage
         if data == before:
             return
-        grows = isinstance(self._indexes.pop(segment, None), GrowingIndex)
+        is_growing = isinstance(self._indexes.pop(segment, None), GrowingIndex)
         segment.index_bytes = 0
         self._remove_if_there(self._file(segment) + INDEX_SUFFIX)
         self._files.write_atomic(self._file(segment), data)
@@ -439,7 +441,7 @@ class JournalFiles:
             # The segment is damaged. Its recorded size stays wrong, so that nothing is appended after the damage.
             return
         self._indexes[segment], segment.size = index, len(data)
-        if not grows:
+        if not is_growing:
             self._index_segment(segment)
 
     # --- indexes and reading ------------------------------------------------------------------------------------------
@@ -476,21 +478,21 @@ class JournalFiles:
         """Read the wanted blocks from the first of `segments`, stopping once about `BLOCK_BYTES` have been read."""
         # Take the ends now, on the event loop. The open segment may grow before the caller sees the result. If the
         # caller then used its new end, it would skip rows that were appended after the worker read the file.
-        ends = [segment.through for segment in segments]
+        end_indexes = [segment.through for segment in segments]
 
         def find() -> list[FoundBlocks]:
-            found: list[FoundBlocks] = []
+            results: list[FoundBlocks] = []
             size = 0
-            for segment, end in zip(segments, ends, strict=True):
+            for segment, end in zip(segments, end_indexes, strict=True):
                 try:
                     read = self._find_blocks(segment, min(end, segment.last_block), wanted, after, through)
                 # Other errors, such as running out of file descriptors, may be temporary and do not mean damage.
                 except (FileNotFoundError, DecodeError):
-                    return [*found, FoundBlocks(segment, end, None)]
-                found.append(FoundBlocks(segment, end, read))
+                    return [*results, FoundBlocks(segment, end, None)]
+                results.append(FoundBlocks(segment, end, read))
                 if (size := size + sum(len(block.packed) for block in read)) >= BLOCK_BYTES:
                     break
-            return found
+            return results
 
         return await self._run_in_worker(find)
 
@@ -504,10 +506,10 @@ class JournalFiles:
                 del self._indexes[segment]
                 segment.index_bytes = 0
         if parts is None:
-            whole = blocks.decode(self._files.read(self._file(segment)))
-            if not whole or whole[-1].last < end:
+            all_blocks = blocks.decode(self._files.read(self._file(segment)))
+            if not all_blocks or all_blocks[-1].last < end:
                 raise DecodeError("the segment is truncated")
-            return whole
+            return all_blocks
         read = self._files.read_parts(self._file(segment), parts) if parts else []
         return [
             block

@@ -140,8 +140,8 @@ class Journal:
         try:
             self.segments.live, terms, floors = await self._folder.load()
             self.terms = Terms(terms)
-            if saved := await self._folder.load_setting():
-                changed_at, text = saved
+            if saved_setting := await self._folder.load_setting():
+                changed_at, text = saved_setting
                 self.setting = setting.decode(text)
                 self.values.change(self.setting.effective(self._config).prefixes, changed_at)
             self.values.restore_floors(floors)
@@ -153,9 +153,9 @@ class Journal:
             self.since, self._since_ns = first.after, first.began_ns
             self.recorded_index = self._written_index = self._tail_base_index = last.through
             self._last_run_ns = last.began_ns
-            for segment, following in pairwise(self.segments.live):
+            for segment, next_segment in pairwise(self.segments.live):
                 if segment.ends_at_gap:
-                    self._gap, self._gap_ns = following.after, following.began_ns
+                    self._gap, self._gap_ns = next_segment.after, next_segment.began_ns
             if last.through == last.after:
                 self.segments.dropped.append(self.segments.live.pop())
 
@@ -226,8 +226,8 @@ class Journal:
         """
         # Include `_writing_index`. A write in progress may be about to mark the segment complete up to an index that
         # `_written_index` does not show yet, and a gap cannot be placed inside that range.
-        reached = max(self.recorded_index, self._writing_index, self._tail[-1][INDEX] if self._tail else 0)
-        if index <= reached or not self.has_rows() or len(self._unwritten_gaps) >= UNWRITTEN_GAPS_MAX:
+        highest_index = max(self.recorded_index, self._writing_index, self._tail[-1][INDEX] if self._tail else 0)
+        if index <= highest_index or not self.has_rows() or len(self._unwritten_gaps) >= UNWRITTEN_GAPS_MAX:
             self.reset_after(index, REASON_REPLACED)
             return
         self.recorded_index, self._gap, self._gap_ns = index, index, self._estimated_time_ns()
@@ -308,14 +308,18 @@ class Journal:
     @property
     def tail_after(self) -> int:
         """The index after which changes are read from memory instead of from disk."""
-        near = min(self._tail[-TAIL_SCAN_ROWS][INDEX], self._written_index) if len(self._tail) > TAIL_SCAN_ROWS else 0
-        return max(self._tail_base_index, self.since, near)
+        scan_floor = (
+            min(self._tail[-TAIL_SCAN_ROWS][INDEX], self._written_index) if len(self._tail) > TAIL_SCAN_ROWS else 0
+        )
+        return max(self._tail_base_index, self.since, scan_floor)
 
     def has_erased(self, index: int) -> bool:
         """Return whether all erasures requested by entries up to `index` have been applied to the files."""
-        is_waiting = bool(self.segments.dropped) or any(at <= index for at in self.values.forgotten.values())
+        is_waiting = bool(self.segments.dropped) or any(
+            forgotten_at <= index for forgotten_at in self.values.forgotten.values()
+        )
         is_waiting |= self.values.forgotten_through > 0 or bool(self._unsaved_settings)
-        is_waiting |= any(at <= index for at in self.values.forgotten_prefixes.values())
+        is_waiting |= any(forgotten_at <= index for forgotten_at in self.values.forgotten_prefixes.values())
         return not index or (self.applied() >= index and not is_waiting)
 
     def tail(self, after: int, through: int) -> list[Row]:
@@ -328,15 +332,17 @@ class Journal:
 
         Both indexes must lie between `since` and `tail_after`.
         """
-        first, last = (bisect_right(self.segments.live, at, key=attrgetter("through")) for at in (after, through - 1))
+        first, last = (
+            bisect_right(self.segments.live, index, key=attrgetter("through")) for index in (after, through - 1)
+        )
         segments = self.segments.live[first : last + 1][:: -1 if newest else 1][:SEGMENTS_PER_READ]
-        found = await self._folder.find(segments, wanted, after, through)
-        for segment in found:
+        results = await self._folder.find(segments, wanted, after, through)
+        for segment in results:
             if segment.blocks is None:
                 self.drop_damaged(segment.segment)
         # While the worker was reading, the journal may have dropped segments or started over. Blocks from such a
         # segment may belong to another history, so the result ends before the first segment that is gone.
-        return [*takewhile(lambda each: each.segment in self.segments.live, found)]
+        return [*takewhile(lambda each: each.segment in self.segments.live, results)]
 
     def drop_damaged(self, segment: Segment) -> None:
         """Drop an unreadable segment and all segments before it."""
@@ -354,8 +360,8 @@ class Journal:
     def reset_after(self, index: int, why: str) -> None:
         """Drop all rows and start over after `index`."""
         if why != REASON_TOO_OLD and (self.recorded_index or self.has_rows()):
-            say = self._log.info if why == REASON_REPLACED else self._log.warn  # a restore is not an error
-            say("starting a new journal", index=index, reason=why)
+            log = self._log.info if why == REASON_REPLACED else self._log.warn  # a restore is not an error
+            log("starting a new journal", index=index, reason=why)
         self.segments.dropped += self.segments.live
         self.segments.live, self.segments.open, self._tail, self._tail_sizes = [], None, [], []
         self.since = self.recorded_index = self._written_index = self._writing_index = self._tail_base_index = index
@@ -366,10 +372,10 @@ class Journal:
 
     def _drop_oldest_segments(self, count: int, why: str) -> None:
         """Drop the oldest `count` segments."""
-        dropped, self.segments.live = self.segments.live[:count], self.segments.live[count:]
-        self.segments.dropped += dropped
-        self.since, self.truncation_reason, self._since_ns = dropped[-1].through, why, self._wall_ns()
-        if self.segments.open in dropped:
+        oldest_segments, self.segments.live = self.segments.live[:count], self.segments.live[count:]
+        self.segments.dropped += oldest_segments
+        self.since, self.truncation_reason, self._since_ns = oldest_segments[-1].through, why, self._wall_ns()
+        if self.segments.open in oldest_segments:
             self.segments.open = None
         self._trim_tail()
 
@@ -472,16 +478,16 @@ class Journal:
         # check and the return.
         while self._unsaved_settings or values.has_unerased or not (terms.is_saved and values.is_saved):
             while self._unsaved_settings:
-                index, changed = self._unsaved_settings[0]
-                await self._folder.save_setting(index, changed.encode())
-                await self._folder.keep_only(list(self.segments.live), changed.effective(self._config).prefixes)
+                index, new_setting = self._unsaved_settings[0]
+                await self._folder.save_setting(index, new_setting.encode())
+                await self._folder.keep_only(list(self.segments.live), new_setting.effective(self._config).prefixes)
                 await self.segments.remove_dropped()
                 del self._unsaved_settings[0]
-            saved = terms.all, values.floors
+            metadata = terms.all, values.floors
             if not (terms.is_saved and values.is_saved):
-                await self._folder.save(*saved)
+                await self._folder.save(*metadata)
                 # Both objects are replaced, never mutated, so identity shows whether they changed during the save.
-                terms.is_saved, values.is_saved = terms.all is saved[0], values.floors is saved[1]
+                terms.is_saved, values.is_saved = terms.all is metadata[0], values.floors is metadata[1]
             await self.segments.erase_forgotten(values)
 
     async def _index_next_segment(self) -> None:
@@ -489,12 +495,12 @@ class Journal:
 
         Each call indexes only one segment, so that new rows can be written in between.
         """
-        waiting = [
+        unindexed_segments = [
             segment for segment in self.segments.live if not segment.is_indexed and segment is not self.segments.open
         ]
-        if waiting and not await self._folder.index(waiting[-1]):
-            self.drop_damaged(waiting[-1])
-        if len(waiting) > 1:
+        if unindexed_segments and not await self._folder.index(unindexed_segments[-1]):
+            self.drop_damaged(unindexed_segments[-1])
+        if len(unindexed_segments) > 1:
             self._write_due.set()
 
     def _should_close_segment(self, segment: Segment | None, more_bytes: int = 0) -> bool:
@@ -521,8 +527,8 @@ class Journal:
             self._saved_gaps = set(gaps)
             await self._save_metadata()
         gap = self._unwritten_gaps[0] if self._unwritten_gaps else 0
-        through, resets = gap or self.head, self._reset_count
-        rows = self.tail(self._written_index, through)
+        end_index, resets = gap or self.head, self._reset_count
+        rows = self.tail(self._written_index, end_index)
         size = sum(map(row_size, rows)) if gap else self._unwritten_bytes
         if (segment := self.segments.open) is None:
             # Wait until dropped files are removed. One from another history may have the same name as the new segment,
@@ -533,24 +539,24 @@ class Journal:
             began_ns = self._estimated_time_ns() if self.segments.live else self.since_ns
             segment = self.segments.open = Segment(self._written_index, max(began_ns, 0), self._written_index)
             self.segments.live.append(segment)
-        ends = bool(gap) or self._should_close_segment(segment, size)
+        should_close = bool(gap) or self._should_close_segment(segment, size)
         # Clear the flag before the write. A snapshot taken during the write sets it again for rows that this write does
         # not include, and clearing it afterwards would leave those rows unsynced.
-        sync, self._sync = self._sync or ends, False
-        self._writing_index = through
-        await self._folder.append(segment, rows, size, through - 1 if gap else through, sync=sync)
+        sync, self._sync = self._sync or should_close, False
+        self._writing_index = end_index
+        await self._folder.append(segment, rows, size, end_index - 1 if gap else end_index, sync=sync)
         # During the write, the journal may have started over, or a reader may have found this segment damaged and
         # dropped it. The counters below then describe other rows, and must not be advanced.
         if resets != self._reset_count or segment is not self.segments.open:
             return
         segment.has_rows |= bool(rows)
-        segment.through = self._written_index = through
+        segment.through = self._written_index = end_index
         if gap:
             segment.ends_at_gap = True
             del self._unwritten_gaps[0]
             self.write_now(sync=True)
         self._unwritten_bytes -= size
-        self._tail_sizes.append((through, size + ROW_OVERHEAD_BYTES))
+        self._tail_sizes.append((end_index, size + ROW_OVERHEAD_BYTES))
         self._trim_tail()
-        if ends:
+        if should_close:
             self.segments.open = None

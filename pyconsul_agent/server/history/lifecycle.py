@@ -170,12 +170,12 @@ class JournalLifecycle:
         while self._attempts_left and not journal.terms.history_at(journal.head):
             await sleep(backoff_s(ASKS_MAX - self._attempts_left, ASK_PAUSE_S, ASK_PAUSE_S_MAX))
             try:
-                told = await self.ask(self._raft.leader_id, JournalHeadRequest())
+                head = await self.ask(self._raft.leader_id, JournalHeadRequest())
             except ConsulError as error:
                 self._log.debug("the leader did not report the journal's history ID", error=str(error))
             else:
-                if (term := parse_history_id(told.history)) is not None:
-                    journal.terms.set_last_term(term, told.index)
+                if (term := parse_history_id(head.history)) is not None:
+                    journal.terms.set_last_term(term, head.index)
             self._attempts_left -= 1
         self._attempts_left = 0
 

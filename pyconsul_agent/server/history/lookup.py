@@ -69,31 +69,31 @@ def index_keys(rows: Sequence[Row]) -> set[bytes]:
     forms = {row[row_types.FORM] for row in rows}
     times = {row[row_types.TIME_NS] >> TIME_SHIFT_BITS for row in rows}
     actors = {row[row_types.ACTOR] for row in rows}
-    found = {KEY + row[row_types.KEY] for row in rows if row[row_types.FORM] == KEY_SET}
-    found.update([FORM + bytes((form,)) for form in forms], [time_key(time << TIME_SHIFT_BITS) for time in times])
-    found.update([ACTOR + exact_key(actor) for actor in actors])
+    subjects = {KEY + row[row_types.KEY] for row in rows if row[row_types.FORM] == KEY_SET}
+    subjects.update([FORM + bytes((form,)) for form in forms], [time_key(time << TIME_SHIFT_BITS) for time in times])
+    subjects.update([ACTOR + exact_key(actor) for actor in actors])
     if forms == {KEY_SET}:
-        return found
+        return subjects
     for row in rows:
         form = row[row_types.FORM]
         if form == KEY_SET:
             continue
         if form == KEYS_DELETED:
-            found.update(KEY + key for key in as_keys_deleted(row).keys)
-            deleted = True
+            subjects.update(KEY + key for key in as_keys_deleted(row).keys)
+            is_deleted = True
         elif form & CATALOG_FORMS:
             change = as_catalog(row)
-            found.update((NODE_NAME + exact_key(change.node), NODE_FOLDED + change.node_folded))
-            found.add(SERVICE_NAME + exact_key(change.service_name))
-            found.update(SERVICE_FOLDED + name for name in (change.service_folded, *map(fold, change.node_services)))
-            deleted = change.deleted
+            subjects.update((NODE_NAME + exact_key(change.node), NODE_FOLDED + change.node_folded))
+            subjects.add(SERVICE_NAME + exact_key(change.service_name))
+            subjects.update(SERVICE_FOLDED + name for name in (change.service_folded, *map(fold, change.node_services)))
+            is_deleted = change.deleted
         else:
-            named = as_named(row)
-            found.update((NAME_FOLDED + fold(named.name), NAME_FOLDED + fold(named.id)))
-            deleted = named.deleted
-        if deleted:
-            found.add(DELETION)
-    return found
+            named_row = as_named(row)
+            subjects.update((NAME_FOLDED + fold(named_row.name), NAME_FOLDED + fold(named_row.id)))
+            is_deleted = named_row.deleted
+        if is_deleted:
+            subjects.add(DELETION)
+    return subjects
 
 
 class SegmentIndex:
@@ -115,15 +115,15 @@ class SegmentIndex:
 
         Adjacent blocks are merged.
         """
-        found: set[int] = set()
-        for first, *others in wanted:
+        block_numbers: set[int] = set()
+        for first, *other_conditions in wanted:
             meeting = self.blocks_with(first)
-            for condition in others:
+            for condition in other_conditions:
                 meeting = meeting and meeting & self.blocks_with(condition)
-            found |= meeting
+            block_numbers |= meeting
         low, high = bisect_right(self.last_indexes, after), bisect_right(self.last_indexes, through)
         parts: list[tuple[int, int]] = []
-        for number in sorted(number for number in found if low <= number <= high):
+        for number in sorted(number for number in block_numbers if low <= number <= high):
             start, end = self.offsets[number], self.offsets[number + 1]
             parts.append((parts.pop()[0] if parts and parts[-1][1] == start else start, end))
         return parts
@@ -140,15 +140,15 @@ class GrowingIndex(SegmentIndex):
 
     def add(self, block: Block, rows: Sequence[Row]) -> None:
         """Index the segment's next block."""
-        number, known = len(self.last_indexes), self._blocks_by_subject
+        number, blocks_by_subject = len(self.last_indexes), self._blocks_by_subject
         subjects = index_keys(rows)
-        new = subjects.difference(known)
+        new = subjects.difference(blocks_by_subject)
         for subject in subjects - new:
-            if isinstance(numbers := known[subject], list):
+            if isinstance(numbers := blocks_by_subject[subject], list):
                 numbers.append(number)
             else:
-                known[subject] = [*numbers, number]
-        known.update(dict.fromkeys(new, (number,)))  # most keys occur only once, and can share this tuple
+                blocks_by_subject[subject] = [*numbers, number]
+        blocks_by_subject.update(dict.fromkeys(new, (number,)))  # most keys occur only once, and can share this tuple
         self._unordered_subjects += new
         self.offsets.append(self.offsets[-1] + block.size)
         self.last_indexes.append(block.last)
@@ -163,20 +163,22 @@ class GrowingIndex(SegmentIndex):
 
     def blocks_with(self, condition: Condition) -> set[int]:
         subjects = self._sorted_subjects()
-        found: set[int] = set()
+        block_numbers: set[int] = set()
         for low, high in condition:
-            found.update(
+            block_numbers.update(
                 *map(self._blocks_by_subject.get, subjects[bisect_left(subjects, low) : bisect_left(subjects, high)])  # type: ignore[arg-type]
             )
-        return found
+        return block_numbers
 
     def encode(self, file_size: int) -> bytes:
         """Return the contents of the index file. `file_size` is the size of the segment's file."""
         subjects = self._sorted_subjects()
-        pieces = [subjects[at : at + SUBJECTS_PER_PAGE] for at in range(0, len(subjects), SUBJECTS_PER_PAGE)]
-        pages = [blocks.encode_checksummed((piece, [*map(self._blocks_by_subject.get, piece)])) for piece in pieces]
-        firsts, ends = [piece[0] for piece in pieces], [*accumulate(map(len, pages), initial=0)]
-        head = (file_size, self.offsets.tolist(), self.last_indexes.tolist(), self.value_bytes, firsts, ends)
+        chunks = [
+            subjects[offset : offset + SUBJECTS_PER_PAGE] for offset in range(0, len(subjects), SUBJECTS_PER_PAGE)
+        ]
+        pages = [blocks.encode_checksummed((chunk, [*map(self._blocks_by_subject.get, chunk)])) for chunk in chunks]
+        firsts, page_ends = [chunk[0] for chunk in chunks], [*accumulate(map(len, pages), initial=0)]
+        head = (file_size, self.offsets.tolist(), self.last_indexes.tolist(), self.value_bytes, firsts, page_ends)
         return b"".join((blocks.encode_checksummed(head), *pages))
 
 
@@ -188,24 +190,28 @@ class StoredIndex(SegmentIndex):
         self._read = read
         self._pages_offset = blocks.checksummed_size(read([(0, blocks.FRAME_BYTES)])[0])
         head = blocks.decode_checksummed(read([(0, self._pages_offset)])[0])
-        file_size, offsets, lasts, value_bytes, firsts, ends = head[:6]
-        super().__init__(offsets, lasts, value_bytes)
+        file_size, offsets, last_indexes, value_bytes, firsts, page_ends = head[:6]
+        super().__init__(offsets, last_indexes, value_bytes)
         self.file_size: int = file_size
         self._page_first_subjects: Sequence[bytes] = firsts
-        self._page_ends = array("Q", ends)
+        self._page_ends = array("Q", page_ends)
         self.size = self._pages_offset + self._page_ends[-1]
 
     def blocks_with(self, condition: Condition) -> set[int]:
-        firsts, start, ends = self._page_first_subjects, self._pages_offset, self._page_ends
+        firsts, start, page_ends = self._page_first_subjects, self._pages_offset, self._page_ends
         spans = [range(max(bisect_right(firsts, low) - 1, 0), bisect_left(firsts, high)) for low, high in condition]
         numbers = sorted(set().union(*spans))
-        data = self._read([(start + ends[number], start + ends[number + 1]) for number in numbers]) if numbers else ()
+        data = (
+            self._read([(start + page_ends[number], start + page_ends[number + 1]) for number in numbers])
+            if numbers
+            else ()
+        )
         pages = dict(zip(numbers, map(blocks.decode_checksummed, data), strict=True))
-        found: set[int] = set()
+        block_numbers: set[int] = set()
         for (low, high), span in zip(condition, spans, strict=True):
             for subjects, lists in map(pages.__getitem__, span):
-                found.update(*lists[bisect_left(subjects, low) : bisect_left(subjects, high)])
-        return found
+                block_numbers.update(*lists[bisect_left(subjects, low) : bisect_left(subjects, high)])
+        return block_numbers
 
 
 def build_index(data: bytes) -> GrowingIndex:
@@ -218,7 +224,7 @@ def build_index(data: bytes) -> GrowingIndex:
 
 def decode_blocks_strict(data: bytes, size: int) -> list[Block]:
     """Decode a byte range that an index refers to. Raises DecodeError unless all of it is readable."""
-    found = blocks.readable_blocks(data)
-    if sum(block.size for block in found) != size:
+    intact_blocks = blocks.readable_blocks(data)
+    if sum(block.size for block in intact_blocks) != size:
         raise DecodeError("a journal block is damaged")
-    return found
+    return intact_blocks

@@ -65,8 +65,8 @@ class Terms:
 
     def history_at(self, index: int) -> str:
         """Return the history ID of the term that `index` belongs to, or "" if it is unknown."""
-        at = bisect_right(self.all, index, key=_START_INDEX)
-        return format_history_id(self.all[at - 1]) if at else ""
+        position = bisect_right(self.all, index, key=_START_INDEX)
+        return format_history_id(self.all[position - 1]) if position else ""
 
     def has(self, history: str, index: int) -> bool:
         """Return whether this log matches another server's log up to `index`.
@@ -75,13 +75,15 @@ class Terms:
         """
         if (term := parse_history_id(history)) is None:
             return False
-        at = bisect_left(self.all, term[0], key=_START_INDEX)
-        return self.all[at : at + 1] == [term] and all(index < later[0] for later in self.all[at + 1 : at + 2])
+        position = bisect_left(self.all, term[0], key=_START_INDEX)
+        return self.all[position : position + 1] == [term] and all(
+            index < next_term[0] for next_term in self.all[position + 1 : position + 2]
+        )
 
     def had_term(self, index: int, raft_term: int, time_ns: int) -> bool:
         """Return whether this log was in `raft_term` at `index`, and that term began no later than `time_ns`."""
-        at = bisect_right(self.all, index, key=_START_INDEX)
-        return at > 0 and self.all[at - 1][1] == raft_term and self.all[at - 1][2] <= time_ns
+        position = bisect_right(self.all, index, key=_START_INDEX)
+        return position > 0 and self.all[position - 1][1] == raft_term and self.all[position - 1][2] <= time_ns
 
 
 class KeptValues:
@@ -137,7 +139,7 @@ class KeptValues:
 
 def is_forgotten(prefixes: Mapping[bytes, int], index: int, key: bytes) -> bool:
     """Return whether a change is under a forgotten prefix, and happened no later than the request to forget it."""
-    return any(index <= through and key.startswith(prefix) for prefix, through in prefixes.items())
+    return any(index <= end_index and key.startswith(prefix) for prefix, end_index in prefixes.items())
 
 
 OWNERS_PER_SEGMENT_MAX = 16
@@ -170,10 +172,10 @@ def largest_owners(rows: Iterable[Row]) -> dict[ValueOwner, int]:
 
 def without_owner(sizes: Mapping[ValueOwner, int], erased: ValueOwner) -> dict[ValueOwner, int]:
     """Return what `largest_owners` would find after one owner's values have been erased."""
-    left = {owner: size for owner, size in sizes.items() if not erased.covers(owner.name)}
+    remaining_sizes = {owner: size for owner, size in sizes.items() if not erased.covers(owner.name)}
     return {
         owner: remaining
-        for owner, size in left.items()
+        for owner, size in remaining_sizes.items()
         if (remaining := size - (sizes.get(erased, 0) if owner.covers(erased.name) else 0)) > 0
     }
 

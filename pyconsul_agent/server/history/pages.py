@@ -82,13 +82,13 @@ class Page:
 
     def add_changes(self, rows: Sequence[Row], after: int, through: int) -> None:
         """Add the matching changes with an index in (`after`, `through`], oldest first."""
-        behind, changes = self.behind, self.changes
+        after_key, changes = self.behind, self.changes
         for row in self.selection.candidates(rows):
             if changes and row[INDEX] != changes[-1].index and self.is_full:
                 self.is_closed = True
                 return
-            if (not behind or row[FORM] == KEYS_DELETED) and after < row[INDEX] <= through:
-                for change in self.selection.changes(row, behind):
+            if (not after_key or row[FORM] == KEYS_DELETED) and after < row[INDEX] <= through:
+                for change in self.selection.changes(row, after_key):
                     self._add(change)
                     if row[FORM] == KEYS_DELETED and (
                         len(changes) > max(self._limit, LIMIT_DEFAULT) or self._bytes >= PAGE_BYTES
@@ -157,8 +157,8 @@ class Reader:
             take(rows, after, through)
             return
         await self._pacer.wait_turn()
-        if behind := page.behind:
-            rows = [row for row in rows if row[FORM] == KEYS_DELETED and as_keys_deleted(row).keys[-1] > behind]
+        if after_key := page.behind:
+            rows = [row for row in rows if row[FORM] == KEYS_DELETED and as_keys_deleted(row).keys[-1] > after_key]
         for run in split_rows(reversed(rows) if newest else rows):
             take(run[::-1] if newest else run, after, through)
             if page.is_closed:
@@ -168,20 +168,20 @@ class Reader:
     async def _add_from_segments(self, page: Page, after: int, through: int, *, newest: bool) -> int:
         """Add changes from the first (or last) segments of a range, and return the index reached. Raises RPCError."""
         journal, take = self._journal, page.add_newest if newest else page.add_changes
-        reached = through if newest else after
+        reached_index = through if newest else after
         async with self._slots:
             # The journal may have dropped segments, or started over, while this reader waited for the semaphore. If the
             # range no longer adjoins the reader's position, report no progress, so that the caller evaluates its
             # position again.
             low, high = max(after, journal.since), min(through, journal.tail_after)
             if low >= high or (high < through if newest else low > after):
-                return reached
+                return reached_index
             try:
-                found = await journal.read(page.selection.wanted(), low, high, newest=newest)
+                results = await journal.read(page.selection.wanted(), low, high, newest=newest)
             except OSError as error:
                 raise RPCError(f"the journal cannot be read: {error}") from error
             size = 0
-            for segment, end, read in found:
+            for segment, end, read in results:
                 blocks, end = read or [], min(end, high)
                 try:
                     if page.behind:
@@ -197,9 +197,9 @@ class Reader:
                 except DecodeError:
                     journal.drop_damaged(segment)
                     break
-                reached = segment.after if newest else end
+                reached_index = segment.after if newest else end
             await self._pacer.wait_turn()
-        return reached
+        return reached_index
 
 
 def _extends_past_key(block: Block, index: int, key: bytes) -> bool:

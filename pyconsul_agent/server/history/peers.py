@@ -112,16 +112,16 @@ def _with_skipped_commits(
     if all(page is best for page, _ in commits.values()):
         return best
     # A journal may have more rows beyond the end of its truncated page, so the result must not go past that end.
-    indexes, truncated = sorted(commits), [page.changes for page in pages if page.more and page.changes]
-    for cut in truncated:
+    indexes, truncated_pages = sorted(commits), [page.changes for page in pages if page.more and page.changes]
+    for cut in truncated_pages:
         indexes = [index for index in indexes if (index >= cut[0].index if request.newest else index <= cut[-1].index)]
     changes, is_full = trim_to_page(request, [change for index in indexes for change in commits[index][1]])
-    combined = replace(best, changes=tuple(changes), more=is_full or bool(truncated))
-    if request.newest or not (combined.more and changes):
-        return combined
+    merged_page = replace(best, changes=tuple(changes), more=is_full or bool(truncated_pages))
+    if request.newest or not (merged_page.more and changes):
+        return merged_page
     last = changes[-1].index
     source = commits[last][0]
-    return replace(combined, index=last, rest=source.rest if source.index == last else b"")
+    return replace(merged_page, index=last, rest=source.rest if source.index == last else b"")
 
 
 def merge_pages(request: ChangesRequest, pages: Sequence[IndexedChanges]) -> IndexedChanges:

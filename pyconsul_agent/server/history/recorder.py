@@ -40,8 +40,12 @@ TIMESTAMP_MAX_S = 2**33
 
 def _appended_at_ns(entry: LogEntry) -> int:
     """Return when the leader appended an entry, in nanoseconds, or 0 if the entry has no valid timestamp."""
-    at = entry.appended_at
-    return at.unix_seconds * NANOSECONDS_PER_SECOND + at.nanoseconds if 0 < at.unix_seconds < TIMESTAMP_MAX_S else 0
+    timestamp = entry.appended_at
+    return (
+        timestamp.unix_seconds * NANOSECONDS_PER_SECOND + timestamp.nanoseconds
+        if 0 < timestamp.unix_seconds < TIMESTAMP_MAX_S
+        else 0
+    )
 
 
 class JournalRecorder:
@@ -134,11 +138,13 @@ class JournalRecorder:
             key = new.key
             if old is not None and key.startswith(REPORTS_PREFIX):
                 return
-            kept = key.startswith(self._recorded_prefixes)
-            row = key_set_row(self._entry_time_ns(), old, new, kept, self._actor)
+            should_keep_value = key.startswith(self._recorded_prefixes)
+            row = key_set_row(self._entry_time_ns(), old, new, should_keep_value, self._actor)
             if key in self._store.expiries.rows:
                 row = with_temporary_keys(row, (key,))
-            self._journal.add((row,), row_size(row) if kept else ROW_OVERHEAD_BYTES + len(key), self._entry.index)
+            self._journal.add(
+                (row,), row_size(row) if should_keep_value else ROW_OVERHEAD_BYTES + len(key), self._entry.index
+            )
 
     def committed(self, index: int, replaced: Sequence[ReplacedRow], cleared: Sequence[ClearedRows]) -> None:
         """Record any commit that `key_committed` does not cover."""
@@ -146,10 +152,12 @@ class JournalRecorder:
         if row is not None and row.modify_index == index > self._journal.values.changed_at:
             self._apply_setting(index, row.value)
         if index > self._journal.recorded_index:
-            room = 0 if self._is_entry_expired else min(COMMIT_VALUE_BYTES_MAX, self._config.value_bytes_max // 2)
+            budget_bytes = (
+                0 if self._is_entry_expired else min(COMMIT_VALUE_BYTES_MAX, self._config.value_bytes_max // 2)
+            )
             try:
                 commit = CommitRowBuilder(
-                    index, self._entry_time_ns(), self._recorded_prefixes, room, self._actor, self._store.tables
+                    index, self._entry_time_ns(), self._recorded_prefixes, budget_bytes, self._actor, self._store.tables
                 )
                 rows = commit.derive(replaced, cleared, self._store.expiries.rows)
             # An exception here would reach the state machine, and stop every server again at each replay.

@@ -89,40 +89,44 @@ class Plan:
         transaction fails and that write is preserved. `planned_at` is the index of an earlier dry run, or 0.
         """
         programs = self._runtime_keys(keys)
-        skipped = {
+        skip_reasons = {
             state.root: state.reason for state in programs.values() if not state.is_named_by(_decode_key(prefix))
         }
-        rewound = {state.root: state.reason for state in programs.values() if state.root not in skipped}
-        changed = sorted(key for key in self._first_changes if key not in programs or programs[key].root in rewound)
-        if planned_at and any(self._last_indexes[key] > planned_at for key in changed):
+        rewound = {state.root: state.reason for state in programs.values() if state.root not in skip_reasons}
+        changed_keys = sorted(
+            key for key in self._first_changes if key not in programs or programs[key].root in rewound
+        )
+        if planned_at and any(self._last_indexes[key] > planned_at for key in changed_keys):
             return RollbackReply(index=index, refusal=WRITTEN_SINCE_PLAN), ()
-        steps, ops, locked, missing = [], [], [], []
-        for key in changed:
+        steps, ops, locked_keys, missing = [], [], [], []
+        for key in changed_keys:
             first, now = self._first_changes[key], keys.get(key)
             value, flags = first.previous_value or b"", first.previous_flags
             is_same = first.previous_index and now is not None and (now.value or b"", now.flags) == (value, flags)
             if is_same or (first.is_new and now is None):
                 continue
             if now is not None and now.session:
-                locked.append(key)
+                locked_keys.append(key)
             elif reason := _runtime_state_reason(key, first, now, expires=key in expiring):
-                skipped[_decode_key(key)] = reason
+                skip_reasons[_decode_key(key)] = reason
             elif now is not None and first.is_new:
                 steps.append(RollbackStep(key=key, action="delete"))
                 ops.append(_kv_txn_op("delete-cas", DirEntry(key=key, modify_index=now.modify_index)))
             elif first.previous_index:
                 steps.append(RollbackStep(key=key, action="update" if now else "create", flags=flags, value=value))
-                locks, present = (now.lock_index, now.modify_index) if now else (0, 0)
-                entry = DirEntry(key=key, value=value or None, flags=flags, lock_index=locks, modify_index=present)
+                locks, current_index = (now.lock_index, now.modify_index) if now else (0, 0)
+                entry = DirEntry(
+                    key=key, value=value or None, flags=flags, lock_index=locks, modify_index=current_index
+                )
                 ops.append(_kv_txn_op("cas", entry))
             else:
                 missing.append(key)
         reply = RollbackReply(
             index=index,
             steps=tuple(steps),
-            locked=tuple(locked),
+            locked=tuple(locked_keys),
             missing=tuple(missing),
-            skipped=_to_runtime_keys(skipped),
+            skipped=_to_runtime_keys(skip_reasons),
             rewound=_to_runtime_keys(rewound),
             refusal=VALUES_NOT_KEPT if missing else "",
         )

@@ -99,7 +99,7 @@ class CommitRowBuilder:
                 before.setdefault((table.name, key), write)
         trees = [(keys, rows) for table, keys, rows, _ in cleared if table.name == "kvs"]
         keys, rows = _merge_deleted_trees(trees, copy=bool(before))
-        deleted: list[DirEntry] = []
+        deleted_entries: list[DirEntry] = []
         for table, key, old in before.values():
             form, new = _FORM_BY_TABLE[table.name], table.rows.get(key)
             if form & CATALOG_FORMS:
@@ -110,28 +110,30 @@ class CommitRowBuilder:
                 continue
             # The transaction deleted a tree that contained this key, and also wrote the key. Report only the net
             # change, from the version that existed before the transaction.
-            while keys and (at := bisect_left(keys, key)) < len(keys) and keys[at] == key:
-                del keys[at]
-                was = rows.pop(at)
-                old = old or (was if was.modify_index < self._index else None)
+            while keys and (position := bisect_left(keys, key)) < len(keys) and keys[position] == key:
+                del keys[position]
+                previous = rows.pop(position)
+                old = old or (previous if previous.modify_index < self._index else None)
             if new is not None:
                 self._add_key_set(old, new, expiring)
             elif old is not None:
-                deleted.append(old)
-        if deleted:
-            rows = sorted(rows + deleted, key=attrgetter("key"))
+                deleted_entries.append(old)
+        if deleted_entries:
+            rows = sorted(rows + deleted_entries, key=attrgetter("key"))
             keys = [row.key for row in rows]
-        for at in range(0, len(keys), KEYS_PER_ROW):
-            self._add_keys_deleted(keys[at : at + KEYS_PER_ROW], rows[at : at + KEYS_PER_ROW], expiring)
+        for position in range(0, len(keys), KEYS_PER_ROW):
+            self._add_keys_deleted(
+                keys[position : position + KEYS_PER_ROW], rows[position : position + KEYS_PER_ROW], expiring
+            )
         return self.rows
 
     def _add_key_set(self, old: DirEntry | None, new: DirEntry, expiring: Container[bytes]) -> None:
         if old is not None and new.key.startswith(REPORTS_PREFIX):
             return
-        kept = self._value_bytes_left > 0 and new.key.startswith(self._kept_prefixes)
-        row = key_set_row(self._time_ns, old, new, kept, self._actor)
+        should_keep_value = self._value_bytes_left > 0 and new.key.startswith(self._kept_prefixes)
+        row = key_set_row(self._time_ns, old, new, should_keep_value, self._actor)
         size = self._add(with_temporary_keys(row, (new.key,)) if new.key in expiring else row)
-        self._value_bytes_left -= size if kept else 0
+        self._value_bytes_left -= size if should_keep_value else 0
 
     def _add(self, row: Row) -> int:
         self.rows.append(row)
@@ -163,22 +165,22 @@ class CommitRowBuilder:
         return columns if self._value_bytes_left >= 0 else ()
 
     def _add_catalog(self, form: int, old: Any, new: Any) -> None:
-        was, now = _catalog_names(form, old), _catalog_names(form, new)
-        if old is not None and (new is None or was[_SERVICE_NAME_POSITION] != now[_SERVICE_NAME_POSITION]):
+        old_names, now = _catalog_names(form, old), _catalog_names(form, new)
+        if old is not None and (new is None or old_names[_SERVICE_NAME_POSITION] != now[_SERVICE_NAME_POSITION]):
             # An instance or check that moves to another service is recorded as a deletion and a creation. That way, a
             # reader who may see only one of the two services learns nothing about the other.
-            self._add_catalog_row(form, was, "delete", previous=old.status if form == CHECK else "")
+            self._add_catalog_row(form, old_names, "delete", previous=old.status if form == CHECK else "")
             old = None
         if new is None or (form == CHECK and old is not None and _ALL_BUT_OUTPUT(old) == _ALL_BUT_OUTPUT(new)):
             return
-        action, changed = "create", b""
+        action, diff = "create", b""
         if old is not None:
             action = "update"
-            changed = fields.diff_registration(*((old.service, new.service) if form == SERVICE else (old, new)))
+            diff = fields.diff_registration(*((old.service, new.service) if form == SERVICE else (old, new)))
         status = new.status if form == CHECK else ""
         previous = old.status if form == CHECK and old is not None else ""
         output = new.output[:OUTPUT_CHARACTERS] if status != previous else ""
-        self._add_catalog_row(form, now, action, status, previous, output, changed)
+        self._add_catalog_row(form, now, action, status, previous, output, diff)
 
     def _add_catalog_row(
         self,
@@ -195,8 +197,8 @@ class CommitRowBuilder:
         if form == CHECK and not service_id:
             services = tuple(sorted({row.service.service for row in self._tables.services.scan(node_prefix(node))}))
         head = self._index, self._time_ns, form, action == "delete"
-        folded = fold(node), fold(service_name)
-        self._add((*head, *names, status, previous, *folded, action, output, changed, services, self._actor))
+        folded_names = fold(node), fold(service_name)
+        self._add((*head, *names, status, previous, *folded_names, action, output, changed, services, self._actor))
 
     def _add_config_or_acl(self, form: int, table: Table[Any], old: Any, new: Any) -> None:
         """Add the row of a config entry or an ACL object."""
@@ -208,17 +210,17 @@ class CommitRowBuilder:
             action = "delete"
         else:
             action = "update"
-        present = new or old
+        latest_row = new or old
         entry = previous = None
         if form == ACL:
-            names, changed = fields.acl_names(table.name, present), fields.diff_acl(old, new)
+            names, diff = fields.acl_names(table.name, latest_row), fields.diff_acl(old, new)
         else:
-            names, changed = fields.config_names(present), fields.diff_config_entry(old, new)
+            names, diff = fields.config_names(latest_row), fields.diff_config_entry(old, new)
             if self._value_bytes_left > 0:
-                entry, was = (None if row is None else fields.config_body(row) for row in (new, old))
-                previous = None if was is None else (old.modify_index, was)
+                entry, old_body = (None if row is None else fields.config_body(row) for row in (new, old))
+                previous = None if old_body is None else (old.modify_index, old_body)
         self._value_bytes_left -= self._add(
-            (self._index, self._time_ns, form, new is None, *names, action, changed, entry, previous, self._actor)
+            (self._index, self._time_ns, form, new is None, *names, action, diff, entry, previous, self._actor)
         )
 
 
@@ -249,8 +251,19 @@ def key_set_row(time_ns: int, old: DirEntry | None, new: DirEntry, kept: bool, a
     holder = None if old is None else old.session
     if not kept:
         return new.modify_index, time_ns, KEY_SET, new.key, new.flags, new.session, None, None, holder, actor
-    was = None if old is None else (old.modify_index, old.flags, old.value or b"")
-    return new.modify_index, time_ns, KEY_SET, new.key, new.flags, new.session, new.value or b"", was, holder, actor
+    previous = None if old is None else (old.modify_index, old.flags, old.value or b"")
+    return (
+        new.modify_index,
+        time_ns,
+        KEY_SET,
+        new.key,
+        new.flags,
+        new.session,
+        new.value or b"",
+        previous,
+        holder,
+        actor,
+    )
 
 
 def restore_note(actor: str, snapshot_id: str) -> str:
@@ -301,8 +314,8 @@ def is_of_first_format(row: Row) -> bool:
 def upgrade_row(row: Row) -> Row:
     """Convert a row from the original file format to the current one."""
     if row[FORM] == KEY_SET:
-        written = as_key_set(row)
-        is_new = written.value is not None and written.previous is None
+        key_set = as_key_set(row)
+        is_new = key_set.value is not None and key_set.previous is None
         return *row, None if is_new else False, ""
     if row[FORM] == KEYS_DELETED:
         return *row, ""
@@ -320,19 +333,19 @@ def row_size(row: Row) -> int:
     """Estimate how many bytes a row takes in memory."""
     form = row[FORM]
     if form == KEY_SET:
-        written = as_key_set(row)
-        size = ROW_OVERHEAD_BYTES + len(written.key)
-        if written.value is None:
+        key_set = as_key_set(row)
+        size = ROW_OVERHEAD_BYTES + len(key_set.key)
+        if key_set.value is None:
             return size
-        _, _, previous_value = written.previous or _NO_VERSION
-        return size + len(written.value) + len(previous_value)
+        _, _, previous_value = key_set.previous or _NO_VERSION
+        return size + len(key_set.value) + len(previous_value)
     if form == KEYS_DELETED:
-        deleted = as_keys_deleted(row)
+        deletion = as_keys_deleted(row)
         return (
             ROW_OVERHEAD_BYTES
-            + KEY_BYTES * len(deleted.keys)
-            + sum(map(len, deleted.keys))
-            + _versions_size(deleted.previous)
+            + KEY_BYTES * len(deletion.keys)
+            + sum(map(len, deletion.keys))
+            + _versions_size(deletion.previous)
         )
     if form & CATALOG_FORMS:
         return (
@@ -381,23 +394,23 @@ def without_values(rows: Iterable[Row], keeps: KeepPredicate | None) -> list[Row
 
     If `keeps` is None, remove all values, including the bodies of config entries.
     """
-    kept = []
+    new_rows = []
     for row in rows:
         if row[FORM] == KEY_SET and not (keeps and keeps(row[INDEX], row[KEY])):
-            kept.append(
+            new_rows.append(
                 (*row[:_VALUE_COLUMN], None, None, *row[_VALUE_COLUMN + 2 :])
             )  # the value and the previous version
         elif row[FORM] == KEYS_DELETED and row[_VERSIONS_COLUMN]:
-            kept.append(
+            new_rows.append(
                 (*row[:_VERSIONS_COLUMN], _kept_versions(as_keys_deleted(row), keeps), *row[_VERSIONS_COLUMN + 1 :])
             )
         elif row[FORM] == CONFIG and keeps is None:
-            kept.append(
+            new_rows.append(
                 (*row[:_ENTRY_COLUMN], None, None, *row[_ENTRY_COLUMN + 2 :])
             )  # the entry and the previous entry
         else:
-            kept.append(row)
-    return kept
+            new_rows.append(row)
+    return new_rows
 
 
 def _kept_versions(row: KeysDeletedRow, keeps: KeepPredicate | None) -> VersionColumns:

@@ -51,32 +51,32 @@ class Segments:
 
     async def remove_dropped(self) -> None:
         """Remove the files of the dropped segments."""
-        while dropped := list(self.dropped):
-            await self._folder.remove(dropped)
+        while dropped_segments := list(self.dropped):
+            await self._folder.remove(dropped_segments)
             # More segments may have been dropped during the await. They stay in the list for the next round.
-            del self.dropped[: len(dropped)]
+            del self.dropped[: len(dropped_segments)]
 
     async def erase_forgotten(self, values: KeptValues) -> None:
         """Erase the forgotten values from the files. Requests that arrive in the meantime may stay pending."""
-        if forgotten := dict(values.forgotten):
+        if forgotten_keys := dict(values.forgotten):
             for segment in list(self.live):
-                await self._folder.erase(segment, forgotten)
+                await self._folder.erase(segment, forgotten_keys)
             await self.remove_dropped()
             # A key that was forgotten again during the erasure has a higher index, and so stays pending.
-            values.forgotten = dict(values.forgotten.items() - forgotten.items())
+            values.forgotten = dict(values.forgotten.items() - forgotten_keys.items())
         if prefixes := dict(values.forgotten_prefixes):
             for segment in list(self.live):
                 await self._folder.erase_prefixes(segment, prefixes)
             await self.remove_dropped()
             # A prefix that was forgotten again during the erasure has a higher index, and so stays pending.
             values.forgotten_prefixes = dict(values.forgotten_prefixes.items() - prefixes.items())
-        if through := values.forgotten_through:
+        if forgotten_through := values.forgotten_through:
             for segment in list(self.live):
-                await self._folder.erase_keys(segment, through)
+                await self._folder.erase_keys(segment, forgotten_through)
             await self.remove_dropped()
             # Another request to erase all values may have raised the index during the awaits above. The segments
             # were only erased up to the old index, so that request must stay pending.
-            if values.forgotten_through == through:
+            if values.forgotten_through == forgotten_through:
                 values.forgotten_through = 0
 
     async def enforce_value_limit(self, oldest_ns: int) -> None:
@@ -105,9 +105,11 @@ class Segments:
 
     async def _erase_busiest(self) -> bool:
         """Erase the oldest values of a busy key or prefix. Return False if there is none."""
-        closed = [segment for segment in self.live if segment.value_bytes and segment is not self.open]
-        owners = {segment: await self._folder.value_owners(segment) for segment in closed}
+        closed_segments = [segment for segment in self.live if segment.value_bytes and segment is not self.open]
+        owners = {segment: await self._folder.value_owners(segment) for segment in closed_segments}
         if (busiest := busiest_owner(owners.values(), self.sizes[1])) is None:
             return False
-        await self._folder.erase_owner(next(segment for segment in closed if busiest in owners[segment]), busiest)
+        await self._folder.erase_owner(
+            next(segment for segment in closed_segments if busiest in owners[segment]), busiest
+        )
         return True

@@ -143,15 +143,17 @@ class Selection:
         if self._block_filter is None:
             self._block_filter = self._build_block_filter()
         request = self._request
-        shared: list[Condition] = []
+        shared_conditions: list[Condition] = []
         if self._actor is not None:
             actors = {self._actor} if self.unattributed else {self._actor, ""}
-            shared.append([exact_range(lookup.ACTOR + exact_key(actor)) for actor in actors])
+            shared_conditions.append([exact_range(lookup.ACTOR + exact_key(actor)) for actor in actors])
         if request.since_ns or request.until_ns:
-            shared.append([(lookup.time_key(request.since_ns), lookup.time_key(request.until_ns or 2**63) + b"\0")])
+            shared_conditions.append(
+                [(lookup.time_key(request.since_ns), lookup.time_key(request.until_ns or 2**63) + b"\0")]
+            )
         if request.op == "delete":
-            shared.append([exact_range(lookup.DELETION)])
-        return [[*shared, *conditions] for conditions in self._block_filter]
+            shared_conditions.append([exact_range(lookup.DELETION)])
+        return [[*shared_conditions, *conditions] for conditions in self._block_filter]
 
     def _build_block_filter(self) -> BlockFilter:
         request, rights = self._request, self._rights
@@ -175,24 +177,28 @@ class Selection:
             catalog.append(
                 [exact_range(lookup.SERVICE_NAME), *_readable_ranges(lookup.SERVICE_NAME, rights.services, READ)]
             )
-        named: list[Condition] = [[exact_range(lookup.NAME_FOLDED + self._name)]] if self._name else []
-        found = []
-        for family, conditions in ((KEY_FORMS, keys), (CATALOG_FORMS, catalog), (CONFIG | ACL | RESTORE, named)):
+        name_conditions: list[Condition] = [[exact_range(lookup.NAME_FOLDED + self._name)]] if self._name else []
+        alternatives = []
+        for family, conditions in (
+            (KEY_FORMS, keys),
+            (CATALOG_FORMS, catalog),
+            (CONFIG | ACL | RESTORE, name_conditions),
+        ):
             if forms := self.forms & family:
                 bits = [exact_range(lookup.FORM + bytes((1 << bit,))) for bit in range(8) if forms & 1 << bit]
-                found.append(conditions if conditions and forms == family else [bits, *conditions])
-        return found
+                alternatives.append(conditions if conditions and forms == family else [bits, *conditions])
+        return alternatives
 
     # --- rows ---------------------------------------------------------------------------------------------------------
 
     def candidates(self, rows: Sequence[Row]) -> Sequence[Row]:
         """Discard most rows that cannot match. This is cheaper than calling `changes` for each row."""
-        forms, means = self.forms, self._selects_key
+        forms, selects_key = self.forms, self._selects_key
         # A key outside these bounds needs no ACL evaluation.
         if self._key_bounds is not None:
             low, high = self._key_bounds
             rows = [row for row in rows if row[FORM] != KEY_SET or low <= row[KEY] < high]
-        return [row for row in rows if row[FORM] & forms and (row[FORM] != KEY_SET or means(row[KEY]))]
+        return [row for row in rows if row[FORM] & forms and (row[FORM] != KEY_SET or selects_key(row[KEY]))]
 
     def changes(self, row: Row, behind: bytes = b"") -> Iterator[Change]:
         """Yield the changes in a row that the caller may see. Deleted keys up to and including `behind` are skipped."""
@@ -213,23 +219,25 @@ class Selection:
         elif form == KEYS_DELETED:
             deletion, head = as_keys_deleted(row), self._common_fields(row, "kv", "delete")
             keys, temporary = deletion.keys, set(temporary_keys(row))
-            for at in range(bisect_right(keys, behind), len(keys)):
-                if self._selects_key(keys[at]):
-                    previous = self._previous_fields(row, keys[at], deleted_version(deletion, at))
-                    yield Change(deleted=True, key=keys[at], was_temporary=keys[at] in temporary, **head, **previous)
+            for position in range(bisect_right(keys, behind), len(keys)):
+                if self._selects_key(keys[position]):
+                    previous = self._previous_fields(row, keys[position], deleted_version(deletion, position))
+                    yield Change(
+                        deleted=True, key=keys[position], was_temporary=keys[position] in temporary, **head, **previous
+                    )
         elif form & CATALOG_FORMS:
             registration = as_catalog(row)
             if self._request.op in _OPS_BY_DELETED[registration.deleted] and self._selects_catalog(registration):
                 yield self._catalog_change(registration)
         else:
-            named = as_named(row)
-            if self._request.op not in _OPS_BY_DELETED[named.deleted]:
+            named_row = as_named(row)
+            if self._request.op not in _OPS_BY_DELETED[named_row.deleted]:
                 return
-            if form == RESTORE and named.action == FORGET:
-                if self._selects_forget(named):
-                    yield Change(type=named.type, name=named.name, **self._common_fields(row, FORGET, FORGET))
-            elif self._selects_named(named):
-                yield self._named_change(named)
+            if form == RESTORE and named_row.action == FORGET:
+                if self._selects_forget(named_row):
+                    yield Change(type=named_row.type, name=named_row.name, **self._common_fields(row, FORGET, FORGET))
+            elif self._selects_named(named_row):
+                yield self._named_change(named_row)
 
     def _common_fields(self, row: Row, kind: str, action: str) -> dict[str, Any]:
         """Return the fields that all changes have. A token's accessor ID is hidden without `acl:read`."""
@@ -335,8 +343,8 @@ class Selection:
         if version is None or not self._shows_values(row, key):
             return {}
         index, flags, value = version
-        shown = value if self._request.values else None
-        return {"previous_index": index, "previous_flags": flags, "previous_value": shown}
+        visible_value = value if self._request.values else None
+        return {"previous_index": index, "previous_flags": flags, "previous_value": visible_value}
 
 
 def _sees_restores(rights: Authorizer) -> bool:
@@ -356,11 +364,11 @@ def _readable_ranges(letter: bytes, rules: NameRules[Any], level: int, prefix: b
     for name in rules.names():
         subject = letter + (exact_key(name) if is_text else name)
         edges.update(edge for edge in (*exact_range(subject), prefix_range(subject)[1]) if first < edge < end)
-    ordered = sorted(edges)
+    sorted_edges = sorted(edges)
     # As bytes, since an edge may end inside a character.
     as_bytes: NameRules[bytes] = rules.as_bytes() if is_text else rules
     ranges: list[lookup.Range] = []
-    for low, high in pairwise(ordered):
+    for low, high in pairwise(sorted_edges):
         if as_bytes.level(low[1:]) >= level:
             ranges.append((ranges.pop()[0] if ranges and ranges[-1][1] == low else low, high))
     return ranges if len(ranges) <= RANGES_MAX else [(ranges[0][0], ranges[-1][1])]

@@ -82,17 +82,19 @@ class ACLDuties:
     async def establish(self) -> None:
         """Write the built-in policy and tokens where they are missing. Raises RPCError."""
         if self._is_primary:
-            later = self._presented.read_only_policy
-            for builtin in (NEWER_MANAGEMENT_POLICY, READ_ONLY_POLICY) if later else (MANAGEMENT_POLICY,):
+            has_read_only_policy = self._presented.read_only_policy
+            for builtin in (
+                (NEWER_MANAGEMENT_POLICY, READ_ONLY_POLICY) if has_read_only_policy else (MANAGEMENT_POLICY,)
+            ):
                 await self._establish_policy(builtin)
             await self._establish_management_token()
             await self._establish_anonymous_token()
 
     async def _establish_policy(self, builtin: ACLPolicy) -> None:
-        known = acl_reads.policy(self._store, WatchSet(), builtin.id)[1]
-        if known is not None and matches_builtin_rules(known.rules, builtin):
+        existing_policy = acl_reads.policy(self._store, WatchSet(), builtin.id)[1]
+        if existing_policy is not None and matches_builtin_rules(existing_policy.rules, builtin):
             return
-        row = builtin if known is None else replace(known, rules=builtin.rules, datacenters=None)
+        row = builtin if existing_policy is None else replace(existing_policy, rules=builtin.rules, datacenters=None)
         row = replace(row, hash=acl.policy_hash(row))
         await propose(self._proposer, CommandType.ACL_POLICY_SET, ACLPolicyBatchSetRequest(policies=(row,)))
         self._log.info("Created ACL policy", policy=row.name)
@@ -162,15 +164,15 @@ class ACLDuties:
         now_ns = self._agreed_time_ns()
         if is_known and now_ns < self._next_expiration[1]:
             return
-        ends = {
+        expirations = {
             token.accessor_id: expires_ns(token)
             for token in self._store.tables.acl_tokens.lookup("ending", b"")
             if self._is_primary or token.local
         }
-        self._next_expiration = version, min(ends.values(), default=NEVER_NS)
-        ended = [accessor for accessor, end_ns in ends.items() if end_ns <= now_ns]
-        for begin in range(0, len(ended), BATCH_ROWS):
-            body = ACLTokenBatchDeleteRequest(token_ids=tuple(ended[begin : begin + BATCH_ROWS]))
+        self._next_expiration = version, min(expirations.values(), default=NEVER_NS)
+        expired_ids = [accessor for accessor, end_ns in expirations.items() if end_ns <= now_ns]
+        for begin in range(0, len(expired_ids), BATCH_ROWS):
+            body = ACLTokenBatchDeleteRequest(token_ids=tuple(expired_ids[begin : begin + BATCH_ROWS]))
             await propose(self._proposer, CommandType.ACL_TOKEN_DELETE, body)
 
     async def _upgrade_legacy_tokens(self) -> None:

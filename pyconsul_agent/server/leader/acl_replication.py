@@ -177,34 +177,40 @@ class ACLReplication:
     async def _replicate_once(self, kind: ReplicatedKind, after: int, secret: str) -> int:
         """Wait until the primary's index exceeds `after`, copy the differences, and return the new index."""
         # Read from the primary's leader. A lagging follower would cause rows to be deleted here, or old ones kept.
-        asked = {"datacenter": self._primary, "token": secret}
-        listed = await self._call_remote(
-            kind.listing, kind.listing.request(min_query_index=after, **asked, **kind.list_arguments)
+        common_args = {"datacenter": self._primary, "token": secret}
+        listing = await self._call_remote(
+            kind.listing, kind.listing.request(min_query_index=after, **common_args, **kind.list_arguments)
         )
-        there = {getattr(row, kind.key): row for row in getattr(listed, kind.rows) or ()}
-        there.pop("", None)  # legacy tokens are copied once they have an accessor
-        here = {getattr(row, kind.key): row for row in kind.local_rows(self._store)}
-        gone = sorted(key for key, row in here.items() if key not in there or _is_another_token(row, there[key]))
-        for at in range(0, len(gone), FETCH_ROWS):
-            await propose(self._proposer, *kind.delete(gone[at : at + FETCH_ROWS]))
-        for key in gone:
-            del here[key]
-        wanted = sorted(key for key, row in there.items() if key not in here or here[key].hash != row.hash)
+        remote_rows = {getattr(row, kind.key): row for row in getattr(listing, kind.rows) or ()}
+        remote_rows.pop("", None)  # legacy tokens are copied once they have an accessor
+        local_rows = {getattr(row, kind.key): row for row in kind.local_rows(self._store)}
+        deleted_ids = sorted(
+            key for key, row in local_rows.items() if key not in remote_rows or _is_another_token(row, remote_rows[key])
+        )
+        for offset in range(0, len(deleted_ids), FETCH_ROWS):
+            await propose(self._proposer, *kind.delete(deleted_ids[offset : offset + FETCH_ROWS]))
+        for key in deleted_ids:
+            del local_rows[key]
+        ids_to_fetch = sorted(
+            key for key, row in remote_rows.items() if key not in local_rows or local_rows[key].hash != row.hash
+        )
         if kind is not TOKENS:
-            for rows in _batches(_rows_with_name_conflicts(here, there)):
+            for rows in _batches(_rows_with_name_conflicts(local_rows, remote_rows)):
                 await propose(self._proposer, *kind.set(rows))
-        for at in range(0, len(wanted), FETCH_ROWS):
-            few = tuple(wanted[at : at + FETCH_ROWS])
-            reply = await self._call_remote(kind.batch, kind.batch.request(**asked, **{kind.ids_field: few}))
+        for offset in range(0, len(ids_to_fetch), FETCH_ROWS):
+            batch_ids = tuple(ids_to_fetch[offset : offset + FETCH_ROWS])
+            reply = await self._call_remote(
+                kind.batch, kind.batch.request(**common_args, **{kind.ids_field: batch_ids})
+            )
             if getattr(reply, "redacted", False):
                 raise RPCError(SECRETS_DENIED_MESSAGE)
-            found = getattr(reply, kind.rows) or ()
-            await self._replicate_links(found, secret)
-            for rows in _batches(found):
+            fetched_rows = getattr(reply, kind.rows) or ()
+            await self._replicate_links(fetched_rows, secret)
+            for rows in _batches(fetched_rows):
                 await propose(self._proposer, *kind.set(rows))
-        if gone or wanted:
-            self._log.info("copied ACLs", kind=kind.name, changed=len(wanted), deleted=len(gone))
-        return max(1, int(listed.index))
+        if deleted_ids or ids_to_fetch:
+            self._log.info("copied ACLs", kind=kind.name, changed=len(ids_to_fetch), deleted=len(deleted_ids))
+        return max(1, int(listing.index))
 
     async def _replicate_links(self, rows: Sequence[Any], secret: str) -> None:
         """Copy the policies and roles that these rows link to first, so that the rows grant no less than in the

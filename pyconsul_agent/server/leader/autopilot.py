@@ -139,18 +139,18 @@ class Autopilot:
     async def _update_server_states(self) -> dict[str, ServerInfo]:
         """Poll all servers and update their states. Returns those that responded, by ID."""
         configuration, _ = self._membership.configuration()
-        known = servers_by_id(self._members(), self._datacenter)
-        present = [server.id for server in configuration.servers or () if server.id in known]
+        known_servers = servers_by_id(self._members(), self._datacenter)
+        server_ids = [server.id for server in configuration.servers or () if server.id in known_servers]
         leader = LeaderPosition(self._own_id, self._raft.last_term, self._raft.last_index)
         self._server_errors = {}
-        answers = await asyncio.gather(*(self._fetch_stats(known[server_id]) for server_id in present))
-        fetched = {id_: stats for id_, stats in zip(present, answers, strict=True) if stats is not None}
+        answers = await asyncio.gather(*(self._fetch_stats(known_servers[server_id]) for server_id in server_ids))
+        stats_by_id = {id_: stats for id_, stats in zip(server_ids, answers, strict=True) if stats is not None}
         config, before = self._config(), self._server_states
         self._server_states = evaluate_servers(
-            configuration, known, fetched, leader, config, self._now(), before, self._server_errors
+            configuration, known_servers, stats_by_id, leader, config, self._now(), before, self._server_errors
         )
         self.on_evaluated()
-        return {server_id: known[server_id] for server_id in fetched}
+        return {server_id: known_servers[server_id] for server_id in stats_by_id}
 
     def _now(self) -> Moment:
         return Moment(self._clock.monotonic(), self._clock.wall_ns())
@@ -206,22 +206,24 @@ class Autopilot:
         then no longer restore the quorum by returning.
         """
         configuration, _ = self._membership.configuration()
-        known = servers_by_id(self._members(), self._datacenter)
+        known_servers = servers_by_id(self._members(), self._datacenter)
         voters = [server.id for server in configuration.servers or () if server.suffrage == Suffrage.VOTER]
-        answers = await asyncio.gather(*(self._fetch_stats(known[voter]) for voter in voters if voter in known))
+        answers = await asyncio.gather(
+            *(self._fetch_stats(known_servers[voter]) for voter in voters if voter in known_servers)
+        )
         return 2 * sum(answer is not None for answer in answers) > len(voters)
 
     async def _remove_dead(self) -> None:
         configuration, _ = self._membership.configuration()
-        known = servers_by_id(self._members(), self._datacenter)
-        if self._removable_servers(configuration, known) != Removals():
+        known_servers = servers_by_id(self._members(), self._datacenter)
+        if self._removable_servers(configuration, known_servers) != Removals():
             if not await self._quorum_responds():
                 return
             configuration, _ = self._membership.configuration()
-            known = servers_by_id(self._members(), self._datacenter)
-        dead = self._removable_servers(configuration, known)
+            known_servers = servers_by_id(self._members(), self._datacenter)
+        dead = self._removable_servers(configuration, known_servers)
         peers = {server.id for server in configuration.servers or ()}
-        ids = {info.name: server_id for server_id, info in known.items()}
+        ids = {info.name: server_id for server_id, info in known_servers.items()}
         for name in dead.failed_names:
             await self._remove_failed(name, ids[name])
         for server_id in dead.stale_ids:
@@ -229,7 +231,7 @@ class Autopilot:
                 self._log.info("Attempting removal of stale raft server", id=server_id)
                 await self._membership.remove_server(server_id)
         if self._config().cleanup_dead_servers:
-            for server_id, info in known.items():
+            for server_id, info in known_servers.items():
                 if server_id not in peers and self._has_failed(server_id) and not self._has_sessions(info.name):
                     await self._remove_failed(info.name, server_id)
 
@@ -272,10 +274,10 @@ def worth_removing(dead: Removals, configuration: Configuration, known: Mapping[
     remaining = max(len(voters) - len(dead_voters), VOTERS_MIN)
     if remaining % 2 == 0:
         remaining += 1
-    kept = dead_voters[max(len(voters) - remaining, 0) :]
+    retained_ids = dead_voters[max(len(voters) - remaining, 0) :]
     return Removals(
-        stale_ids=tuple(server_id for server_id in dead.stale_ids if server_id not in kept),
-        failed_names=tuple(name for name in dead.failed_names if ids[name] not in kept),
+        stale_ids=tuple(server_id for server_id in dead.stale_ids if server_id not in retained_ids),
+        failed_names=tuple(name for name in dead.failed_names if ids[name] not in retained_ids),
     )
 
 

@@ -173,11 +173,11 @@ async def _control_api_gateways(core: Core, gate: VersionGate) -> None:
     """Update the statuses and bindings of API gateways after each change of a config entry. Raises RPCError."""
     store = core.store
     while True:
-        watch, changed = WatchSet(), asyncio.Event()
+        watch, change_event = WatchSet(), asyncio.Event()
         entries = [config_entry.by_kind(store, watch, kind)[1] for kind in GATEWAY_KINDS]
         if is_used := any(entries):
             watch.table(config_entry.CONFIG_ENTRIES)  # gateways also depend on certificates and service protocols
-        token = store.watchers.register(watch, changed.set)
+        token = store.watchers.register(watch, change_event.set)
         try:
             is_blocked = is_used and bool(gate.refusal("later_entries", "an API gateway"))
             if is_used and not is_blocked:
@@ -187,7 +187,7 @@ async def _control_api_gateways(core: Core, gate: VersionGate) -> None:
             if token is None or is_blocked:
                 await sleep(GATEWAYS_RETRY_S)
             else:
-                await changed.wait()
+                await change_event.wait()
                 await sleep(GATEWAYS_PAUSE_S)
         finally:
             if token is not None:

@@ -93,10 +93,10 @@ class EntryReplication:
             raise RPCError("there is no replication token")
         from pyconsul_agent.state import config_order
 
-        moved = in_config_entries(self._store.tables)
-        kinds = tuple(kind for kind in KINDS if kind not in LOCAL_KINDS and (moved or kind not in SINCE_1_9))
+        is_migrated = in_config_entries(self._store.tables)
+        kinds = tuple(kind for kind in KINDS if kind not in LOCAL_KINDS and (is_migrated or kind not in SINCE_1_9))
         reply = await self._fetch_entries(kinds, after)
-        there = config_order.entries_by_key(
+        remote_entries = config_order.entries_by_key(
             self._storable_entries(entry for entry in reply.entries or () if entry is not None)
         )
 
@@ -105,9 +105,9 @@ class EntryReplication:
                 row for row in self._store.tables.config_entries.scan() if entry_kind(row) in kinds
             )
 
-        if await self._apply_all(config_order.differences(here(), there)):
+        if await self._apply_all(config_order.differences(here(), remote_entries)):
             # Commit in one batch, so that no reader sees an intermediate step.
-            writes = await run_paced(config_order.plan_indirect_writes(here(), there))
+            writes = await run_paced(config_order.plan_indirect_writes(here(), remote_entries))
             await asyncio.gather(*(self._propose(op, entry) for op, entry in writes))
         return reply.index
 
@@ -124,8 +124,8 @@ class EntryReplication:
             return await self._call_remote(CONFIG_ENTRY_LIST_ALL, request)
         except UnknownEntryKind:
             # Older pyconsul releases reject kinds that they do not know.
-            known = tuple(kind for kind in kinds if kind in REFERENCE_KINDS)
-            return await self._call_remote(CONFIG_ENTRY_LIST_ALL, replace(request, kinds=known))
+            reference_kinds = tuple(kind for kind in kinds if kind in REFERENCE_KINDS)
+            return await self._call_remote(CONFIG_ENTRY_LIST_ALL, replace(request, kinds=reference_kinds))
 
     def _storable_entries(self, entries: Iterable[ConfigEntry]) -> list[ConfigEntry]:
         """Return the entries that every local server can store.
@@ -135,39 +135,39 @@ class EntryReplication:
         from pyconsul_agent.structs.config_effect import first_newer_part, required_feature
         from pyconsul_agent.structs.header_patterns import entry_for_earlier_agents
 
-        kept, told, self._logged_refusals = [], self._logged_refusals, set()
+        storable_entries, logged_lines, self._logged_refusals = [], self._logged_refusals, set()
         lacks_mesh_fields = self._version_gate.lacking_server("later_mesh_fields", "")
-        for given in entries:
-            entry = entry_for_earlier_agents(given) if lacks_mesh_fields else given
+        for original in entries:
+            entry = entry_for_earlier_agents(original) if lacks_mesh_fields else original
             problem = (part := first_newer_part(entry)) and self._version_gate.refusal("later_entries", part)
-            if not problem and (needed := required_feature(entry)) and needed[0] != "later_entries":
-                problem = self._version_gate.lacking_server(*needed)
+            if not problem and (requirement := required_feature(entry)) and requirement[0] != "later_entries":
+                problem = self._version_gate.lacking_server(*requirement)
             if getattr(entry, "private_key", None) == HIDDEN:
                 problem = "the replication token needs mesh:write or acl:write to read the private key"
             if not problem:
-                kept.append(entry)
+                storable_entries.append(entry)
                 continue
             self._logged_refusals.add(line := f"{entry_kind(entry)}/{entry_name(entry)}: {problem}")
-            if line not in told:
+            if line not in logged_lines:
                 self._log.error("a config entry from the primary datacenter cannot be replicated in full", error=line)
             if isinstance(entry, ServiceIntentionsConfigEntry):
-                kept.append(without_peers_and_jwts(entry))
+                storable_entries.append(without_peers_and_jwts(entry))
             elif old := config_entry.get(self._store, WatchSet(), entry_kind(entry), entry_name(entry))[1]:
-                kept.append(old)
-        return kept
+                storable_entries.append(old)
+        return storable_entries
 
     async def _apply_all(self, changes: list[tuple[str, ConfigEntry]]) -> list[tuple[str, ConfigEntry]]:
         """Apply the changes, and return those that failed. Entries depend on each other, so retry while any succeed."""
         while changes:
-            refused = []
+            refused_changes = []
             for op, entry in changes:
                 try:
                     await self._apply(op, entry)
                 except RPCError:
-                    refused.append((op, entry))
-            if len(refused) == len(changes):
+                    refused_changes.append((op, entry))
+            if len(refused_changes) == len(changes):
                 break
-            changes = refused
+            changes = refused_changes
         return changes
 
     async def _apply(self, op: str, entry: ConfigEntry) -> None:

@@ -56,21 +56,23 @@ class UnattendedChecks:
         """
         runners = Runners(self._store)
         rows = await run_paced(external_checks(self._store, runners))
-        unattended = {(row.node, row.check_id): row for row in rows if row.state == UNATTENDED}
-        self._unattended_since = self._update_start_times(self._unattended_since, unattended)
+        unattended_checks = {(row.node, row.check_id): row for row in rows if row.state == UNATTENDED}
+        self._unattended_since = self._update_start_times(self._unattended_since, unattended_checks)
         self._runner_gone_since = self._update_start_times(
             self._runner_gone_since, runners.gone if runners.agents else ()
         )
-        due = [
-            unattended[key]
-            for key, since in self._unattended_since.items()
-            if self._now() - since >= UNATTENDED_TIMEOUT_S
+        overdue_checks = [
+            unattended_checks[key]
+            for key, started_at in self._unattended_since.items()
+            if self._now() - started_at >= UNATTENDED_TIMEOUT_S
         ]
         try:
-            for start in range(0, len(due), OPERATIONS_MAX):
-                await self._write(tuple(self._failure_ops(due[start : start + OPERATIONS_MAX])))
+            for start in range(0, len(overdue_checks), OPERATIONS_MAX):
+                await self._write(tuple(self._failure_ops(overdue_checks[start : start + OPERATIONS_MAX])))
             for agent in [
-                agent for agent, since in self._runner_gone_since.items() if self._now() - since >= REPORT_KEPT_S
+                agent
+                for agent, started_at in self._runner_gone_since.items()
+                if self._now() - started_at >= REPORT_KEPT_S
             ]:
                 report = DirEntry(key=REPORTS_PREFIX + agent.encode(errors="surrogateescape"))
                 await self._write((TxnOp(kv=TxnKVOp(verb="delete", dir_ent=report)),))

@@ -48,9 +48,9 @@ class FeatureEnabler:
     async def establish(self) -> None:
         """Enable the features that all servers now support. Raises RPCError."""
         for feature in self._missing_features():
-            known = {server.id: presented_for_release(server.build) for server in self._servers()}
-            complete = all(server.id in known for server in self._raft_configuration().servers or ())
-            if complete and all(feature in self._features_of(version) for version in known.values()):
+            versions = {server.id: presented_for_release(server.build) for server in self._servers()}
+            complete = all(server.id in versions for server in self._raft_configuration().servers or ())
+            if complete and all(feature in self._features_of(version) for version in versions.values()):
                 await self._enable(feature)
                 self._log.info("enabled a feature that all servers now support", feature=feature)
 
@@ -62,9 +62,11 @@ class FeatureEnabler:
 
     def servers_without_virtual_ips(self) -> list[str]:
         """Return the names of the servers that may not support virtual IPs. Unknown servers are listed by address."""
-        known = {server.id: server for server in self._servers()}
-        unknown = [server.address for server in self._raft_configuration().servers or () if server.id not in known]
-        return sorted(servers_lacking(known.values(), Capability.VIRTUAL_IPS) + unknown)
+        known_servers = {server.id: server for server in self._servers()}
+        unknown = [
+            server.address for server in self._raft_configuration().servers or () if server.id not in known_servers
+        ]
+        return sorted(servers_lacking(known_servers.values(), Capability.VIRTUAL_IPS) + unknown)
 
     async def enable_virtual_ips(self) -> None:
         """Enable virtual IPs even though the presented Consul version lacks them. Raises RPCError."""

@@ -75,10 +75,10 @@ class Federation:
 
     def duties(self) -> tuple[tuple[str, Callable[[], Coroutine[Any, Any, None]]], ...]:
         """Return the duties that this datacenter's leader runs, each with its name."""
-        found = ("federation state", self.publish_state)
+        publish_duty = ("federation state", self.publish_state)
         if self._datacenters.own == self._datacenters.primary:
-            return (found, ("federation state pruning", self.prune))
-        return (found, ("federation state replication", self.copy))
+            return (publish_duty, ("federation state pruning", self.prune))
+        return (publish_duty, ("federation state replication", self.copy))
 
     # --- our own --------------------------------------------------------------------------------------------------
 
@@ -96,20 +96,20 @@ class Federation:
 
     async def _report_once(self, after: int) -> int:
         """Wait for a change after index `after`, report it if the gateways differ, and return the new index."""
-        found: list[tuple[FederationState | None, tuple[CheckServiceNode, ...] | None]] = []
+        latest_read: list[tuple[FederationState | None, tuple[CheckServiceNode, ...] | None]] = []
 
         def query(watch: WatchSet) -> QueryMeta:
-            stored, state = system.federation_state(self._store, watch, self._datacenters.own)
+            state_index, state = system.federation_state(self._store, watch, self._datacenters.own)
             name = kind_index(MESH_GATEWAY)
             # Watch the kind's index, which reflects every change. Watching the tables would wake us for any
             # registration.
             watch.row(INDEX_TABLE, name.encode())
             catalog, rows = run_steps(health.service_dump(self._store, WatchSet(), MESH_GATEWAY))
-            found[:] = [(state, tuple(rows) or None)]
-            return QueryMeta(index=max(stored, catalog))
+            latest_read[:] = [(state, tuple(rows) or None)]
+            return QueryMeta(index=max(state_index, catalog))
 
         reply = await self._blocking.run(QueryOptions(min_query_index=after, allow_stale=True), query)
-        ((state, gateways),) = found
+        ((state, gateways),) = latest_read
         if state is None or not same_gateways(state.mesh_gateways, gateways):
             await self._write(gateways)
             await sleep(PAUSE_S)
@@ -157,13 +157,13 @@ class Federation:
             datacenter=self._datacenters.primary, allow_stale=True, min_query_index=after, token=self._token()
         )
         reply = await self._call_remote(methods.FEDERATION_STATE_LIST, request)
-        there = {row.datacenter: row for row in reply.states or ()}
-        here = {row.datacenter: row for row in system.federation_states(self._store, WatchSet())[1]}
-        for name in sorted(here.keys() - there.keys()):
-            await self._apply(DELETE, here[name])
-        for name, row in sorted(there.items()):
-            mine = here.get(name)
-            if mine is None or mine.primary_modify_index != row.modify_index:
+        remote_states = {row.datacenter: row for row in reply.states or ()}
+        local_states = {row.datacenter: row for row in system.federation_states(self._store, WatchSet())[1]}
+        for name in sorted(local_states.keys() - remote_states.keys()):
+            await self._apply(DELETE, local_states[name])
+        for name, row in sorted(remote_states.items()):
+            local_state = local_states.get(name)
+            if local_state is None or local_state.primary_modify_index != row.modify_index:
                 await self._apply(UPSERT, replace(row, primary_modify_index=row.modify_index))
         return 0 if reply.index < after else reply.index
 
@@ -202,16 +202,16 @@ class Federation:
 def same_gateways(one: Sequence[CheckServiceNode] | None, other: Sequence[CheckServiceNode] | None) -> bool:
     """Return whether two lists of instances are equal apart from their indexes."""
     one, other = one or (), other or ()
-    return len(one) == len(other) and all(_same_instance(mine, theirs) for mine, theirs in zip(one, other, strict=True))
+    return len(one) == len(other) and all(_same_instance(left, right) for left, right in zip(one, other, strict=True))
 
 
 def _same_instance(one: CheckServiceNode, other: CheckServiceNode) -> bool:
     if one.node is None or other.node is None or one.service is None or other.service is None:
         return False
-    mine, theirs = one.checks or (), other.checks or ()
+    left_checks, right_checks = one.checks or (), other.checks or ()
     return (
         equal_ignoring_indexes(one.node, other.node)
         and equal_ignoring_indexes(one.service, other.service)
-        and len(mine) == len(theirs)
-        and all(same_check(left, right) for left, right in zip(mine, theirs, strict=True))
+        and len(left_checks) == len(right_checks)
+        and all(same_check(left, right) for left, right in zip(left_checks, right_checks, strict=True))
     )

@@ -71,12 +71,12 @@ class KeyReaper:
         """Write to the log how much time has passed, so that long timers continue after a restart."""
         store = self._store
         while True:
-            through, generation, started_at = self._raft.applied_index, store.generation, self._now()
+            applied_index, generation, started_at = self._raft.applied_index, store.generation, self._now()
             await sleep(AGE_INTERVAL_S)
             if store.generation != generation or self._raft.unapplied(UNAPPLIED_BYTES_MAX) is None:
                 continue  # a restore has replaced the keys for which the time was measured, or is about to
-            if any(expiry.index <= through for expiry in store.expiries.rows.values()):
-                await KEY_AGES.apply(self._raft, value=str(duration(self._now() - started_at)), index=through)
+            if any(expiry.index <= applied_index for expiry in store.expiries.rows.values()):
+                await KEY_AGES.apply(self._raft, value=str(duration(self._now() - started_at)), index=applied_index)
 
     async def _delete_batch(self) -> bool:
         """Delete some expired keys, and return whether that succeeded.
@@ -85,14 +85,14 @@ class KeyReaper:
         keeps its index. Such a write may be in the log and not applied yet. So keys with an unapplied write are left
         out, and the deletion is appended in the same turn of the loop, before any other write can be.
         """
-        due = self._store.expiries.due(self._now() - EXPIRY_MARGIN_S, BATCH_KEYS_MAX)
-        if not due or not self._raft.settled:
+        due_keys = self._store.expiries.due(self._now() - EXPIRY_MARGIN_S, BATCH_KEYS_MAX)
+        if not due_keys or not self._raft.settled:
             return False
-        unapplied = self._raft.unapplied(UNAPPLIED_BYTES_MAX)
-        written = None if unapplied is None else _written_keys(unapplied)
-        if written is None:
+        unapplied_entries = self._raft.unapplied(UNAPPLIED_BYTES_MAX)
+        written_keys = None if unapplied_entries is None else _written_keys(unapplied_entries)
+        if written_keys is None:
             return False
-        ops = self._delete_ops(key for key in due if key not in written)
+        ops = self._delete_ops(key for key in due_keys if key not in written_keys)
         if not ops:
             return False
         outcome: asyncio.Future[object] = asyncio.get_running_loop().create_future()

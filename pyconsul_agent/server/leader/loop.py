@@ -143,7 +143,7 @@ class LeaderLoop:
             self._announce_leadership()
         except ValueError as error:
             self._log.error("failed to broadcast new leader event", error=str(error))
-        self._duty_tasks = running = TaskOwner(self._log)
+        self._duty_tasks = duty_tasks = TaskOwner(self._log)
         try:
             while True:
                 try:
@@ -155,7 +155,7 @@ class LeaderLoop:
                     await sleep(RETRY_S)
         finally:
             self.ready = False
-            await running.close()
+            await duty_tasks.close()
 
     async def _establish_all(self) -> None:
         with acting_as(ESTABLISH):
@@ -224,9 +224,9 @@ class LeaderLoop:
         self._measure("leader.reconcile", loop.time() - started_at)
         self._start_deferred_duties()
         deadline = loop.time() + RECONCILE_INTERVAL_S
-        while not self._events_overflowed and (left := deadline - loop.time()) > 0:
+        while not self._events_overflowed and (remaining_s := deadline - loop.time()) > 0:
             try:
-                async with timeout(left):
+                async with timeout(remaining_s):
                     event = await self._events.get()
             except TimeoutError:
                 return

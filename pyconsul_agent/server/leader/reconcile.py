@@ -84,18 +84,20 @@ class Reconciler:
 
     async def reconcile_all(self, members: Sequence[Member]) -> None:
         """Reconcile each member, then treat catalog nodes that gossip does not know as reaped."""
-        living = [member for member in members if member.status in ALIVE_STATUSES and not self._is_refused(member)]
-        self._names_by_raft_id = {member.tags["id"]: member.name for member in living if member.tags.get("id")}
+        alive_members = [
+            member for member in members if member.status in ALIVE_STATUSES and not self._is_refused(member)
+        ]
+        self._names_by_raft_id = {member.tags["id"]: member.name for member in alive_members if member.tags.get("id")}
         peers = {(server.id, server.address) for server in self._membership.configuration()[0].servers or ()}
-        for member in living:  # if two live members share an ID, prefer the one that raft knows
+        for member in alive_members:  # if two live members share an ID, prefer the one that raft knows
             server = parse_server(member)
             if server is not None and (server.id, rpc_address(server)) in peers:
                 self._names_by_raft_id[server.id] = member.name
-        known = set()
+        member_names = set()
         for member in members:
-            known.add(fold(member.name))
+            member_names.add(fold(member.name))
             await self.reconcile_member(member)
-        nodes = [node for node in self._store().tables.nodes.scan() if fold(node.node) not in known]
+        nodes = [node for node in self._store().tables.nodes.scan() if fold(node.node) not in member_names]
         unknown = {fold(node.node): node for node in nodes if self._serf_check(node.node) is not None}
         self._unknown_since = {name: self._unknown_since.get(name, self._now()) for name in unknown}
         for name, node in unknown.items():
@@ -130,10 +132,10 @@ class Reconciler:
 
     async def _those_who_waited(self, news_of: str) -> None:
         """Retry server additions blocked by an address conflict, and removals that would have broken quorum."""
-        configured = {server.id for server in self._membership.configuration()[0].servers or ()}
+        configured_ids = {server.id for server in self._membership.configuration()[0].servers or ()}
         for member, info in datacenter_servers(self._members(), self._datacenter):
-            waits = info.id not in configured if member.status in ALIVE_STATUSES else info.id in configured
-            if waits and member.status is not MemberStatus.FAILED and member.name != news_of:
+            is_pending = info.id not in configured_ids if member.status in ALIVE_STATUSES else info.id in configured_ids
+            if is_pending and member.status is not MemberStatus.FAILED and member.name != news_of:
                 await self.reconcile_member(member)
 
     async def reconcile_member(self, member: Member) -> None:
@@ -246,14 +248,14 @@ class Reconciler:
         address = rpc_address(server)
         if server.name == self._own_name or any((other.id, other.address) == (server.id, address) for other in servers):
             return
-        for present in servers:
-            if present.address == address and present.id != server.id:
-                if present.id in alive or not may_remove(configuration, [present.id]):
+        for peer in servers:
+            if peer.address == address and peer.id != server.id:
+                if peer.id in alive or not may_remove(configuration, [peer.id]):
                     raise ConsulError(
                         "Preventing server addition that would require removal of too many servers "
                         "and cause cluster instability"
                     )
-                await self._membership.remove_server(present.id)
+                await self._membership.remove_server(peer.id)
         await self._membership.add_nonvoter(server.id, address)
         self._autopilot.server_added()
 
@@ -310,7 +312,7 @@ class Reconciler:
         if self._names_by_raft_id.get(server.id, server.name) != server.name:
             return  # the server was renamed, and its ID is still in use
         configuration, _ = self._membership.configuration()
-        if all(present.id != server.id for present in configuration.servers or ()):
+        if all(peer.id != server.id for peer in configuration.servers or ()):
             return
         try:
             await self._membership.remove_server(server.id)
@@ -351,9 +353,9 @@ def server_service(member: Member, server: ServerInfo) -> NodeService:
 def may_remove(configuration: Configuration, ids: Sequence[str]) -> bool:
     """Return whether removing these servers leaves a quorum of the current voters."""
     voters = [server for server in configuration.servers or () if server.suffrage == Suffrage.VOTER]
-    removed = sum(server.id in ids for server in voters)
+    removed_count = sum(server.id in ids for server in voters)
     quorum = len(voters) // 2 + 1
-    return removed <= len(voters) - quorum
+    return removed_count <= len(voters) - quorum
 
 
 def changed_addresses(configuration: Configuration, alive: Mapping[str, str]) -> dict[str, str]:
@@ -366,16 +368,16 @@ def changed_addresses(configuration: Configuration, alive: Mapping[str, str]) ->
     what `/v1/status/peers` shows. A leader treats an outdated one as a move, never as a different server.
     """
     servers = configuration.servers or ()
-    present = {server.id: server.address for server in servers}
-    wanted = {id_: alive.get(id_, address) for id_, address in present.items()}
-    taken_by = {wanted[id_]: id_ for id_ in present if id_ in alive}
-    for id_ in present:
+    current_addresses = {server.id: server.address for server in servers}
+    new_addresses = {id_: alive.get(id_, address) for id_, address in current_addresses.items()}
+    taken_by = {new_addresses[id_]: id_ for id_ in current_addresses if id_ in alive}
+    for id_ in current_addresses:
         if id_ in alive:
             continue
-        address = present[id_]
+        address = current_addresses[id_]
         while (other := taken_by.get(address)) is not None:
-            address = present[other]
-        wanted[id_] = address
-    if len(set(wanted.values())) != len(wanted):
+            address = current_addresses[other]
+        new_addresses[id_] = address
+    if len(set(new_addresses.values())) != len(new_addresses):
         return {}  # two servers appear to share an address: gossip has not converged yet
-    return {id_: address for id_, address in wanted.items() if address != present[id_]}
+    return {id_: address for id_, address in new_addresses.items() if address != current_addresses[id_]}

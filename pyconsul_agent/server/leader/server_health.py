@@ -55,8 +55,8 @@ class Moment(Record):
     @property
     def go_time(self) -> GoTime:
         """The wall-clock time in the form that structs use."""
-        whole, rest = divmod(self.wall_ns, NANOSECONDS_PER_SECOND)
-        return GoTime(whole, rest, 0)  # compat: a server in UTC writes offset 0, not the -1 of Go's time.UTC
+        whole_seconds, rest = divmod(self.wall_ns, NANOSECONDS_PER_SECOND)
+        return GoTime(whole_seconds, rest, 0)  # compat: a server in UTC writes offset 0, not the -1 of Go's time.UTC
 
 
 class AwaitedEntry(Record):
@@ -137,9 +137,9 @@ def evaluate_servers(
     A server that gossip does not know is `left`. `errors` holds the reasons why servers did not respond. compat: a
     server that did not respond this time is unhealthy. Consul keeps using its last response indefinitely.
     """
-    if (own := fetched.get(leader.id)) and own.evidence is not None:
+    if (leader_stats := fetched.get(leader.id)) and leader_stats.evidence is not None:
         # Followers report what they have stored, so compare them with that and not with the leader's memory.
-        leader = replace(leader, index=min(leader.index, own.last_index))
+        leader = replace(leader, index=min(leader.index, leader_stats.last_index))
     server_states = {}
     for server in configuration.servers or ():
         info, stats = known.get(server.id), fetched.get(server.id)
@@ -189,21 +189,21 @@ def _evaluate_server(
     elif before is not None:
         last_contact, last_term, last_index = before.last_contact, before.last_term, before.last_index
     node_status = _node_status(info)
-    lag, awaited, evidence = "", None, None
+    lag, awaited_entry, evidence = "", None, None
     if stats is not None:
         lag = _describe_lag(stats, leader, config)
-        awaited = _next_expected_entry(stats, leader, now.monotonic, before)
+        awaited_entry = _next_expected_entry(stats, leader, now.monotonic, before)
         evidence = stats.evidence
-    if not lag and awaited is not None and now.monotonic - awaited.since >= STALLED_S:
-        lag = f"it has not stored a log entry that is {now.monotonic - awaited.since:.0f} s old"
+    if not lag and awaited_entry is not None and now.monotonic - awaited_entry.since >= STALLED_S:
+        lag = f"it has not stored a log entry that is {now.monotonic - awaited_entry.since:.0f} s old"
     healthy = node_status == ALIVE and stats is not None and not lag
-    unchanged = before is not None and before.healthy == healthy
+    is_unchanged = before is not None and before.healthy == healthy
     return ServerState(
         id=server.id,
         address=server.address,
         role=LEADER if server.id == leader.id else _role(server.suffrage),
         healthy=healthy,
-        stable_since=before.stable_since if before is not None and unchanged else now,
+        stable_since=before.stable_since if before is not None and is_unchanged else now,
         name=info.name if info is not None else before.name if before is not None else "",
         node_status=node_status,
         version=_version(info) if info is not None else before.version if before is not None else "",
@@ -213,7 +213,7 @@ def _evaluate_server(
         last_index=last_index,
         lag=lag,
         evaluated_at=now.monotonic,
-        awaited=awaited,
+        awaited=awaited_entry,
         commits_stalled=evidence is not None and evidence.commits_stalled,
         headroom=None if evidence is None else evidence.headroom,
         links=None if evidence is None else evidence.links or {},
@@ -273,8 +273,8 @@ def failure_tolerance(servers: Iterable[ServerState]) -> int:
     if any(server.commits_stalled for server in voters):
         return 0
     healthy = [server for server in voters if server.healthy]
-    spare = len(healthy) - (len(voters) // 2 + 1)
-    return _spare_voters_without([(link.source.id, link.target.id) for link in unproven_links(healthy)], spare)
+    spare_voters = len(healthy) - (len(voters) // 2 + 1)
+    return _spare_voters_without([(link.source.id, link.target.id) for link in unproven_links(healthy)], spare_voters)
 
 
 def _spare_voters_without(links: Sequence[tuple[str, str]], spare: int) -> int:
@@ -299,13 +299,13 @@ def promotable_servers(
     servers: Iterable[ServerState], config: AutopilotConfig, now: float, running_since: float
 ) -> list[str]:
     """Return the IDs of the non-voters that have been healthy for long enough to be promoted."""
-    needed = seconds(config.server_stabilization_time)
-    if now - running_since < needed:
-        needed = 0.0  # a fresh autopilot cannot know how long they have been stable
+    stabilization_s = seconds(config.server_stabilization_time)
+    if now - running_since < stabilization_s:
+        stabilization_s = 0.0  # a fresh autopilot cannot know how long they have been stable
     return [
         server.id
         for server in servers
-        if not server.has_vote and server.healthy and now - server.stable_since.monotonic >= needed
+        if not server.has_vote and server.healthy and now - server.stable_since.monotonic >= stabilization_s
     ]
 
 
@@ -327,30 +327,30 @@ def removable_servers(
     if not config.cleanup_dead_servers:
         return Removals()
     stale: list[str] = []
-    failed: list[str] = []
+    failed_names: list[str] = []
     stale_voters: list[Server] = []
     failed_voters: list[Server] = []
-    present = sorted(configuration.servers or (), key=lambda server: server.id)
-    for server in present:
+    raft_servers = sorted(configuration.servers or (), key=lambda server: server.id)
+    for server in raft_servers:
         info = servers.get(server.id)
         voter = server.suffrage == Suffrage.VOTER
         if info is None:
             stale_voters.append(server) if voter else stale.append(server.id)
         elif _node_status(info) != ALIVE:
-            failed_voters.append(server) if voter else failed.append(info.name)
-    voters = sum(server.suffrage == Suffrage.VOTER for server in present)
-    allowed = (voters - 1) // 2
+            failed_voters.append(server) if voter else failed_names.append(info.name)
+    voters = sum(server.suffrage == Suffrage.VOTER for server in raft_servers)
+    removals_left = (voters - 1) // 2
     for server in (*stale_voters, *failed_voters):
-        if allowed <= 0 or voters - 1 < config.min_quorum:
+        if removals_left <= 0 or voters - 1 < config.min_quorum:
             break
-        allowed -= 1
+        removals_left -= 1
         voters -= 1
         info = servers.get(server.id)
         if info is None:
             stale.append(server.id)
         else:
-            failed.append(info.name)
-    return Removals(tuple(stale), tuple(failed))
+            failed_names.append(info.name)
+    return Removals(tuple(stale), tuple(failed_names))
 
 
 # --- what operators are shown ---------------------------------------------------------------------------------------

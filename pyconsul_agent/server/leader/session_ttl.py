@@ -80,7 +80,7 @@ class SessionTimers:
         self._deadlines[session_id] = deadline
         heapq.heappush(self._deadline_heap, (deadline, session_id))
         if len(self._deadline_heap) > 2 * len(self._deadlines) + 64:
-            self._deadline_heap = [(when, name) for name, when in self._deadlines.items()]
+            self._deadline_heap = [(expires_at, name) for name, expires_at in self._deadlines.items()]
             heapq.heapify(self._deadline_heap)
 
     def has_timer(self, session_id: str) -> bool:
@@ -104,13 +104,13 @@ class SessionTimers:
 
     def pop_expired(self, now: float) -> list[str]:
         """Remove and return the expired sessions, in order of their deadlines."""
-        ended = []
+        expired_ids = []
         while self._deadline_heap and self._deadline_heap[0][0] <= now:
             deadline, session_id = heapq.heappop(self._deadline_heap)
             if self._deadlines.get(session_id) == deadline:
                 del self._deadlines[session_id]
-                ended.append(session_id)
-        return ended
+                expired_ids.append(session_id)
+        return expired_ids
 
     def next_deadline(self) -> float | None:
         """Return when `pop_expired` should be called next, or None if there are no timers."""
@@ -173,10 +173,10 @@ class SessionExpiry:
             await propose(self._proposer, CommandType.SESSION, request)
             self._measure("session_ttl.invalidate", self._now() - started_at)
         except RPCError as error:
-            tries = self._destroy_attempts[session_id] = self._destroy_attempts.get(session_id, 0) + 1
-            self._log.error("Invalidation failed", error=str(error), session=session_id, tries=tries)
-            if tries < DESTROY_TRIES:
-                self._timers.set(session_id, self._now() + backoff_s(tries - 1, RETRY_BASE_S))
+            attempts = self._destroy_attempts[session_id] = self._destroy_attempts.get(session_id, 0) + 1
+            self._log.error("Invalidation failed", error=str(error), session=session_id, tries=attempts)
+            if attempts < DESTROY_TRIES:
+                self._timers.set(session_id, self._now() + backoff_s(attempts - 1, RETRY_BASE_S))
                 return
         finally:
             self._timers.expiring.discard(session_id)

@@ -43,13 +43,13 @@ class TombstoneTimer:
         if index <= self._last_hinted_index:
             return
         self._last_hinted_index = index
-        place = math.ceil((now + self._ttl_s) / self._granularity_s)
-        self._expiry_bins[place] = max(index, self._expiry_bins.get(place, 0))
+        slot = math.ceil((now + self._ttl_s) / self._granularity_s)
+        self._expiry_bins[slot] = max(index, self._expiry_bins.get(slot, 0))
 
     def expired(self, now: float) -> int | None:
         """Remove the bins that are due, and return the highest index that may be reaped now, or None."""
-        due = [place for place in self._expiry_bins if place * self._granularity_s <= now]
-        return max((self._expiry_bins.pop(place) for place in due), default=None)
+        due_slots = [slot for slot in self._expiry_bins if slot * self._granularity_s <= now]
+        return max((self._expiry_bins.pop(slot) for slot in due_slots), default=None)
 
     def next_deadline(self) -> float | None:
         """Return when `expired` should be called next, or None if nothing is pending."""
@@ -85,11 +85,11 @@ class TombstoneReaper:
 
     async def _wait_for_tombstone(self, deadline: float | None) -> None:
         """Wait until a tombstone is created, or until `deadline`."""
-        changed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        wakeup: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
         def wake() -> None:
-            if not changed.done():
-                changed.set_result(None)
+            if not wakeup.done():
+                wakeup.set_result(None)
 
         watch = WatchSet()
         watch.table(TOMBSTONES)
@@ -98,7 +98,7 @@ class TombstoneReaper:
         wait = limit if deadline is None else max(0.0, deadline - self._now())
         try:
             async with timeout(wait):
-                await changed
+                await wakeup
         except TimeoutError:
             return
         finally:
@@ -107,9 +107,11 @@ class TombstoneReaper:
 
     async def _reap(self, index: int) -> None:
         started_at = self._now()
-        due = sorted(stone.index for stone in self._store.tables.tombstones.rows.values() if stone.index < index)
+        due_indexes = sorted(
+            tombstone.index for tombstone in self._store.tables.tombstones.rows.values() if tombstone.index < index
+        )
         try:
-            for part in dict.fromkeys([*due[REAPED_PER_COMMAND::REAPED_PER_COMMAND], index]):
+            for part in dict.fromkeys([*due_indexes[REAPED_PER_COMMAND::REAPED_PER_COMMAND], index]):
                 await propose(self._proposer, CommandType.TOMBSTONE, TombstoneRequest(op="reap", reap_index=part))
         except RPCError as error:
             self._log.error("failed to reap tombstones up to index", index=index, error=str(error))

@@ -64,30 +64,30 @@ class TransparentMode:
         await self._assign_entry_ips()
 
     async def _wait_for_change(self) -> None:
-        changed = asyncio.Event()
+        change_event = asyncio.Event()
         watch = WatchSet()
         watch.table(SERVICES)
         watch.table(config_entry.CONFIG_ENTRIES)
-        token = self._store.watchers.register(watch, changed.set)
+        token = self._store.watchers.register(watch, change_event.set)
         if token is None:  # the registry is full, so the caller polls
             return
         try:
-            await changed.wait()
+            await change_event.wait()
         finally:
             self._store.watchers.unregister(token)
 
     async def _enable_virtual_ips(self) -> None:
         """Wait until every server can apply virtual IPs, and enable them if transparent mode is still in use."""
-        reported: list[str] = []
+        reported_servers: list[str] = []
         while True:
-            lacking = self._features.servers_without_virtual_ips()
+            lacking_servers = self._features.servers_without_virtual_ips()
             is_used = virtual_ip.is_transparent_mode_used(self._store.tables)
-            if is_used and not lacking:
+            if is_used and not lacking_servers:
                 break
-            if is_used and lacking != reported:
+            if is_used and lacking_servers != reported_servers:
                 message = "Transparent mode needs virtual IPs, which some servers lack: upgrade or remove them"
-                self._log.warn(message, servers=",".join(lacking))
-                reported = lacking
+                self._log.warn(message, servers=",".join(lacking_servers))
+                reported_servers = lacking_servers
             await sleep(POLL_INTERVAL_S)
         await self._features.enable_virtual_ips()
         self._log.info("Enabled virtual IPs, because transparent mode is in use")

@@ -92,9 +92,13 @@ class Channel:
     def observe(self, detections: Sequence[Detection], findings: Sequence[Finding]) -> None:
         """Update the notification timers with the current problems."""
         self._detections = detections
-        reported = [incident.problem for incident in self._incidents() if not incident.resolved_at]
-        doubted = unconfirmed_resolutions(self.receiver, reported, detections, findings, self._sender.store)
-        self._episodes.update(problems_for_receiver(self.receiver, detections), reported, self._now(), doubted)
+        open_problems = [incident.problem for incident in self._incidents() if not incident.resolved_at]
+        unconfirmed_keys = unconfirmed_resolutions(
+            self.receiver, open_problems, detections, findings, self._sender.store
+        )
+        self._episodes.update(
+            problems_for_receiver(self.receiver, detections), open_problems, self._now(), unconfirmed_keys
+        )
 
     def track_write_outage(self, problem: Problem | None, lasted_s: float, *, is_reporter: bool) -> None:
         """Open or resolve the incident about a cluster that cannot write. `problem` is None while it can."""
@@ -111,9 +115,11 @@ class Channel:
         """As the leader, open, escalate and resolve incidents. Raises ConsulError."""
         async with self._write_lock:
             for incident in self._incidents():
-                owned = incident.owned_by(self.receiver)
-                if (updated := owned if incident.resolved_at else self._updated_incident(owned)) != incident:
-                    await self._table.put(self.receiver, updated)
+                owned_incident = incident.owned_by(self.receiver)
+                if (
+                    new_incident := owned_incident if incident.resolved_at else self._updated_incident(owned_incident)
+                ) != incident:
+                    await self._table.put(self.receiver, new_incident)
             open_keys = {incident.problem.key for incident in self._incidents() if not incident.resolved_at}
             for episode in self._episodes.due():
                 problem = episode.detection.problem
@@ -122,21 +128,21 @@ class Channel:
 
     def _updated_incident(self, incident: Incident) -> Incident:
         """Return an open incident as it should be stored now."""
-        stored = incident.problem
-        current = self._episodes.current(stored.key)
+        stored_problem = incident.problem
+        current = self._episodes.current(stored_problem.key)
         if current is None:
-            if not self._episodes.is_resolved(stored.key, self._now()):
+            if not self._episodes.is_resolved(stored_problem.key, self._now()):
                 return incident
-            resolution = describe_resolution(stored, self._detections, self._sender.store)
+            resolution = describe_resolution(stored_problem, self._detections, self._sender.store)
             return replace(incident, resolved_at=self._timestamp_ago(), resolution=resolution)
-        if is_worse(current.severity, stored.severity):
+        if is_worse(current.severity, stored_problem.severity):
             return replace(incident, problem=current)
-        if stored.down is None:  # 0.4.0 did not store which services were down
-            return replace(incident, problem=replace(stored, down=current.down))
-        if self._episodes.lasting_outages(stored.key) - set(stored.down):
+        if stored_problem.down is None:  # 0.4.0 did not store which services were down
+            return replace(incident, problem=replace(stored_problem, down=current.down))
+        if self._episodes.lasting_outages(stored_problem.key) - set(stored_problem.down):
             return replace(incident, problem=current, updates=incident.updates + 1)
-        if stored.kind == current.kind == SERVICE and not self._episodes.recent_outages(stored.key):
-            return replace(incident, problem=replace(stored, down=()))  # so that its next total outage is sent
+        if stored_problem.kind == current.kind == SERVICE and not self._episodes.recent_outages(stored_problem.key):
+            return replace(incident, problem=replace(stored_problem, down=()))  # so that its next total outage is sent
         return incident
 
     def _incidents(self) -> list[Incident]:
@@ -169,9 +175,9 @@ class Channel:
     async def _deliver_from(self, incidents: Callable[[], Sequence[Incident]]) -> None:
         outbox = Outbox()
         while True:
-            waiting = _waiting_incidents(incidents())
-            if waiting and self._now() >= self._paused_until and self._rate.take(self._now()):
-                await self._deliver(outbox, outbox.ordered(waiting))
+            pending_incidents = _waiting_incidents(incidents())
+            if pending_incidents and self._now() >= self._paused_until and self._rate.take(self._now()):
+                await self._deliver(outbox, outbox.ordered(pending_incidents))
             else:
                 await sleep(POLL_S)
 
@@ -212,8 +218,8 @@ class Channel:
         async with self._write_lock:
             if sent.waiting_status == RESOLVED:
                 await self._table.delete(sent)
-            elif (stored := self._find_incident(sent.id)) is not None:
-                await self._table.put(self.receiver, delivered(stored))
+            elif (stored_incident := self._find_incident(sent.id)) is not None:
+                await self._table.put(self.receiver, delivered(stored_incident))
 
 
 def _waiting_incidents(incidents: Sequence[Incident]) -> list[Incident]:

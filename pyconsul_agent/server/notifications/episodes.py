@@ -75,15 +75,19 @@ class Episodes:
     ) -> None:
         """Update the timers. `reported` have an open incident, and `unproven` are not known to have recovered."""
         step_s, self._updated_at = min(now - self._updated_at, STEP_S_MAX), now
-        present: dict[ProblemKey, Detection] = {}
+        current_detections: dict[ProblemKey, Detection] = {}
         for detection in detections:
             key = detection.problem.key
-            if key not in present or is_worse(detection.problem.severity, present[key].problem.severity):
-                present[key] = detection
+            if key not in current_detections or is_worse(
+                detection.problem.severity, current_detections[key].problem.severity
+            ):
+                current_detections[key] = detection
         causes = {
-            cause for detection in (*present.values(), *self._recently_cleared(now)) for cause in detection.explains
+            cause
+            for detection in (*current_detections.values(), *self._recently_cleared(now))
+            for cause in detection.explains
         }
-        current = {key: detection for key, detection in present.items() if detection.cause not in causes}
+        current = {key: detection for key, detection in current_detections.items() if detection.cause not in causes}
         for key, detection in current.items():
             episode = self._episodes.setdefault(key, Episode(detection, now))
             if not episode.instances:
@@ -99,7 +103,7 @@ class Episodes:
             episode.has_incident = key in open_keys
             self._advance_timers(episode, current.get(key), now, step_s)
             if key not in current:
-                if episode.has_incident and (key in present or key in unproven):
+                if episode.has_incident and (key in current_detections or key in unproven):
                     episode.good_since = now
                 self._age_episode(key, episode, now)
             episode.is_due &= not episode.has_incident
@@ -141,17 +145,17 @@ class Episodes:
 
     def _advance_timers(self, episode: Episode, detection: Detection | None, now: float, step_s: float) -> None:
         instances = (detection.instances or ("",)) if detection else ()
-        down = (detection.problem.down or ()) if detection else ()
-        for timers, failing in ((episode.instances, set(instances)), (episode.outages, set(down))):
+        down_services = (detection.problem.down or ()) if detection else ()
+        for timers, failing_names in ((episode.instances, set(instances)), (episode.outages, set(down_services))):
             for name, timer in list(timers.items()):
-                if name in failing:
+                if name in failing_names:
                     timer.failed_s += step_s if timer.is_failing else 0.0
                     timer.failure_count += not timer.is_failing
                     timer.seen_at = now
                 elif now - timer.seen_at >= min(max(self.after_s, GAP_S_MIN), CALM_S_MAX):
                     del timers[name]
-                timer.is_failing = name in failing
-            timers.update({name: FailureTimer(now, now) for name in failing - timers.keys()})
+                timer.is_failing = name in failing_names
+            timers.update({name: FailureTimer(now, now) for name in failing_names - timers.keys()})
             episode.is_due |= any(timer.has_lasted(self.after_s) for timer in timers.values())
 
     def _age_episode(self, key: ProblemKey, episode: Episode, now: float) -> None:

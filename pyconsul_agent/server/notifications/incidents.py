@@ -66,10 +66,10 @@ class IncidentTable:
     def _read(self) -> None:
         if (version := metadata_version(self._store)) == self._metadata_version:
             return
-        known, self._metadata_version = self._decoded_incidents, version
+        cache, self._metadata_version = self._decoded_incidents, version
         self._decoded_incidents, self._row_ids, self._by_receiver = {}, {}, {}
         for entry in sorted(INCIDENTS.entries(self._store.tables), key=lambda entry: entry.create_index):
-            incident = self._decoded_incidents[entry.value] = known.get(entry.value) or INCIDENTS.codec.decode(
+            incident = self._decoded_incidents[entry.value] = cache.get(entry.value) or INCIDENTS.codec.decode(
                 entry.value
             )
             row_id = self._row_ids[incident.id] = entry.key.removeprefix(INCIDENTS.prefix)

@@ -90,7 +90,7 @@ class FatalErrorNotifier:
 
     async def _post_to_receivers(self, status: str, incident: Incident) -> bool:
         """Send a message to all receivers, and return whether any accepted it."""
-        sender, accepted = self._sender, []
+        sender, notified_receivers = self._sender, []
 
         async def post(receiver: Receiver) -> None:
             message = render(receiver.format, status, incident, datacenter=sender.datacenter, sender=sender.name)
@@ -100,10 +100,10 @@ class FatalErrorNotifier:
             except (DeliveryError, TimeoutError) as error:
                 sender.log.warn("failed to send a notification", receiver=receiver.label, error=str(error) or "timeout")
             else:
-                accepted.append(receiver)
+                notified_receivers.append(receiver)
 
         await run_all([post(receiver) for receiver in self._receivers()])
-        return bool(accepted)
+        return bool(notified_receivers)
 
     def _marker_files(self) -> list[str]:
         return [name for name in self._env.files.list_dir(self._data_dir) if MARKER_FILE_PATTERN.fullmatch(name)]

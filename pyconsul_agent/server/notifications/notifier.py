@@ -56,18 +56,20 @@ class Notifier:
 
     def set_receivers(self, receivers: Sequence[Receiver]) -> None:
         """Replace the list of receivers. One that was only edited keeps its timers and its incidents."""
-        unassigned = list({(receiver.name, receiver.settings_id): receiver for receiver in receivers}.values())
-        self._table.set_receivers(tuple(unassigned))
+        unassigned_receivers = list(
+            {(receiver.name, receiver.settings_id): receiver for receiver in receivers}.values()
+        )
+        self._table.set_receivers(tuple(unassigned_receivers))
         by_label = {}
         for channel in list(self._channel_tasks):
             former = channel.receiver
-            if edited := find_receiver(unassigned, former.name, former.settings_id, former.url_id):
-                unassigned.remove(edited)
-                channel.set_receiver(edited)
-                by_label[edited.label] = channel, self._channel_tasks[channel]
+            if new_receiver := find_receiver(unassigned_receivers, former.name, former.settings_id, former.url_id):
+                unassigned_receivers.remove(new_receiver)
+                channel.set_receiver(new_receiver)
+                by_label[new_receiver.label] = channel, self._channel_tasks[channel]
             else:
                 self._channel_tasks[channel].cancel()
-        for receiver in unassigned:
+        for receiver in unassigned_receivers:
             channel = Channel(receiver, self._sender, self._table)
             by_label[receiver.label] = channel, self._tasks.start_task(channel.deliver(), "notification delivery")
         self._channel_tasks = dict(by_label[receiver.label] for receiver in receivers if receiver.label in by_label)
@@ -98,8 +100,8 @@ class Notifier:
             # Without a leader the catalog is not updated, and a server that is catching up has outdated state.
             if not (raft.leader_id and raft.settled and raft.has_caught_up):
                 continue
-            problems, excused = self._sources.problems()
-            detections = merge_findings(problems, findings, excused)
+            problems, excused_nodes = self._sources.problems()
+            detections = merge_findings(problems, findings, excused_nodes)
             for channel in self._channel_tasks:
                 channel.observe(detections, findings)
             if not self._sender.is_leading():

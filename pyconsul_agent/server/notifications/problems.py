@@ -55,25 +55,29 @@ def merge_findings(detections: Sequence[Detection], findings: Sequence[Finding],
         elif group[0].kind not in NETWORK_FINDINGS:
             is_effect = group[0].kind in SERVER_OUTAGE_EFFECTS
             by_key[key] = Detection(_finding_problem(group), cause=SERVER_OUTAGE if is_effect else "")
-        elif unexplained := [finding for finding in group if finding.node not in unreachable]:
-            problem = _finding_problem(unexplained)
-            explains = (SERVER_OUTAGE,) if problem.name == "link-broken" else ()
-            by_key[key] = Detection(problem, explains=explains, cause=NETWORK_FAULT)
+        elif unexplained_findings := [finding for finding in group if finding.node not in unreachable]:
+            problem = _finding_problem(unexplained_findings)
+            explained_causes = (SERVER_OUTAGE,) if problem.name == "link-broken" else ()
+            by_key[key] = Detection(problem, explains=explained_causes, cause=NETWORK_FAULT)
     return list(by_key.values())
 
 
 def problems_for_receiver(receiver: Receiver, detections: Iterable[Detection]) -> Iterator[Detection]:
     """Yield the problems that pass a receiver's filters."""
-    wanted = {name.lower() for name in receiver.services}
+    watched_services = {name.lower() for name in receiver.services}
     for detection in detections:
         problem = detection.problem
         if is_worse(receiver.severity, problem.severity):
             continue
-        if not wanted or any(name.lower() in wanted for name in problem.services):
-            down = [name for name in problem.down or () if not wanted or name.lower() in wanted]
+        if not watched_services or any(name.lower() in watched_services for name in problem.services):
+            down_services = [
+                name for name in problem.down or () if not watched_services or name.lower() in watched_services
+            ]
             services = problem.services[:SERVICES_LISTED_MAX]
-            shown = replace(problem, services=services, down=tuple(down[:SERVICES_LISTED_MAX]), missing=())
-            yield replace(detection, problem=shown)
+            filtered_problem = replace(
+                problem, services=services, down=tuple(down_services[:SERVICES_LISTED_MAX]), missing=()
+            )
+            yield replace(detection, problem=filtered_problem)
 
 
 def unconfirmed_resolutions(
@@ -86,17 +90,17 @@ def unconfirmed_resolutions(
     """Return the reported problems that may have disappeared only because their subject has."""
     if not reported:
         return set()
-    wanted = {name.lower() for name in receiver.services}
-    down = {name.lower() for detection in detections for name in detection.problem.down or ()}
-    down = down & wanted if wanted else down
-    failing = down | {
+    watched_services = {name.lower() for name in receiver.services}
+    down_services = {name.lower() for detection in detections for name in detection.problem.down or ()}
+    down_services = down_services & watched_services if watched_services else down_services
+    failing_services = down_services | {
         instance.service.lower()
         for instance in failing_instances(store)
         if instance.state != MAINTENANCE and any(check.check_id == SERF_HEALTH for check in instance.checks)
         if any(check.service_id and not is_worse(receiver.severity, check.status) for check in instance.checks)
     }
-    unobserved = {finding.node for finding in findings if finding.kind in UNOBSERVED_FINDINGS}
-    unobserved.update(
+    unobserved_nodes = {finding.node for finding in findings if finding.kind in UNOBSERVED_FINDINGS}
+    unobserved_nodes.update(
         detection.problem.name
         for detection in detections
         if detection.problem.kind == NODE and not detection.problem.has_checks
@@ -104,10 +108,10 @@ def unconfirmed_resolutions(
 
     def is_unproven(problem: Problem) -> bool:
         if problem.kind == FINDING:
-            return problem.node in unobserved
+            return problem.node in unobserved_nodes
         if problem.kind == SERVICE:
-            return problem.name.lower() in failing
-        return any(name.lower() in down for name in problem.down or ())
+            return problem.name.lower() in failing_services
+        return any(name.lower() in down_services for name in problem.down or ())
 
     return {problem.key for problem in reported if is_unproven(problem)}
 
@@ -138,7 +142,7 @@ def describe_resolution(problem: Problem, current: Iterable[Detection], store: S
 
     The text distinguishes a real recovery from a subject that was removed or drained, or only became less severe.
     """
-    if remaining := next((found.problem for found in current if found.problem.key == problem.key), None):
+    if remaining := next((detection.problem for detection in current if detection.problem.key == problem.key), None):
         return f"No longer reported to this receiver, but still {remaining.severity}: {remaining.summary}"
     if problem.kind == FINDING:
         return f"The finding {problem.name} of {problem.node or 'the cluster'} is gone."
@@ -157,9 +161,12 @@ def describe_resolution(problem: Problem, current: Iterable[Detection], store: S
     states = [
         instance.state for instance in failing_instances(store) if instance.service.lower() == problem.name.lower()
     ]
-    out = sum(state != WARNING for state in states)
-    if out:
-        return f"Service {problem.name} has {total - out} of {total} instances in use; the rest are drained or down."
+    unavailable_count = sum(state != WARNING for state in states)
+    if unavailable_count:
+        return (
+            f"Service {problem.name} has {total - unavailable_count} of {total} instances in use; "
+            "the rest are drained or down."
+        )
     return f"Service {problem.name} has recovered: {total - len(states)} of {total} instances pass."
 
 
@@ -180,13 +187,15 @@ def _unreachable_machine(findings: Sequence[Finding], known: Detection | None) -
 
 
 def _finding_problem(findings: Sequence[Finding]) -> Problem:
-    first, *others = (f"{finding.node or 'The cluster'}: {finding.kind}: {finding.summary}" for finding in findings)
+    first, *other_lines = (
+        f"{finding.node or 'The cluster'}: {finding.kind}: {finding.summary}" for finding in findings
+    )
     return Problem(
         kind=FINDING,
         name=findings[0].kind,
         node=findings[0].node,
         severity=findings[0].severity,
         summary=first,
-        details=truncate_lines(others),
+        details=truncate_lines(other_lines),
         action=findings[0].action,
     )

@@ -48,13 +48,13 @@ class Acceptor:
         streams = self._streams()
         if streams is None:
             raise GRPCError(Status.FAILED_PRECONDITION, "cannot establish a peering stream on a follower node")
-        opened = await _receive_open_message(receive)
-        peering = self._rows.with_id(opened.peer_id)
+        open_message = await _receive_open_message(receive)
+        peering = self._rows.with_id(open_message.peer_id)
         try:
             if peering is None or peering.has_ended:
-                await self._notify_deleted(opened, peering, receive, send)
+                await self._notify_deleted(open_message, peering, receive, send)
             else:
-                await streams.accept(await self._authenticate(peering, opened), opened, receive, send)
+                await streams.accept(await self._authenticate(peering, open_message), open_message, receive, send)
         except GRPCError:
             raise
         except ConsulError as error:
@@ -70,18 +70,18 @@ class Acceptor:
             return peering
         if not is_same_secret(secrets.pending, opened.stream_secret):
             raise GRPCError(Status.PERMISSION_DENIED, "invalid peering stream secret: establish it with a new token")
-        told = opened.remote or RemoteInfo()
+        remote_info = opened.remote or RemoteInfo()
         remote = RemoteInfo(
-            partition=sanitize_peer_text(told.partition), datacenter=sanitize_peer_text(told.datacenter)
+            partition=sanitize_peer_text(remote_info.partition), datacenter=sanitize_peer_text(remote_info.datacenter)
         )
         await self._rows.put(replace(peering, remote=remote), secrets_request(peering.id, PROMOTE, secrets.pending))
         return peering
 
     async def _notify_deleted(self, opened: Open, peering: Peering | None, receive: Receive, send: Send) -> None:
         """Notify a dialing peer that its peering was deleted while it was disconnected."""
-        for farewell in self._rows.pending_terminations():
-            is_ours = farewell.peering.id == opened.peer_id and not farewell.peering.dial_addresses
-            if is_ours and is_same_secret(farewell.secret, opened.stream_secret):
+        for termination in self._rows.pending_terminations():
+            is_ours = termination.peering.id == opened.peer_id and not termination.peering.dial_addresses
+            if is_ours and is_same_secret(termination.secret, opened.stream_secret):
                 await send(TERMINATED_MESSAGE)
                 with suppress(TimeoutError):
                     await wait_until_closed(receive)
@@ -95,9 +95,9 @@ class Acceptor:
 async def _receive_open_message(receive: Receive) -> Open:
     try:
         async with timeout(OPEN_TIMEOUT_S):
-            opened = STREAM_MESSAGE.decode(await receive() or b"").open
+            open_message = STREAM_MESSAGE.decode(await receive() or b"").open
     except TimeoutError:
-        opened = None
-    if opened is None:
+        open_message = None
+    if open_message is None:
         raise GRPCError(Status.INVALID_ARGUMENT, "first message when initiating a peering must be: Open")
-    return opened
+    return open_message

@@ -64,8 +64,8 @@ async def open_peer_stream(
     first = Open(peer_id=peering.peer_id, stream_secret=secret, remote=remote, is_standby=is_standby)
     async with _first_reply(
         env, log, peering, address, STREAM_PATH, STREAM_MESSAGE.encode(StreamMessage(open=first))
-    ) as opened:
-        yield opened
+    ) as stream:
+        yield stream
 
 
 @asynccontextmanager
@@ -79,8 +79,8 @@ async def _first_reply(
                 ip = (await env.resolver.resolve(host))[0]
                 # Avoid asyncio's TLS, whose transport in Python 3.11 cannot be aborted after both ends have closed it.
                 context = _context(peering)
-                plain = await open_stream(env.net, ip, int(port))
-                streams = await upgrade_to_tls(plain, context, server_name=peering.peer_server_name)
+                tcp_streams = await open_stream(env.net, ip, int(port))
+                streams = await upgrade_to_tls(tcp_streams, context, server_name=peering.peer_server_name)
             async with timeout(RESPONSE_TIMEOUT_S):
                 opening = duplex_call(streams, env.clock, log, peering.peer_server_name, path, MESSAGE_BYTES_MAX)
                 call = await stack.enter_async_context(opening)

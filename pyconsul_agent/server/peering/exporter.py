@@ -92,8 +92,8 @@ class Exporter:
             self._publish_instances(name, await run_paced(_encode_instances(rows)))
 
     def _publish_instances(self, name: str, encoded: list[bytes]) -> None:
-        kept, problem = without_oversized(encoded, name)
-        payload = b"".join(bytes_field(1, data) for data in kept)
+        instances, problem = without_oversized(encoded, name)
+        payload = b"".join(bytes_field(1, data) for data in instances)
         if len(payload) > MESSAGE_BYTES_MAX - ENVELOPE_BYTES:
             problem = f"the instances of {quote(name)} exceed {MESSAGE_BYTES_MAX >> 20} MiB"
         else:
@@ -127,8 +127,8 @@ class Exporter:
         if not self._has_gateways or (bundle := own_trust_bundle(store)) is None:
             self._unwatch((SERVICE_TYPE_URL, name))
             return []
-        own = Identity(bundle.trust_domain, self._datacenter, name.removesuffix(SIDECAR_SUFFIX))
-        rows = exported_proxies(store, watch, self._peer, own)
+        identity = Identity(bundle.trust_domain, self._datacenter, name.removesuffix(SIDECAR_SUFFIX))
+        rows = exported_proxies(store, watch, self._peer, identity)
         self._watch((SERVICE_TYPE_URL, name), watch)
         return rows
 

@@ -42,20 +42,20 @@ def own_addresses(config: ServerConfig, store: Store, datacenters: Datacenters, 
     wan, lan = [], []
     for server in datacenters.servers_in(config.datacenter):
         member = pool.member(server.name)
-        announced = member.tags.get(PORT_TAG, "") if member is not None else ""
-        if announced.isdecimal() or server.is_ours:
-            port = int(announced) if announced.isdecimal() else config.peering_port
+        port_tag = member.tags.get(PORT_TAG, "") if member is not None else ""
+        if port_tag.isdecimal() or server.is_ours:
+            port = int(port_tag) if port_tag.isdecimal() else config.peering_port
             node = store.tables.nodes.get(fold(server.name))
-            tagged = (node.tagged_addresses if node is not None else None) or {}
-            wan.append(hostport.endpoint(tagged.get("wan") or server.address, port))
+            tagged_addresses = (node.tagged_addresses if node is not None else None) or {}
+            wan.append(hostport.endpoint(tagged_addresses.get("wan") or server.address, port))
             lan.append(hostport.endpoint(server.address, port))
     return tuple(dict.fromkeys([*sorted(wan), *sorted(lan)]))[:ADDRESSES_MAX]
 
 
 def dial_addresses(store: Store, peering: Peering) -> tuple[str, ...]:
     """Return the addresses to try for a peer: the local mesh gateways if peering uses them, then the peer's own."""
-    own = gateway_addresses(store, wan=False) if peers_through_gateways(store) else ()
-    return (*own, *peering.dial_addresses)
+    local_gateways = gateway_addresses(store, wan=False) if peers_through_gateways(store) else ()
+    return (*local_gateways, *peering.dial_addresses)
 
 
 def address_problem(address: str) -> str | None:

@@ -152,15 +152,17 @@ class Importer:
     async def _list(self, names: tuple[str, ...]) -> None:
         if len(names) > SERVICES_MAX or any(len(name) > TEXT_CHARACTERS_MAX for name in names):
             raise StreamError(f"the peer lists more than {SERVICES_MAX} services, or a service name that is too long")
-        kept = {name.lower() + suffix for name in names for suffix in ("", SIDECAR_SUFFIX)}
+        exported_names = {name.lower() + suffix for name in names for suffix in ("", SIDECAR_SUFFIX)}
         await self._delete_instances(
-            [row for row in self._stored_services() if row.service.service.lower() not in kept]
+            [row for row in self._stored_services() if row.service.service.lower() not in exported_names]
         )
         # Check all nodes, because a leader can fail between deleting a node's last service and deleting the node.
         await self._delete_empty_nodes(self._stored_nodes())
         if self._service_sizes is not None:
-            self._service_sizes = {name: size for name, size in self._service_sizes.items() if name in kept}
-        self._oversize_problems = {name: problem for name, problem in self._oversize_problems.items() if name in kept}
+            self._service_sizes = {name: size for name, size in self._service_sizes.items() if name in exported_names}
+        self._oversize_problems = {
+            name: problem for name, problem in self._oversize_problems.items() if name in exported_names
+        }
         self.exported_names = names
 
     async def _import_bundle(self, payload: bytes) -> None:
@@ -171,8 +173,8 @@ class Importer:
             raise StreamError("the peer sent a trust bundle whose name is too long")
         peering = self._rows.with_id(self._id)
         roots = tuple(pem.removesuffix("\n") + "\n" for pem in bundle.root_pems or ())
-        own = own_trust_bundle(self._store)
-        if own is not None and own.trust_domain == bundle.trust_domain.lower():
+        own_bundle = own_trust_bundle(self._store)
+        if own_bundle is not None and own_bundle.trust_domain == bundle.trust_domain.lower():
             # compat: Consul stores it. Proxies would then accept the peer's certificates as those of local services.
             await self._set_roots(roots)
         elif peering is not None and (bundle != self._rows.bundle(self._peer) or roots != peering.peer_ca_pems):

@@ -45,28 +45,31 @@ def exported_form(row: CheckServiceNode) -> CheckServiceNode:
 
 def without_oversized(encoded: Sequence[bytes], service: str) -> tuple[list[bytes], str | None]:
     """Return the encoded instances that may cross a peering, and the problem to report if any may not."""
-    kept = [data for data in encoded if len(data) <= INSTANCE_BYTES_MAX]
-    if len(kept) == len(encoded):
-        return kept, None
-    counts = f"{len(encoded) - len(kept)} of {len(encoded)}"
-    return kept, f"instances of {quote(service)} that exceed {INSTANCE_BYTES_MAX >> 10} KiB are left out ({counts})"
+    instances = [data for data in encoded if len(data) <= INSTANCE_BYTES_MAX]
+    if len(instances) == len(encoded):
+        return instances, None
+    counts = f"{len(encoded) - len(instances)} of {len(encoded)}"
+    return (
+        instances,
+        f"instances of {quote(service)} that exceed {INSTANCE_BYTES_MAX >> 10} KiB are left out ({counts})",
+    )
 
 
 def imported_form(data: bytes, peer: str, service_name: str) -> Instance:
     """Decode an instance received from a peer into rows that are scoped to that peer. Raises StreamError."""
-    about = f"the peer sent an invalid instance of {quote(service_name)}"
+    error_prefix = f"the peer sent an invalid instance of {quote(service_name)}"
     try:
         row = INSTANCE.decode(data)
     except DecodeError as error:
-        raise StreamError(f"{about}: malformed data: {error}") from None
+        raise StreamError(f"{error_prefix}: malformed data: {error}") from None
     node, service = row.node or Node(), row.service or NodeService()
     names = (node.node, service.id, service.service)
     if not all(names) or "\0" in "".join(names) or service.service.lower() != service_name.lower():
-        raise StreamError(f"{about}: the node name, service ID or service name is missing or invalid")
+        raise StreamError(f"{error_prefix}: the node name, service ID or service name is missing or invalid")
     if service.kind not in ("", CONNECT_PROXY):
-        raise StreamError(f"{about}: a gateway cannot be imported")
+        raise StreamError(f"{error_prefix}: a gateway cannot be imported")
     if problem := meta_problem(service.meta, allow_reserved=True):
-        raise StreamError(f"{about}: invalid metadata: {problem[:200]}")
+        raise StreamError(f"{error_prefix}: invalid metadata: {problem[:200]}")
     # Consul servers cannot apply a node ID that is not a UUID, or a reserved key in an instance's metadata.
     node_id = "" if node_id_problem(node.id) else node.id.lower()
     meta = {key: value for key, value in (service.meta or {}).items() if not key.startswith(META_RESERVED_PREFIX)}
@@ -84,13 +87,13 @@ def import_commands(tables: Tables, peer: str, services: Mapping[str, Sequence[I
     instances = [instance for rows in services.values() for instance in rows]
     nodes = _with_unique_ids(node for node, _, _ in instances)
     yield from _release_node_ids(tables, peer, nodes.values())
-    kept = set()
+    imported_keys = set()
     for node, service, check in instances:
-        kept.add(peer_key(peer, node.node, service.id))
+        imported_keys.add(peer_key(peer, node.node, service.id))
         yield from _store(tables, nodes[node.node.lower()], service, check)
     for name in services:
         for row in tables.imported_services.lookup("name", peer_key(peer, name)):
-            if peer_key(peer, row.node, row.service.id) not in kept:
+            if peer_key(peer, row.node, row.service.id) not in imported_keys:
                 yield DeregisterRequest(node=row.node, service_id=row.service.id, peer_name=peer)
 
 
@@ -170,5 +173,5 @@ def _overall_check(node: Node, service: NodeService, checks: Sequence[HealthChec
 
 def _without_virtual_ip(service: NodeService) -> NodeService:
     """Return the service without its virtual IP, because each cluster assigns its own."""
-    tagged = {tag: address for tag, address in (service.tagged_addresses or {}).items() if tag != VIRTUAL_TAG}
-    return replace(service, tagged_addresses=tagged or None)
+    tagged_addresses = {tag: address for tag, address in (service.tagged_addresses or {}).items() if tag != VIRTUAL_TAG}
+    return replace(service, tagged_addresses=tagged_addresses or None)

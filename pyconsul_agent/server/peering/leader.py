@@ -84,12 +84,12 @@ class PeeringStreams:
         """Keep the streams in sync with the stored peerings, until cancelled. Raises RPCError."""
         try:
             while True:
-                seen = self._changed.version
+                seen_version = self._changed.version
                 self._start_and_stop()
                 await self._do_housekeeping()
                 with suppress(TimeoutError):
                     async with timeout(TIDY_INTERVAL_S):
-                        await self._changed.after(seen)
+                        await self._changed.after(seen_version)
         finally:
             self._has_term_ended = True
             for session in self._sessions.values():
@@ -118,12 +118,12 @@ class PeeringStreams:
         if is_standby and self.link(peering).silent_s() < STANDBY_SILENCE_S:
             return True
         # Another stream may replace the session while it is probed, so probe until one responds or stays unchanged.
-        probed = None
-        while (session := self._sessions.get(peering.id)) not in (None, probed):
+        probed_session = None
+        while (session := self._sessions.get(peering.id)) not in (None, probed_session):
             assert session is not None
             if await session.responds():
                 return True
-            probed = session
+            probed_session = session
         return False
 
     async def _run_stream(self, peering: Peering, receive: Receive, send: Send) -> None:
@@ -131,9 +131,9 @@ class PeeringStreams:
 
         This replaces any earlier stream for the peering, whose dialer crashed or lost leadership without closing it.
         """
-        while (earlier := self._sessions.get(peering.id)) is not None:
-            earlier.stop()
-            await earlier.closed.wait()
+        while (old_session := self._sessions.get(peering.id)) is not None:
+            old_session.stop()
+            await old_session.closed.wait()
             await sleep(0)
         # During the wait above, leadership may have been lost or the peering deleted. A session started after that
         # would never be stopped.
@@ -159,33 +159,33 @@ class PeeringStreams:
 
         A task's key includes everything that the task depends on, so any relevant change replaces the task.
         """
-        wanted: dict[tuple[str, ...], Callable[[], Coroutine[Any, Any, None]]] = {}
+        desired_tasks: dict[tuple[str, ...], Callable[[], Coroutine[Any, Any, None]]] = {}
         peerings = {peering.id: peering for peering in self._rows.all()}
         for peering in peerings.values():
             if peering.has_ended:
-                wanted["end", peering.id] = partial(self._terminate_peering, peering.id)
+                desired_tasks["end", peering.id] = partial(self._terminate_peering, peering.id)
             elif peering.dial_addresses:
                 if secret := self._rows.secrets(peering.id).active:  # there is no secret yet during the token exchange
-                    wanted["dial", peering.id, secret] = partial(self._keep_connected, peering.id, secret)
+                    desired_tasks["dial", peering.id, secret] = partial(self._keep_connected, peering.id, secret)
             else:
                 self.link(peering)
-        for farewell in self._rows.pending_terminations():
-            if farewell.peering.dial_addresses and farewell.peering.id not in peerings:
-                wanted["farewell", farewell.peering.id] = partial(self._retry_termination, farewell)
+        for termination in self._rows.pending_terminations():
+            if termination.peering.dial_addresses and termination.peering.id not in peerings:
+                desired_tasks["farewell", termination.peering.id] = partial(self._retry_termination, termination)
         for key, task in list(self._tasks.items()):
             # The stream of an ended peering is left to `_terminate_peering`, which first sends the termination on it.
-            if task.done() or (key not in wanted and ("end", key[1]) not in wanted):
+            if task.done() or (key not in desired_tasks and ("end", key[1]) not in desired_tasks):
                 self._tasks.pop(key).cancel()
-        for key in sorted(wanted.keys() - self._tasks.keys()):
-            self._tasks[key] = self._task_owner.start_task(wanted[key](), f"peering {key[0]}")
+        for key in sorted(desired_tasks.keys() - self._tasks.keys()):
+            self._tasks[key] = self._task_owner.start_task(desired_tasks[key](), f"peering {key[0]}")
         self._link_statuses = {key: link for key, link in self._link_statuses.items() if key in peerings}
         self._stream_secrets = {key: secret for key, secret in self._stream_secrets.items() if key in peerings}
 
     async def _do_housekeeping(self) -> None:
         rows, now_s = self._rows, self._core.agreed_time.certain_s()
-        for farewell in rows.pending_terminations():
-            if farewell.until_s < now_s:
-                await rows.delete_pending_termination(farewell.peering.id)
+        for termination in rows.pending_terminations():
+            if termination.until_s < now_s:
+                await rows.delete_pending_termination(termination.peering.id)
         if rows.all() and not rows.signing_key():  # the peerings were created by a Consul leader
             await rows.put_signing_key(self._core.env.uuid())
 
@@ -227,7 +227,7 @@ class PeeringStreams:
         """Close a terminated peering's stream and delete its imports. If it is marked for deletion, delete it too."""
         failures = 0
         while (peering := self._rows.with_id(peering_id)) is not None:
-            seen = self._changed.version
+            seen_version = self._changed.version
             try:
                 await self._close_stream(peering)
                 await self._delete_rows(peering)
@@ -236,7 +236,7 @@ class PeeringStreams:
                 await sleep(backoff_s(failures, RETRY_S, RETRY_S_MAX))
                 failures += 1
             else:
-                await self._changed.after(seen)
+                await self._changed.after(seen_version)
 
     async def _close_stream(self, peering: Peering) -> None:
         session = self._sessions.get(peering.id)
@@ -304,8 +304,8 @@ class PeeringStreams:
 def new_link_status(store: Store, clock: Clock, log: Log, peering: Peering) -> LinkStatus:
     """Create the initial connection status for a peering, listing the services that it imported earlier."""
     rows = store.tables.imported_services.scan(peer_key(peering.name, ""))
-    stored = {row.service.service for row in rows if not row.service.kind}
-    return LinkStatus(peering.name, tuple(sorted(stored)), clock, log.named("peering"))
+    service_names = {row.service.service for row in rows if not row.service.kind}
+    return LinkStatus(peering.name, tuple(sorted(service_names)), clock, log.named("peering"))
 
 
 async def wait_until_closed(receive: Receive) -> None:
@@ -320,9 +320,9 @@ def _has_ended(peering: Peering | None) -> bool:
 
 
 def _prepend_message(first: bytes, receive: Receive) -> Callable[[], Awaitable[bytes | None]]:
-    waiting = [first]
+    pending_messages = [first]
 
     async def next_message() -> bytes | None:
-        return waiting.pop() if waiting else await receive()
+        return pending_messages.pop() if pending_messages else await receive()
 
     return next_message

@@ -65,11 +65,11 @@ class PeeringPort:
         """Advertise the port through gossip while it is open. A Consul leader passes only advertised ports to peers."""
         core = self._core
         tags = dict(core.lan.local_member().tags)
-        wanted = str(core.config.peering_port) if self._leaf is not None and not self.problem else None
-        if core.config.grpc_tls_port or tags.pop(PORT_TAG, None) == wanted:
+        port_tag = str(core.config.peering_port) if self._leaf is not None and not self.problem else None
+        if core.config.grpc_tls_port or tags.pop(PORT_TAG, None) == port_tag:
             return
         try:
-            await core.lan.set_tags(tags if wanted is None else {**tags, PORT_TAG: wanted})
+            await core.lan.set_tags(tags if port_tag is None else {**tags, PORT_TAG: port_tag})
         except (ConsulError, ValueError) as error:  # gossip keeps spreading the tag even after a timeout
             self._log.debug("the peering port has not been announced yet", error=str(error))
 
@@ -114,12 +114,12 @@ class PeeringPort:
         key = issuing.make_key()
         uri = Identity(bundle.trust_domain, core.config.datacenter, "", role=SERVER).uri
         try:
-            issued = await self._sign_csr(issuing.signing_request(key, uri, issuing.host_names([name])))
+            issued_cert = await self._sign_csr(issuing.signing_request(key, uri, issuing.host_names([name])))
         except ConsulError as error:
             raise ValueError(f"the Connect CA must first sign the port's certificate: {error}") from error
-        material = TLSMaterial(TLSSettings(), [], certificates(issued.cert_pem), issuing.key_pem(key))
+        material = TLSMaterial(TLSSettings(), [], certificates(issued_cert.cert_pem), issuing.key_pem(key))
         context = material.server(verify=False, alpn=("h2",))
         if context is None:
             raise ValueError("the CA did not return a certificate")
-        begin_s, end_s = issued.valid_after.unix_seconds, issued.valid_before.unix_seconds
+        begin_s, end_s = issued_cert.valid_after.unix_seconds, issued_cert.valid_before.unix_seconds
         self._leaf = _LeafCertificate(name, root.id, context, valid_from_s=begin_s, renew_at_s=(begin_s + end_s) / 2)

@@ -82,12 +82,12 @@ class PeeringService:
         """Keep the port open while a peer may connect, until cancelled."""
         try:
             while True:
-                seen = self._changed.version
+                seen_version = self._changed.version
                 await self._update_port()
                 await self.port.announce()
                 with suppress(TimeoutError):
                     async with timeout(PORT_RETRY_S if self.port.problem else PORT_INTERVAL_S):
-                        await self._changed.after(seen)
+                        await self._changed.after(seen_version)
         finally:
             await self.port.close()
 
@@ -104,7 +104,7 @@ class PeeringService:
             has_token = bool(secrets.establishment) and not self.tokens.has_token_expired(peering.id)
             if not (peering.dial_addresses or peering.has_ended) and (has_token or secrets.active or secrets.pending):
                 return True
-        return any(not farewell.peering.dial_addresses for farewell in self.rows.pending_terminations())
+        return any(not termination.peering.dial_addresses for termination in self.rows.pending_terminations())
 
     async def generate_token(self, request: PeeringRequest) -> str:
         """Generate a peering token, and make sure that this server is ready to accept it. Raises RPCError."""

@@ -79,12 +79,12 @@ class Session:
 
         The protocol has no ping, so this resends the list of services, which every implementation acknowledges.
         """
-        received = self._received_count
+        initial_count = self._received_count
         self._stream.resend((SERVICE_LIST_TYPE_URL, ""))
         self._has_work.set()
         deadline = asyncio.get_running_loop().time() + PROBE_TIMEOUT_S
-        await self._inbox_changed.until(lambda: self._received_count > received or self.closed.is_set(), deadline)
-        return not self.closed.is_set() and (self._received_count > received or self._stream.is_full)
+        await self._inbox_changed.until(lambda: self._received_count > initial_count or self.closed.is_set(), deadline)
+        return not self.closed.is_set() and (self._received_count > initial_count or self._stream.is_full)
 
     def stop(self) -> None:
         """Close the stream without terminating the peering."""
@@ -122,10 +122,10 @@ class Session:
 
     async def _import_loop(self) -> None:
         while True:
-            seen = self._inbox_changed.version
+            seen_version = self._inbox_changed.version
             resources = self._stream.take_resources(SERVICES_PER_BATCH)
             if not resources:
-                await self._inbox_changed.after(seen)
+                await self._inbox_changed.after(seen_version)
                 continue
             self._inbox_changed.notify()
             if not self._is_terminating:

@@ -115,16 +115,16 @@ class PeerStream:
 
     def take_resources(self, count_max: int) -> list[Resource]:
         """Remove and return the oldest resources: several services, or one resource of another type."""
-        taken: list[Resource] = []
+        batch: list[Resource] = []
         for resource in self._inbox.values():
-            if len(taken) == count_max or (
-                taken and (taken[0].type_url, resource.type_url) != (SERVICE_TYPE_URL, SERVICE_TYPE_URL)
+            if len(batch) == count_max or (
+                batch and (batch[0].type_url, resource.type_url) != (SERVICE_TYPE_URL, SERVICE_TYPE_URL)
             ):
                 break
-            taken.append(resource)
-        for resource in taken:
+            batch.append(resource)
+        for resource in batch:
             self._pop_from_inbox((resource.type_url, resource.name))
-        return taken
+        return batch
 
     def acknowledge(self, resource: Resource, error: str = "") -> None:
         """Tell the peer that a resource was applied, or why it was not."""
@@ -153,8 +153,8 @@ class PeerStream:
             raise StreamError(f"the peer sent a name of more than {TEXT_CHARACTERS_MAX} characters")
         name = response.resource_id if response.type_url == SERVICE_TYPE_URL else ""
         # The new value goes to the end. In the old one's place it would overtake what the peer sent in between.
-        if (replaced := self._pop_from_inbox((response.type_url, name))) is not None:
-            self.acknowledge(replaced)
+        if (old_resource := self._pop_from_inbox((response.type_url, name))) is not None:
+            self.acknowledge(old_resource)
         self._inbox[response.type_url, name] = Resource(
             response.type_url, name, response.resource.value, response.nonce
         )
@@ -202,8 +202,8 @@ class PeerStream:
         self._nonce_counter += 1
         type_url, nonce = key[0], f"{self._nonce_counter:08x}"
         self._last_sent[key], self._keys_by_nonce[nonce] = (digest, nonce), key
-        packed = ProtobufAny(type_url=type_url, value=payload)
-        response = Response(nonce=nonce, type_url=type_url, resource_id=key[1], resource=packed, operation=UPSERT)
+        resource = ProtobufAny(type_url=type_url, value=payload)
+        response = Response(nonce=nonce, type_url=type_url, resource_id=key[1], resource=resource, operation=UPSERT)
         self._send(StreamMessage(response=response))
 
     def terminate(self) -> None:
@@ -217,8 +217,8 @@ class PeerStream:
         return messages
 
     def _forget_sent(self, key: ResourceKey) -> None:
-        if (sent := self._last_sent.pop(key, None)) is not None:
-            del self._keys_by_nonce[sent[1]]
+        if (last_sent := self._last_sent.pop(key, None)) is not None:
+            del self._keys_by_nonce[last_sent[1]]
 
     def _send(self, message: StreamMessage) -> None:
         if not self._is_ending:

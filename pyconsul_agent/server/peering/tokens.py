@@ -143,7 +143,7 @@ class PeeringLifecycle:
             manual_server_addresses=token.manual_server_addresses,
             remote=token.remote,
         )
-        twin = next(
+        duplicate = next(
             (
                 other_peering
                 for other_peering in self._rows.all()
@@ -151,8 +151,8 @@ class PeeringLifecycle:
             ),
             None,
         )
-        if twin is not None and not twin.has_ended:
-            raise RPCError(f"this token is for the peering {quote(twin.name)}. Use that name, or delete it first")
+        if duplicate is not None and not duplicate.has_ended:
+            raise RPCError(f"this token is for the peering {quote(duplicate.name)}. Use that name, or delete it first")
         await self._core.raft.barrier()  # without a quorum, the single-use token would be wasted
         self._names_in_progress.add(peering.name)
         try:
@@ -203,13 +203,13 @@ class PeeringLifecycle:
                     return await exchange_secret(self._core.env, self._core.log, peering, address, secret)
                 except DialFailed as error:
                     if error.status == Status.PERMISSION_DENIED:
-                        kept = "" if is_new else ". The existing peering is unchanged"
-                        raise RPCError(f"{TOKEN_REFUSED}: {error}{kept}") from None
+                        suffix = "" if is_new else ". The existing peering is unchanged"
+                        raise RPCError(f"{TOKEN_REFUSED}: {error}{suffix}") from None
                     causes[address] = f"our mesh gateway {error}" if address in gateways else str(error)
                 if loop.time() > deadline:
                     break
-        shown = list(causes.values())[:CAUSES_SHOWN]
-        raise RPCError(f"cannot reach the peer, and nothing was stored: {'; '.join(shown)}")
+        listed_causes = list(causes.values())[:CAUSES_SHOWN]
+        raise RPCError(f"cannot reach the peer, and nothing was stored: {'; '.join(listed_causes)}")
 
     def _read_token(self, text: str) -> PeeringToken:
         try:
@@ -221,9 +221,9 @@ class PeeringLifecycle:
             raise RPCError("invalid peering token: it lacks the addresses, the server name, the ID or the secret")
         if problem := _addresses_problem(addresses) or identity.roots_problem(token.ca or ()):
             raise RPCError(f"invalid peering token: {problem}")
-        own = identity.own_trust_bundle(self._core.store)
+        own_bundle = identity.own_trust_bundle(self._core.store)
         datacenter = self._core.config.datacenter
-        if own is not None and token.server_name.lower() == server_name(datacenter, own.trust_domain):
+        if own_bundle is not None and token.server_name.lower() == server_name(datacenter, own_bundle.trust_domain):
             raise RPCError("cannot create a peering within the same cluster: run `establish` in the other cluster")
         return token
 

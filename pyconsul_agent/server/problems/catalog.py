@@ -88,13 +88,15 @@ class CatalogProblems:
     def detect(self) -> list[Detection]:
         """Return the problems. A machine is reported once, together with the services that it has taken down."""
         machines = [*self._failing_nodes(), *self._absent_machines()]
-        explained = {name.lower() for machine in machines for name in machine.problem.down or ()}
-        services = {detection.problem.name.lower(): detection for detection in self._failing_services(explained)}
+        explained_services = {name.lower() for machine in machines for name in machine.problem.down or ()}
+        services = {
+            detection.problem.name.lower(): detection for detection in self._failing_services(explained_services)
+        }
         for name, missing in self._missing_services.items():
-            if name not in explained:
+            if name not in explained_services:
                 services[name] = _missing_service_problem(missing, services.get(name))
         for name in self._required_services:
-            if not instance_count(self._store, name) and name.lower() not in explained:
+            if not instance_count(self._store, name) and name.lower() not in explained_services:
                 services.setdefault(name.lower(), _required_service_problem(name))
         return [*machines, *services.values(), *self._lost_servers()]
 
@@ -121,11 +123,11 @@ class CatalogProblems:
             yield Detection(problem, nodes=(node,))
 
     def _absent_machines(self) -> Iterator[Detection]:
-        lost: dict[str, list[MissingService]] = defaultdict(list)
+        missing_by_node: dict[str, list[MissingService]] = defaultdict(list)
         for service in self._missing_services.values():
             if service.cause == WITH_MACHINE:
-                lost[service.node.lower()].append(service)
-        names = {key: services[0].node for key, services in lost.items()}
+                missing_by_node[service.node.lower()].append(service)
+        names = {key: services[0].node for key, services in missing_by_node.items()}
         names |= {
             key: machine.name
             for key, machine in self._enrolled_machines.items()
@@ -135,20 +137,25 @@ class CatalogProblems:
         for key, name in names.items():
             if key in self.exempt_machines or self._expectations.has_agent(name):
                 continue
-            absent, down = self._absent_by_name.get(key), tuple(sorted(service.name for service in lost[key]))
-            has_failed = absent is not None and not absent.has_left
-            services = sorted({*down, *(absent.services if absent else ())})
-            state = "has failed" if has_failed else "has left the cluster" if absent else "is not in the cluster"
+            absent_machine, down_services = (
+                self._absent_by_name.get(key),
+                tuple(sorted(service.name for service in missing_by_node[key])),
+            )
+            has_failed = absent_machine is not None and not absent_machine.has_left
+            services = sorted({*down_services, *(absent_machine.services if absent_machine else ())})
+            state = (
+                "has failed" if has_failed else "has left the cluster" if absent_machine else "is not in the cluster"
+            )
             retire = f", or run `pyconsul cluster retire {shlex.quote(name)}` if it is gone permanently"
             problem = Problem(
                 kind=NODE,
                 name=name,
-                severity=CRITICAL if has_failed or down else WARNING,
+                severity=CRITICAL if has_failed or down_services else WARNING,
                 summary=f"Node {name} {state}.",
                 details=_service_list_detail(services),
                 services=tuple(services),
-                down=down,
-                missing=down,
+                down=down_services,
+                missing=down_services,
                 action=f"Start its agent{retire if key in self._enrolled_machines else ''}.",
             )
             yield Detection(problem, nodes=(name,))
@@ -162,19 +169,19 @@ class CatalogProblems:
                 by_service[name].append((instance, own_checks[0]))  # critical ones come first
             elif name in self._down_services and name not in explained:  # its ephemeral machine has failed
                 by_service[name].append((instance, instance.checks[0]))
-        for key, failing in by_service.items():
-            failing.sort(key=lambda pair: (pair[1].status != CRITICAL, pair[0].node))
-            name, severity = failing[0][0].service, failing[0][1].status
+        for key, failures in by_service.items():
+            failures.sort(key=lambda pair: (pair[1].status != CRITICAL, pair[0].node))
+            name, severity = failures[0][0].service, failures[0][1].status
             details = [
                 f"{instance.service_id} on {instance.node} is {check.status}: {output_summary(check)}"
-                for instance, check in failing
+                for instance, check in failures
             ]
             total = instance_count(self._store, name)
             problem = Problem(
                 kind=SERVICE,
                 name=name,
                 severity=severity,
-                summary=f"Service {name} is failing on {len(failing)} of {total} instances.",
+                summary=f"Service {name} is failing on {len(failures)} of {total} instances.",
                 details=truncate_lines(details),
                 services=(name,),
                 down=(name,) if key in self._down_services and severity == CRITICAL else (),
@@ -182,11 +189,11 @@ class CatalogProblems:
             )
             yield Detection(
                 problem,
-                instances=tuple(f"{instance.node}/{instance.service_id}" for instance, _ in failing),
-                nodes=tuple(instance.node for instance, _ in failing[:DETAILS_MAX]),
-                output=next((output_summary(check) for _, check in failing if check.output.strip()), ""),
+                instances=tuple(f"{instance.node}/{instance.service_id}" for instance, _ in failures),
+                nodes=tuple(instance.node for instance, _ in failures[:DETAILS_MAX]),
+                output=next((output_summary(check) for _, check in failures if check.output.strip()), ""),
                 explains=(f"service {key}",) if severity == CRITICAL else (),
-                cause=self._proxied_service(failing[0][0]),
+                cause=self._proxied_service(failures[0][0]),
             )
 
     def _proxied_service(self, instance: FailingInstance) -> str:

@@ -106,8 +106,8 @@ class LossTable(Generic[LossT]):
         """Drop the loss in memory that a commit has just written to this row of system metadata, if any."""
         if entry.key.startswith(self._table.prefix):
             name = entry.key.removeprefix(self._table.prefix)
-            unstored = self._unstored_losses.get(name)
-            if unstored and unstored[0].index <= self._table.codec.decode(entry.value).index:
+            unstored_losses = self._unstored_losses.get(name)
+            if unstored_losses and unstored_losses[0].index <= self._table.codec.decode(entry.value).index:
                 del self._unstored_losses[name]
 
     def drop_unstored(self, before: float) -> None:
@@ -132,9 +132,9 @@ class LossTable(Generic[LossT]):
     async def store(self, proposer: Proposer, is_over: Callable[[LossT], bool]) -> None:
         """Store the new losses, and delete those that are over or exceed the limit. Raises RPCError."""
         losses = self.all()
-        for position, (name, listed) in enumerate(losses.items()):
+        for position, (name, listed_loss) in enumerate(losses.items()):
             # The loss may have been replaced or dismissed during the previous write.
-            loss = self._unstored_losses[name][0] if name in self._unstored_losses else listed
+            loss = self._unstored_losses[name][0] if name in self._unstored_losses else listed_loss
             if is_over(loss) or position < len(losses) - LOSSES_MAX:
                 await self.delete(proposer, name)
             elif name in self._unstored_losses:
@@ -191,9 +191,9 @@ class ExpectationTracker:
         self._drop_unstored(self._now() - UNSTORED_KEPT_S)
         self._missing_services.discard(self._is_service_over)  # the leader drops these without a write
         self._absent_machines.discard(self._is_machine_over)
-        if revived := self._revived_reader.get():  # the leader has decided about these losses
-            self._missing_services.discard(lambda service: service.index <= revived.index)
-            self._absent_machines.discard(lambda machine: machine.index <= revived.index)
+        if revival := self._revived_reader.get():  # the leader has decided about these losses
+            self._missing_services.discard(lambda service: service.index <= revival.index)
+            self._absent_machines.discard(lambda machine: machine.index <= revival.index)
 
     def _reset_after_restore(self) -> None:
         """Forget the losses from before a restore. Those after it stay: a start restores a snapshot too."""
@@ -218,19 +218,19 @@ class ExpectationTracker:
     async def mark_revived(self, proposer: Proposer, previous: Tables, index: int) -> None:
         """As the leader, store which services exist only because a restore has replaced `previous`. Raises RPCError."""
         self._reset_after_restore()
-        earlier = REVIVED_SERVICES.get(previous)
+        previous_revival = REVIVED_SERVICES.get(previous)
 
         def was_gone(name: str) -> bool:
-            return all(_is_revived(row, earlier) for row in previous.services.iter_lookup("name", fold(name)))
+            return all(_is_revived(row, previous_revival) for row in previous.services.iter_lookup("name", fold(name)))
 
         # The leader has already removed the revived machines that gossip knows to have left.
-        removed = self._absent_machines.discard(lambda machine: previous.nodes.get(fold(machine.name)) is None)
-        removed += self._missing_services.discard(lambda service: was_gone(service.name))
-        present = {
+        discarded_losses = self._absent_machines.discard(lambda machine: previous.nodes.get(fold(machine.name)) is None)
+        discarded_losses += self._missing_services.discard(lambda service: was_gone(service.name))
+        service_names = {
             row.service.service.lower() for row in self._store.tables.services.scan() if self.has_agent(row.node)
         }
-        names = sorted(filter(was_gone, present))[:LOSSES_MAX]
-        if names or removed or self._revived_reader.get():
+        names = sorted(filter(was_gone, service_names))[:LOSSES_MAX]
+        if names or discarded_losses or self._revived_reader.get():
             await REVIVED_SERVICES.put(proposer, RevivedServices(index=index, names=tuple(names)))
 
     async def dismiss_service(self, proposer: Proposer, name: str) -> None:
@@ -248,29 +248,29 @@ class ExpectationTracker:
         """Note the losses in a commit, which has just been applied."""
         self._reset_after_restore()
         tables = self._store.tables
-        added: dict[str, int] = defaultdict(int)
-        removed: list[ServiceRow] = []
+        added_counts: dict[str, int] = defaultdict(int)
+        removed_rows: list[ServiceRow] = []
         checks: dict[tuple[str, str], list[HealthCheck]] = defaultdict(list)
         for table, key, old in replaced:
             if table is tables.services:
                 row = table.get(key)
                 if old is None and row is not None:
-                    added[row.service.service.lower()] += 1
+                    added_counts[row.service.service.lower()] += 1
                 elif old is not None and row is None:
-                    removed.append(old)
+                    removed_rows.append(old)
             elif table is tables.checks and old is not None:
                 if (check := table.get(key)) is None:
                     checks[old.node.lower(), old.service_id].append(old)
                 elif check.status == CRITICAL and old.status != CRITICAL:
                     self._failed_at.put(key, self._now())
-        for name, count in added.items():
+        for name, count in added_counts.items():
             if tables.services.count_under("name", fold(name)) == count:
                 self._start_run(name)
         for (node, service_id), node_checks in list(checks.items()):
             if not service_id and any(check.check_id == SERF_HEALTH for check in node_checks):
-                services = {row.service.service for row in removed if row.node.lower() == node} - {SERVERS_SERVICE}
+                services = {row.service.service for row in removed_rows if row.node.lower() == node} - {SERVERS_SERVICE}
                 self._machine_removed(index, node_checks, sorted(services))
-        for row in removed:
+        for row in removed_rows:
             node = row.node.lower()
             remaining = tables.checks.lookup("node_service", service_key(node, ""))
             self._instance_removed(index, row, [*checks[node, row.service.id], *checks[node, ""], *remaining])
@@ -327,13 +327,13 @@ class ExpectationTracker:
         if combined_state(checks) == MAINTENANCE:
             self._presence_periods.pop(name.lower(), None)
             return
-        failing = next((check for check in checks if check.status == CRITICAL), None)
+        failing_check = next((check for check in checks if check.status == CRITICAL), None)
         short_runs = self._end_run(name.lower())
         is_looping = short_runs >= CRASH_LOOP_RUNS
         is_with_machine = any(check.check_id == SERF_HEALTH for check in checks) and not self.has_agent(row.node)
         # A scheduler waits longer after each crash, so a loop continues until a run is stable.
-        known = self._missing_services.get(name.lower())
-        is_looping |= short_runs > 0 and known is not None and known.cause == CRASH_LOOP
+        existing_loss = self._missing_services.get(name.lower())
+        is_looping |= short_runs > 0 and existing_loss is not None and existing_loss.cause == CRASH_LOOP
         if is_with_machine or is_looping or any(map(self._shows_failure, checks)):
             service = MissingService(
                 name=name,
@@ -341,7 +341,7 @@ class ExpectationTracker:
                 cause=WITH_MACHINE if is_with_machine else CRASH_LOOP if is_looping else WHILE_FAILING,
                 node=row.node,
                 instance=row.service.id,
-                output=output_summary(failing) if failing else "",
+                output=output_summary(failing_check) if failing_check else "",
                 was_enrolled=not self._is_retired(row.node)
                 or (is_with_machine and bool(self._enrolled_reader.values())),
             )
@@ -353,12 +353,12 @@ class ExpectationTracker:
         return sum(machine.role == "server" for machine in self._enrolled_reader.values())
 
     def _has_instance_in_use(self, name: str) -> bool:
-        checks, revived = self._store.tables.checks, self._revived_reader.get()
+        checks, revival = self._store.tables.checks, self._revived_reader.get()
         return any(
             checks.get(check_key(row.node, NODE_MAINTENANCE)) is None
             and checks.get(check_key(row.node, SERVICE_MAINTENANCE + row.service.id)) is None
             for row in self._store.tables.services.iter_lookup("name", fold(name))
-            if not _is_revived(row, revived)
+            if not _is_revived(row, revival)
         )
 
     def _is_retired(self, node: str) -> bool:
@@ -372,9 +372,9 @@ class ExpectationTracker:
             return True
         if service.cause != CRASH_LOOP:
             return self._has_instance_in_use(service.name)
-        revived = self._revived_reader.get()
+        revival = self._revived_reader.get()
         if all(
-            _is_revived(row, revived) for row in self._store.tables.services.iter_lookup("name", fold(service.name))
+            _is_revived(row, revival) for row in self._store.tables.services.iter_lookup("name", fold(service.name))
         ):
             return False
         run = self._presence_periods.get(service.name.lower()) or PresencePeriod(self._started_at)

@@ -29,12 +29,12 @@ WARNED_S, WARNED_SHARE = 14 * 86_400.0, 0.2
 
 def gateway_problems(tables: Tables, wall_s: float) -> Iterator[Detection]:
     """Yield the gateways and routes that are not accepted, and the certificates in use that are about to expire."""
-    used: dict[str, set[str]] = {}
+    gateways_by_cert: dict[str, set[str]] = {}
     for gateway in _entries_of_kind(tables, APIGatewayConfigEntry.KIND):
         for listener in gateway.listeners or ():
             for reference in listener.tls.certificates or ():
                 if reference.kind == InlineCertificateConfigEntry.KIND:
-                    used.setdefault(reference.name, set()).add(gateway.name)
+                    gateways_by_cert.setdefault(reference.name, set()).add(gateway.name)
         if unmet := _unmet_conditions(gateway):
             problem = _refusal_problem(gateway, f"API gateway {gateway.name}", CRITICAL, unmet, (gateway.name,))
             yield Detection(problem, explains=(f"gateway {gateway.name}",))
@@ -49,8 +49,8 @@ def gateway_problems(tables: Tables, wall_s: float) -> Iterator[Detection]:
             gateway_name = unmet[0].resource.name if is_valid and unmet[0].resource else ""
             yield Detection(problem, cause=f"gateway {gateway_name}")
     for entry in _entries_of_kind(tables, InlineCertificateConfigEntry.KIND):
-        if entry.name in used and (certificate := _leaf(entry.certificate)):
-            yield from _expiry_problems(entry.name, certificate, tuple(sorted(used[entry.name])), wall_s)
+        if entry.name in gateways_by_cert and (certificate := _leaf(entry.certificate)):
+            yield from _expiry_problems(entry.name, certificate, tuple(sorted(gateways_by_cert[entry.name])), wall_s)
 
 
 def _entries_of_kind(tables: Tables, kind: str) -> list[Any]:
@@ -89,12 +89,12 @@ def _expiry_problems(
 ) -> Iterator[Detection]:
     left_s = certificate.ends - wall_s
     if left_s < min(WARNED_S, WARNED_SHARE * (certificate.ends - certificate.begins)):
-        when = format_time(GoTime(int(certificate.ends)))
+        expiry_text = format_time(GoTime(int(certificate.ends)))
         problem = Problem(
             kind=InlineCertificateConfigEntry.KIND,
             name=name,
             severity=WARNING if left_s > 0 else CRITICAL,
-            summary=f"The gateway certificate {name} {'expires' if left_s > 0 else 'expired'} at {when}.",
+            summary=f"The gateway certificate {name} {'expires' if left_s > 0 else 'expired'} at {expiry_text}.",
             services=gateways,
             action="Write a new certificate to the config entry.",
         )

@@ -158,12 +158,16 @@ class ProblemMonitor(RPCService):
         self._gauge_labels.update(counts)
         for kind, severity in sorted(self._gauge_labels):
             yield "health.problems", counts[kind, severity], {"kind": kind, "severity": severity}
-        down = {name.lower() for problem in problems for name in problem.down or ()}
-        recovered = {name: left - 1 for name, left in self._down_reads_left.items() if left and name not in down}
-        shown = [*dict.fromkeys(sorted(down), GONE_SHOWN_READS).items(), *recovered.items()]
-        self._down_reads_left = dict(shown[: SERVICES_MAX // 2])
+        down_services = {name.lower() for problem in problems for name in problem.down or ()}
+        recovered_services = {
+            name: reads_left - 1
+            for name, reads_left in self._down_reads_left.items()
+            if reads_left and name not in down_services
+        }
+        countdowns = [*dict.fromkeys(sorted(down_services), GONE_SHOWN_READS).items(), *recovered_services.items()]
+        self._down_reads_left = dict(countdowns[: SERVICES_MAX // 2])
         for name in self._down_reads_left:
-            yield "health.service_down", float(name in down), {"service": name}
+            yield "health.service_down", float(name in down_services), {"service": name}
 
     @rpc_handler(methods.PROBLEM_LIST)
     async def list_problems(self, request: NodeSpecificRequest, *, caller: ResolvedToken) -> ProblemList:
@@ -234,8 +238,8 @@ class ProblemMonitor(RPCService):
 
 def _share_a_member(first: Tables, second: Tables) -> bool:
     """Return whether the same commit registered the same agent in both states, which shows a common history."""
-    known = {(node.id, node.create_index) for node in first.nodes.scan() if node.id}
-    return any((node.id, node.create_index) in known for node in second.nodes.scan())
+    node_keys = {(node.id, node.create_index) for node in first.nodes.scan() if node.id}
+    return any((node.id, node.create_index) in node_keys for node in second.nodes.scan())
 
 
 def _readable_part(detection: Detection, rights: Authorizer, *, is_member: bool) -> Problem | None:

@@ -99,9 +99,9 @@ class Quota:
         Raises QuotaExceeded if it does not fit, or Retryable if that is not known yet.
         """
         size = 0
-        for place, added in GROWTH_ESTIMATORS[method_name](self._store.tables, request):
-            self._usage.record_write(place, actor)
-            size += added
+        for location, added_bytes in GROWTH_ESTIMATORS[method_name](self._store.tables, request):
+            self._usage.record_write(location, actor)
+            size += added_bytes
         if not size or self._limiting_server is None:
             return
         if self._own_headroom is None or not self._was_state_loaded(self._own_headroom):
@@ -150,9 +150,13 @@ class Quota:
 
     def _remaining_bytes(self) -> int:
         assert self._limiting_server is not None
-        headroom, admitted, oldest = self._limiting_server[1], self._admitted_writes, self._now() - REPORT_DELAY_S
-        while admitted and (admitted[0][0] < oldest or admitted[0][1] < headroom.index):
-            self._admitted_bytes -= admitted.popleft()[2]
+        headroom, admitted_writes, oldest = (
+            self._limiting_server[1],
+            self._admitted_writes,
+            self._now() - REPORT_DELAY_S,
+        )
+        while admitted_writes and (admitted_writes[0][0] < oldest or admitted_writes[0][1] < headroom.index):
+            self._admitted_bytes -= admitted_writes.popleft()[2]
         return headroom.growth_bytes - self._admitted_bytes
 
     async def run(self) -> None:
@@ -198,22 +202,22 @@ class Quota:
         """
         if self._own_headroom is None:
             return
-        reported, unlimited = [(self._config.node_name, self._own_headroom)], 0
+        headrooms, unlimited_count = [(self._config.node_name, self._own_headroom)], 0
         for state in self._server_states().values() if self._raft.is_leader else ():
             if state.has_vote and not state.no_response_reason and state.id != self._config.node_id:
                 if state.headroom is None:
-                    unlimited += 1
+                    unlimited_count += 1
                 elif (
                     self._was_state_loaded(state.headroom)
                     or state.headroom.growth_bytes < self._own_headroom.growth_bytes
                 ):
-                    reported.append((state.name, state.headroom))
+                    headrooms.append((state.name, state.headroom))
         voters = sum(state.has_vote for state in self._server_states().values())
-        needed = quorum_size(max(voters, 1)) - unlimited
-        if needed <= 0:
+        needed_count = quorum_size(max(voters, 1)) - unlimited_count
+        if needed_count <= 0:
             self._limiting_server, self.is_tight = None, False
             return
-        self._limiting_server = sorted(reported, key=lambda server: -server[1].growth_bytes)[:needed][-1]
+        self._limiting_server = sorted(headrooms, key=lambda server: -server[1].growth_bytes)[:needed_count][-1]
         self.is_tight = self._limiting_server[1].growth_bytes < TIGHT_HEADROOM_BYTES
 
     async def _snapshot_early(self) -> None:

@@ -64,12 +64,12 @@ def _is_near_held_lock(tables: Tables, key: bytes) -> bool:
 def _key_growth(tables: Tables, verb: str, entry: DirEntry) -> Growth:
     if verb not in WRITING_VERBS:
         return
-    size, stored = len(entry.value or b""), tables.kvs.get(entry.key)
+    size, existing_entry = len(entry.value or b""), tables.kvs.get(entry.key)
     if len(entry.key) + size <= SMALL_ROW_BYTES and _is_near_held_lock(tables, entry.key):
         return
-    if stored is not None:
-        if size > max(len(stored.value or b""), SMALL_VALUE_BYTES):
-            yield entry.key, size - len(stored.value or b"")
+    if existing_entry is not None:
+        if size > max(len(existing_entry.value or b""), SMALL_VALUE_BYTES):
+            yield entry.key, size - len(existing_entry.value or b"")
     else:
         yield entry.key, len(entry.key) + size + ROW_OVERHEAD_BYTES
 
@@ -100,15 +100,15 @@ class LockReserve:
 
     def try_reserve(self, tables: Tables, key: bytes, now: float) -> bool:
         """Reserve a place for the key, and return whether there was one."""
-        others = {
+        other_locks = {
             other: admitted_at
             for other, admitted_at in self._admitted_at.items()
             if other != key and (now - admitted_at < LOCK_RESERVATION_S or tables.kvs.get(other) is not None)
         }
-        neighbors = sum(_top_directory(other) == _top_directory(key) for other in others)
-        if len(others) >= RESERVED_LOCKS or neighbors >= RESERVED_LOCKS_PER_DIRECTORY:
+        neighbors = sum(_top_directory(other) == _top_directory(key) for other in other_locks)
+        if len(other_locks) >= RESERVED_LOCKS or neighbors >= RESERVED_LOCKS_PER_DIRECTORY:
             return False
-        self._admitted_at = others | {key: now}
+        self._admitted_at = other_locks | {key: now}
         return True
 
 

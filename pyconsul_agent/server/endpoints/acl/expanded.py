@@ -23,8 +23,8 @@ def expand_token(
         return reply
     role_index, roles = acl_reads.roles(store, watch, [link.id for link in reply.token.roles or ()])
     owners: list[ACLToken | ACLRole] = [reply.token, *roles]
-    linked = dict.fromkeys(link.id for owner in owners for link in owner.policies or ())
-    policy_index, policies = acl_reads.policies(store, watch, linked)
+    policy_ids = dict.fromkeys(link.id for owner in owners for link in owner.policies or ())
+    policy_index, policies = acl_reads.policies(store, watch, policy_ids)
     synthetic = dict.fromkeys(policy for owner in owners for policy in _synthetic_policies(owner))
     return replace(
         reply,
@@ -45,10 +45,10 @@ def _synthetic_policies(owner: ACLToken | ACLRole) -> Iterator[ACLPolicy]:
         yield _synthetic_policy(
             f'node identity "{node.node_name}"', node_identity_rules(node.node_name), (node.datacenter,)
         )
-    for templated in owner.templated_policies or ():
-        if template := TEMPLATES.get(templated.template_name):
+    for templated_policy in owner.templated_policies or ():
+        if template := TEMPLATES.get(templated_policy.template_name):
             yield _synthetic_policy(
-                f'template "{template.name}"', render(template, templated.variable), templated.datacenters
+                f'template "{template.name}"', render(template, templated_policy.variable), templated_policy.datacenters
             )
 
 

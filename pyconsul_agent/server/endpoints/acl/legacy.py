@@ -69,11 +69,13 @@ class LegacyACLs(ACLService):
             raise PermissionDenied("Permission denied: Cannot modify root ACL")
         if row.id == HIDDEN:  # a client read a redacted token and is writing it back
             raise RPCError(f"Invalid ACL ID: {HIDDEN} is a placeholder for a redacted secret")
-        known = self._store.tables.acl_tokens.get(exact_key(row.id)) if row.id else None
-        if known is not None and not known.type:
+        existing_token = self._store.tables.acl_tokens.get(exact_key(row.id)) if row.id else None
+        if existing_token is not None and not existing_token.type:
             raise RPCError("Cannot use legacy endpoint to modify a non-legacy token")
         try:
-            warnings = lint_policy(row.rules, legacy=True, stored=known is not None and known.rules == row.rules)
+            warnings = lint_policy(
+                row.rules, legacy=True, stored=existing_token is not None and existing_token.rules == row.rules
+            )
         except RPCError as error:
             raise RPCError(f"ACL rule compilation failed: {error}") from None
         for warning in warnings:

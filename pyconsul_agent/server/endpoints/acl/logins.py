@@ -106,15 +106,15 @@ class AuthMethods(ACLService):
             raise RPCError("Invalid Auth Method: no Name is set")
         if not NAME_PATTERN.fullmatch(method.name):
             raise RPCError(f"Invalid Auth Method: invalid Name. {NAME_CHARACTERS_HINT}")
-        known = acl_reads.auth_method(self._store, WatchSet(), method.name)[1]
-        if known is not None:
-            method = replace(method, type=method.type or known.type)
-            if method.type != known.type:
+        existing_method = acl_reads.auth_method(self._store, WatchSet(), method.name)[1]
+        if existing_method is not None:
+            method = replace(method, type=method.type or existing_method.type)
+            if method.type != existing_method.type:
                 raise RPCError("the Type field of an Auth Method is immutable")
         check_method_type(method)
-        ttl, most = method.max_token_ttl, self._place.lifetime_max
-        if ttl and not LIFETIME_MIN <= ttl <= most:
-            limit, word = (most, "more") if ttl > most else (LIFETIME_MIN, "less")
+        ttl, max_ttl = method.max_token_ttl, self._place.lifetime_max
+        if ttl and not LIFETIME_MIN <= ttl <= max_ttl:
+            limit, word = (max_ttl, "more") if ttl > max_ttl else (LIFETIME_MIN, "less")
             raise RPCError(f"MaxTokenTTL {format_duration(ttl)} cannot be {word} than {format_duration(limit)}")
         if method.token_locality not in ("", "local", GLOBAL):
             raise RPCError("Invalid Auth Method: TokenLocality should be one of 'local' or 'global'")
@@ -173,12 +173,12 @@ class AuthMethods(ACLService):
         """Validate an update to an existing rule, and fill in its auth method. Raises RPCError."""
         if node_id_problem(rule.id):
             raise RPCError("Binding Rule ID invalid UUID")
-        known = acl_reads.binding_rule(self._store, WatchSet(), rule.id)[1]
-        if known is None:
+        existing_rule = acl_reads.binding_rule(self._store, WatchSet(), rule.id)[1]
+        if existing_rule is None:
             raise RPCError(f"cannot find binding rule {rule.id}")
-        if rule.auth_method and rule.auth_method != known.auth_method:
+        if rule.auth_method and rule.auth_method != existing_rule.auth_method:
             raise RPCError("the AuthMethod field of an Binding Rule is immutable")
-        return replace(rule, auth_method=known.auth_method)
+        return replace(rule, auth_method=existing_rule.auth_method)
 
     @rpc_handler(methods.BINDING_RULE_DELETE)
     async def delete_rule(self, request: ACLBindingRuleDeleteRequest) -> bool:
@@ -206,13 +206,13 @@ class Logins(ACLService):
         self._place.require_tokens(NO_TOKENS)
         if request.token:
             raise RPCError("do not provide a token when logging in")
-        given = request.auth
-        name = "" if given is None else given.auth_method
+        auth = request.auth
+        name = "" if auth is None else auth.auth_method
         method = acl_reads.auth_method(self._store, WatchSet(), name)[1]
-        if method is None or given is None:
+        if method is None or auth is None:
             raise TokenNotFound(f"ACL not found: auth method {quote(name)} not found")
         try:
-            caller = await self._validators.for_method(method).login(given.bearer_token)
+            caller = await self._validators.for_method(method).login(auth.bearer_token)
         except (ValueError, NetError) as error:
             raise RPCError(str(error)) from None
         rights = apply_binding_rules(
@@ -221,7 +221,7 @@ class Logins(ACLService):
         roles = [self._store.tables.acl_roles.first("name", fold(role)) for role in rights.roles]
         policies = [self._store.tables.acl_policies.first("name", fold(policy)) for policy in rights.policies]
         token = ACLToken(
-            description=login_description(given.meta),
+            description=login_description(auth.meta),
             policies=tuple(ACLTokenPolicyLink(id=policy.id) for policy in policies if policy is not None) or None,
             roles=tuple(ACLTokenRoleLink(id=role.id, name=role.name) for role in roles if role is not None) or None,
             service_identities=rights.services or None,

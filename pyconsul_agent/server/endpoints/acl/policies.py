@@ -66,8 +66,8 @@ class Policies(ACLService):
         policy = self._validate_policy(request.policy)
         policy = replace(policy, hash=acl.policy_hash(policy))
         await propose(self._proposer, CommandType.ACL_POLICY_SET, ACLPolicyBatchSetRequest(policies=(policy,)))
-        stored = acl_reads.policy(self._store, WatchSet(), policy.id)[1]
-        return policy if stored is None else stored
+        stored_policy = acl_reads.policy(self._store, WatchSet(), policy.id)[1]
+        return policy if stored_policy is None else stored_policy
 
     def _validate_policy(self, policy: ACLPolicy) -> ACLPolicy:
         """Validate the policy, and return it normalized for the log. Raises RPCError."""

@@ -61,8 +61,8 @@ class TokenResolution(StoreService):
     def _roles_of(self, caller: ResolvedToken) -> list[ACLRole]:
         links = (caller.token.roles if caller.token is not None else None) or ()
         ids = [link.id for link in links]
-        stored = acl_reads.roles(self._store, WatchSet(), ids)[1]
-        return _with_fetched(stored, ids, caller.fetched.roles if caller.fetched else {})
+        stored_roles = acl_reads.roles(self._store, WatchSet(), ids)[1]
+        return _with_fetched(stored_roles, ids, caller.fetched.roles if caller.fetched else {})
 
     @rpc_handler(methods.AUTHORIZE)
     async def authorize(
@@ -71,12 +71,12 @@ class TokenResolution(StoreService):
         """Check a list of permissions, and return whether the caller has each one."""
         return [
             ACLAuthorizationResponse(
-                resource=asked.resource,
-                segment=asked.segment,
-                access=asked.access,
-                allow=evaluate_permission(caller.authorizer, asked.resource, asked.access, asked.segment),
+                resource=check.resource,
+                segment=check.segment,
+                access=check.access,
+                allow=evaluate_permission(caller.authorizer, check.resource, check.access, check.segment),
             )
-            for asked in request.requests or ()
+            for check in request.requests or ()
         ]
 
     @rpc_handler(methods.REPLICATION_STATUS)
@@ -87,8 +87,8 @@ class TokenResolution(StoreService):
 
 def _with_fetched(stored: Sequence[RowT], asked: Iterable[str] | None, fetched: Mapping[str, RowT]) -> list[RowT]:
     """Add the caller's requested rows that were fetched from the primary but have not been replicated here."""
-    lacking = set(asked or ()) - {row.id for row in stored}
-    return [*stored, *(row for row_id, row in fetched.items() if row_id in lacking)]
+    missing_ids = set(asked or ()) - {row.id for row in stored}
+    return [*stored, *(row for row_id, row in fetched.items() if row_id in missing_ids)]
 
 
 def _require_linked(caller: ResolvedToken, asked: Iterable[str] | None, linked: set[str]) -> None:

@@ -45,8 +45,8 @@ class Roles(ACLService):
     def list(self, request: ACLRoleListRequest, store: Store, watch: WatchSet) -> ACLRoleListResponse:
         """List all roles, or those linked to one policy."""
         index, rows = acl_reads.roles(store, watch)
-        wanted = [row for row in rows if not request.policy or _has_policy(row, request.policy)]
-        return ACLRoleListResponse(index=index, roles=tuple(wanted))
+        matching_roles = [row for row in rows if not request.policy or _has_policy(row, request.policy)]
+        return ACLRoleListResponse(index=index, roles=tuple(matching_roles))
 
     @query_handler(methods.ROLE_BATCH_READ)
     def batch_read(self, request: ACLRoleBatchGetRequest, store: Store, watch: WatchSet) -> ACLRoleBatchResponse:
@@ -60,8 +60,8 @@ class Roles(ACLService):
         role = self._validate_role(request.role)
         role = replace(role, hash=acl.role_hash(role))
         await propose(self._proposer, CommandType.ACL_ROLE_SET, ACLRoleBatchSetRequest(roles=(role,)))
-        stored = acl_reads.role(self._store, WatchSet(), role.id)[1]
-        return role if stored is None else stored
+        stored_role = acl_reads.role(self._store, WatchSet(), role.id)[1]
+        return role if stored_role is None else stored_role
 
     def _validate_role(self, role: ACLRole) -> ACLRole:
         """Validate the role, and return it normalized for the log. Raises RPCError."""
@@ -78,15 +78,15 @@ class Roles(ACLService):
         if other is not None and other.id != role.id:
             words = "role with name" if role.id else "Role with Name"
             raise RPCError(f"Invalid Role: A {words} {quote(role.name)} already exists")
-        narrowed, reworded = self._place.presented.narrowed_identities, self._place.presented.reworded_acl_errors
+        is_narrowed, is_reworded = self._place.presented.narrowed_identities, self._place.presented.reworded_acl_errors
         return replace(
             role,
             id=role.id or self._uuid(),
             policies=resolve_links(self._store.tables.acl_policies, role.policies, "policy"),
             service_identities=service_identities(
-                role.service_identities, "role", narrowed=narrowed, reworded=reworded
+                role.service_identities, "role", narrowed=is_narrowed, reworded=is_reworded
             ),
-            node_identities=node_identities(role.node_identities, "role", reworded=reworded),
+            node_identities=node_identities(role.node_identities, "role", reworded=is_reworded),
             templated_policies=templated_policies(role.templated_policies),
         )
 

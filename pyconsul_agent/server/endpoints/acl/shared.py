@@ -93,11 +93,11 @@ def resolve_links(
     table: Table[ACLPolicy] | Table[ACLRole], links: Iterable[LinkT] | None, what: str
 ) -> tuple[LinkT, ...] | None:
     """Resolve links to their targets' IDs and names, and remove duplicates. Raises RPCError for a missing target."""
-    found: dict[str, LinkT] = {}
+    links_by_id: dict[str, LinkT] = {}
     for link in links or ():
         row = table.get(row_id(link.id)) if link.id else table.first("name", fold(link.name))
         if row is None:
-            asked = f"ID {quote(link.id)}" if link.id else f"name {quote(link.name)}"
-            raise RPCError(f"No such ACL {what} with {asked}")
-        found.setdefault(row.id, type(link)(id=row.id, name=row.name))
-    return tuple(found.values()) or None
+            reference = f"ID {quote(link.id)}" if link.id else f"name {quote(link.name)}"
+            raise RPCError(f"No such ACL {what} with {reference}")
+        links_by_id.setdefault(row.id, type(link)(id=row.id, name=row.name))
+    return tuple(links_by_id.values()) or None

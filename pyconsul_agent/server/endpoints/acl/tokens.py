@@ -122,11 +122,11 @@ class Tokens(ACLService):
         """List the tokens. If neither local nor global tokens are requested, both are included."""
         if not self._place.has_tokens:
             return await self._call_primary(methods.TOKEN_LIST, request)
-        both = request.include_local == request.include_global
+        include_all = request.include_local == request.include_global
 
         def wanted(token: ACLToken) -> bool:
             return (
-                (both or token.local == request.include_local)
+                (include_all or token.local == request.include_local)
                 and (not request.policy or any(link.id == request.policy for link in token.policies or ()))
                 and (not request.role or any(link.id == request.role for link in token.roles or ()))
                 and (not request.auth_method or token.auth_method == request.auth_method)
@@ -142,8 +142,8 @@ class Tokens(ACLService):
     @query_handler(methods.TOKEN_BATCH_READ)
     def batch_read(self, request: ACLTokenBatchGetRequest, store: Store, watch: WatchSet) -> ACLTokenBatchResponse:
         """Return the requested tokens, omitting any that do not exist."""
-        asked = frozenset(request.accessor_ids or ())
-        index, rows = acl_reads.tokens(store, watch, lambda token: token.accessor_id in asked)
+        accessor_ids = frozenset(request.accessor_ids or ())
+        index, rows = acl_reads.tokens(store, watch, lambda token: token.accessor_id in accessor_ids)
         return ACLTokenBatchResponse(index=index, tokens=tuple(rows) or None)
 
     # --- writes ---------------------------------------------------------------------------------------------------
@@ -177,8 +177,8 @@ class Tokens(ACLService):
         # A linked role or policy may be deleted before this is applied, which does not invalidate the token.
         body = ACLTokenBatchSetRequest(tokens=(token,), allow_missing_links=True, prohibit_unprivileged=privileged)
         await propose(self._proposer, CommandType.ACL_TOKEN_SET, body)
-        stored = acl_reads.token_by_secret(self._store, WatchSet(), token.secret_id)[1]
-        return token if stored is None else stored
+        stored_token = acl_reads.token_by_secret(self._store, WatchSet(), token.secret_id)[1]
+        return token if stored_token is None else stored_token
 
     def prepare_new_token(self, token: ACLToken) -> ACLToken:
         """Validate a new token, and return it completed for the log. Raises RPCError."""
@@ -204,13 +204,13 @@ class Tokens(ACLService):
         return self._with_resolved_links(token)
 
     def _check_id(self, what: str, text: str) -> None:
-        reworded = self._place.presented.reworded_acl_errors
+        is_reworded = self._place.presented.reworded_acl_errors
         if text.startswith(RESERVED_ID_PREFIX):
-            if reworded:
+            if is_reworded:
                 raise RPCError(f'Invalid Token: {what} - UUIDs with the prefix "{RESERVED_ID_PREFIX}" are reserved')
             raise RPCError(f"Invalid Token: UUIDs with the prefix {RESERVED_ID_PREFIX!r} are reserved for {what}")
         if node_id_problem(text):
-            raise RPCError(f"Invalid Token: {what} {'-' if reworded else 'is'} not a valid UUID")
+            raise RPCError(f"Invalid Token: {what} {'-' if is_reworded else 'is'} not a valid UUID")
         # Check both kinds of ID, including those of expired tokens. Accessors are public, so none may equal a secret.
         table = self._store.tables.acl_tokens
         if table.get(exact_key(text)) is not None or table.first("accessor", row_id(text)) is not None:
@@ -225,40 +225,40 @@ class Tokens(ACLService):
 
     def _with_resolved_links(self, token: ACLToken) -> ACLToken:
         tables = self._store.tables
-        narrowed, reworded = self._place.presented.narrowed_identities, self._place.presented.reworded_acl_errors
+        is_narrowed, is_reworded = self._place.presented.narrowed_identities, self._place.presented.reworded_acl_errors
         return replace(
             token,
             policies=resolve_links(tables.acl_policies, token.policies, "policy"),
             roles=resolve_links(tables.acl_roles, token.roles, "role"),
             service_identities=service_identities(
-                token.service_identities, "token", local=token.local, narrowed=narrowed, reworded=reworded
+                token.service_identities, "token", local=token.local, narrowed=is_narrowed, reworded=is_reworded
             ),
-            node_identities=node_identities(token.node_identities, "token", reworded=reworded),
+            node_identities=node_identities(token.node_identities, "token", reworded=is_reworded),
             templated_policies=templated_policies(token.templated_policies),
         )
 
     def _apply_changes(self, token: ACLToken) -> ACLToken:
         """Return the stored token with the request's changes to its mutable fields. Raises RPCError."""
-        accessor, reworded = token.accessor_id, self._place.presented.reworded_acl_errors
-        known = self._find_by_accessor(accessor)
-        if known is None:
+        accessor, is_reworded = token.accessor_id, self._place.presented.reworded_acl_errors
+        existing_token = self._find_by_accessor(accessor)
+        if existing_token is None:
             raise RPCError(f'Cannot find token "{accessor}"')
-        if token.secret_id and token.secret_id != known.secret_id:
-            whose = "token's" if reworded else "tokens"
-            raise RPCError(f"Changing a {whose} SecretID is not permitted")
-        if token.local != known.local:
-            raise RPCError(f"{'Cannot' if reworded else 'cannot'} toggle local mode of {accessor}")
-        if token.auth_method and token.auth_method != known.auth_method:
+        if token.secret_id and token.secret_id != existing_token.secret_id:
+            possessive = "token's" if is_reworded else "tokens"
+            raise RPCError(f"Changing a {possessive} SecretID is not permitted")
+        if token.local != existing_token.local:
+            raise RPCError(f"{'Cannot' if is_reworded else 'cannot'} toggle local mode of {accessor}")
+        if token.auth_method and token.auth_method != existing_token.auth_method:
             raise RPCError(f"Cannot change AuthMethod of {accessor}")
         if token.expiration_ttl or (
-            token.expiration_time and not _same_time(token.expiration_time, known.expiration_time)
+            token.expiration_time and not _same_time(token.expiration_time, existing_token.expiration_time)
         ):
             raise RPCError(f"Cannot change expiration time of {accessor}")
-        if token.rules and token.rules != known.rules:
+        if token.rules and token.rules != existing_token.rules:
             raise RPCError("Rules cannot be specified for this token")
         return self._with_resolved_links(
             replace(
-                known,
+                existing_token,
                 description=token.description,
                 policies=token.policies,
                 roles=token.roles,
@@ -266,57 +266,61 @@ class Tokens(ACLService):
                 node_identities=token.node_identities,
                 templated_policies=token.templated_policies,
                 rules=token.rules,
-                type=known.type if token.rules else "",
+                type=existing_token.type if token.rules else "",
             )
         )
 
     @rpc_handler(methods.TOKEN_CLONE)
     async def clone(self, request: ACLTokenSetRequest) -> ACLToken:
         """Create a token with the same permissions and expiration time as another."""
-        known = None
+        original = None
         if self._place.has_tokens:
-            known = acl_reads.token_by_accessor(self._store, WatchSet(), request.acl_token.accessor_id)[1]
-        if not self._place.is_primary and (known is None or not known.local):
+            original = acl_reads.token_by_accessor(self._store, WatchSet(), request.acl_token.accessor_id)[1]
+        if not self._place.is_primary and (original is None or not original.local):
             return await self._call_primary(methods.TOKEN_CLONE, request)
-        if known is None or self._is_expired(known):
+        if original is None or self._is_expired(original):
             raise (
                 TokenNotFound(f"token does not exist: {TokenNotFound()}")
                 if self._place.presented.unknown_token_is_error
                 else TokenNotFound()
             )
-        if known.auth_method:
+        if original.auth_method:
             raise RPCError("Cannot clone a token created from an auth method")
-        if known.rules:
+        if original.rules:
             raise RPCError("Cannot clone a legacy ACL with this endpoint")
-        fresh = ACLToken(
-            description=request.acl_token.description or known.description,
-            policies=known.policies,
-            roles=known.roles,
-            service_identities=known.service_identities,
-            node_identities=known.node_identities,
-            templated_policies=known.templated_policies,
-            local=known.local,
-            expiration_time=known.expiration_time,
+        new_token = ACLToken(
+            description=request.acl_token.description or original.description,
+            policies=original.policies,
+            roles=original.roles,
+            service_identities=original.service_identities,
+            node_identities=original.node_identities,
+            templated_policies=original.templated_policies,
+            local=original.local,
+            expiration_time=original.expiration_time,
         )
-        return await self.store(self.prepare_new_token(fresh))
+        return await self.store(self.prepare_new_token(new_token))
 
     @rpc_handler(methods.TOKEN_DELETE)
     async def delete(self, request: ACLTokenDeleteRequest, *, caller: ResolvedToken) -> str:
         """Delete a token. Return its accessor, or an empty string if it does not exist."""
         if request.token_id == ANONYMOUS_ID:
             raise RPCError("Delete operation not permitted on the anonymous token")
-        known = None
+        existing_token = None
         if self._place.has_tokens:
-            known = acl_reads.token_by_accessor(self._store, WatchSet(), request.token_id)[1]
-        if known is not None and caller.token is not None and caller.token.secret_id == known.secret_id:
+            existing_token = acl_reads.token_by_accessor(self._store, WatchSet(), request.token_id)[1]
+        if (
+            existing_token is not None
+            and caller.token is not None
+            and caller.token.secret_id == existing_token.secret_id
+        ):
             raise RPCError("Deletion of the request's authorization token is not permitted")
-        if not self._place.is_primary and (known is None or not known.local):
+        if not self._place.is_primary and (existing_token is None or not existing_token.local):
             return await self._call_primary(methods.TOKEN_DELETE, request)
-        if known is None:
+        if existing_token is None:
             self._nothing_to_delete("token")
             return ""
-        await self.remove(known)
-        return known.accessor_id
+        await self.remove(existing_token)
+        return existing_token.accessor_id
 
     async def remove(self, token: ACLToken) -> None:
         """Delete a token. The deletion of a configured token is recorded first, so that it is not recreated."""
@@ -332,22 +336,22 @@ class Tokens(ACLService):
         """Issue the first management token. Repeating this requires the last bootstrap's index in the reset file."""
         if not self._place.is_primary:
             raise RPCError(ACLS_DISABLED_ERROR)
-        last, told = acl_reads.bootstrap_index(self._store), await self._reset_file.index()
-        if last and not told:
+        last, reset_index = acl_reads.bootstrap_index(self._store), await self._reset_file.index()
+        if last and not reset_index:
             raise RPCError(f"{acl.BOOTSTRAP_NOT_ALLOWED} (reset index: {last})")
-        if last and told != last:
-            raise RPCError(f"Invalid bootstrap reset index (specified {told}, reset index: {last})")
+        if last and reset_index != last:
+            raise RPCError(f"Invalid bootstrap reset index (specified {reset_index}, reset index: {last})")
         secret = request.bootstrap_secret
         if secret and (problem := node_id_problem(secret)):
             raise RPCError(f"invalid BootstrapSecret: {problem}")
         token = self.prepare_new_token(management_token("Bootstrap Token (Global Management)", secret))
-        if told:
+        if reset_index:
             await self._reset_file.remove()
         token = replace(token, hash=acl.token_hash(token))
         body = ACLTokenBootstrapRequest(token=token, reset_index=last)
         await propose(self._proposer, CommandType.ACL_BOOTSTRAP, body)
-        stored = acl_reads.token_by_secret(self._store, WatchSet(), token.secret_id)[1]
-        return token if stored is None else stored
+        stored_token = acl_reads.token_by_secret(self._store, WatchSet(), token.secret_id)[1]
+        return token if stored_token is None else stored_token
 
 
 def management_token(description: str, secret_id: str = "") -> ACLToken:
@@ -358,24 +362,24 @@ def management_token(description: str, secret_id: str = "") -> ACLToken:
 
 def _expiration(token: ACLToken, now_ns: int, most: Duration, *, reworded: bool) -> GoTime | None:
     """Return a new token's expiration time, or None if it does not expire. Raises RPCError."""
-    ends, ttl = token.expiration_time, token.expiration_ttl
-    if ends is None or ends.is_zero:
+    expires_at, ttl = token.expiration_time, token.expiration_ttl
+    if expires_at is None or expires_at.is_zero:
         if not ttl:
             return None
-        ends = to_go_time(now_ns + ttl)
+        expires_at = to_go_time(now_ns + ttl)
     elif ttl:
         time = "Expiration Time" if reworded else "Token Expiration Time"
         raise RPCError(f"Token Expiration TTL and {time} cannot both be set")
-    left = Duration(unix_ns(ends) - now_ns)
-    if left < 0:
+    lifetime = Duration(unix_ns(expires_at) - now_ns)
+    if lifetime < 0:
         raise RPCError("ExpirationTime cannot be before CreateTime")
-    if left < LIFETIME_MIN:
+    if lifetime < LIFETIME_MIN:
         shortest = format_duration(LIFETIME_MIN)
-        raise RPCError(f"ExpirationTime cannot be less than {shortest} in the future (was {format_duration(left)})")
-    if left > most:
+        raise RPCError(f"ExpirationTime cannot be less than {shortest} in the future (was {format_duration(lifetime)})")
+    if lifetime > most:
         longest = format_duration(most)
-        raise RPCError(f"ExpirationTime cannot be more than {longest} in the future (was {format_duration(left)})")
-    return ends
+        raise RPCError(f"ExpirationTime cannot be more than {longest} in the future (was {format_duration(lifetime)})")
+    return expires_at
 
 
 def _same_time(one: GoTime, other: GoTime | None) -> bool:
