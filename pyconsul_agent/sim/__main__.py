@@ -31,32 +31,32 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--tls", action="store_true", help="enable TLS everywhere; digests then differ between runs")
     parser.add_argument("-v", "--verbose", action="store_true", help="print the run's options and every agent's log")
     parser.add_argument("-q", "--quiet", action="store_true", help="print only failures and the summary")
-    given = parser.parse_args(arguments)
-    if given.profile == RAFT_PROFILE:
-        if given.shrink or given.faults is not None or given.history or given.tls:
+    args = parser.parse_args(arguments)
+    if args.profile == RAFT_PROFILE:
+        if args.shrink or args.faults is not None or args.history or args.tls:
             parser.error(f"--profile {RAFT_PROFILE} does not support --shrink, --faults, --history or --tls")
-        return _run_raft_only(given.seed, given.seeds, given.hours)
-    profile = PROFILES[given.profile]
-    began = cpu_time_s()
-    failed = count = 0
+        return _run_raft_only(args.seed, args.seeds, args.hours)
+    profile = PROFILES[args.profile]
+    started_at = cpu_time_s()
+    failures = count = 0
     simulated_s = 0.0
-    while count < given.seeds or simulated_s < given.hours * 3600:
+    while count < args.seeds or simulated_s < args.hours * 3600:
         outcome = run_seed(
-            given.seed + count, profile, say=_print if given.verbose else None, only=given.faults, tls=given.tls
+            args.seed + count, profile, say=_print if args.verbose else None, only=args.faults, tls=args.tls
         )
         count += 1
         simulated_s += outcome.virtual_s
-        if given.seeds == 1 and not given.verbose and not given.hours:
+        if args.seeds == 1 and not args.verbose and not args.hours:
             print(outcome.run_plan.text())
-        failed += bool(outcome.failure)
-        if outcome.failure and given.shrink:
+        failures += bool(outcome.failure)
+        if outcome.failure and args.shrink:
             outcome = _rerun_shrunk(outcome, profile)
-        if outcome.failure or not given.quiet:
+        if outcome.failure or not args.quiet:
             print(outcome.line(), f"real={outcome.real_s:.1f}s", flush=True)
-        if given.history:
-            with open(given.history, "w", encoding="utf-8") as file:
+        if args.history:
+            with open(args.history, "w", encoding="utf-8") as file:
                 file.write(outcome.history.lines())
-    return _print_summary(count, failed, simulated_s, began)
+    return _print_summary(count, failures, simulated_s, started_at)
 
 
 def _print_summary(count: int, failed: int, simulated_s: float, began: float) -> int:
@@ -71,15 +71,15 @@ def _print_summary(count: int, failed: int, simulated_s: float, began: float) ->
 
 def _run_raft_only(first: int, seeds: int, hours: float) -> int:
     """Simulate Raft cores without agents, printing only failures and the summary."""
-    began, simulated_s, failed, count = cpu_time_s(), 0.0, 0, 0
+    started_at, simulated_s, failures, count = cpu_time_s(), 0.0, 0, 0
     while count < seeds or simulated_s < hours * 3600:
         try:
             simulated_s += raft_harness.run_seed(first + count).elapsed_s
         except AssertionError as error:  # from the invariant checker or from the Raft core itself
-            failed += 1
+            failures += 1
             print(f"seed {first + count}: FAILED {type(error).__name__}: {error}", flush=True)
         count += 1
-    return _print_summary(count, failed, simulated_s, began)
+    return _print_summary(count, failures, simulated_s, started_at)
 
 
 def _parse_positions(text: str) -> tuple[int, ...]:
@@ -89,17 +89,18 @@ def _parse_positions(text: str) -> tuple[int, ...]:
 def _rerun_shrunk(outcome: Outcome, profile: Profile) -> Outcome:
     """Rerun a failing seed with a minimal set of faults that still makes it fail."""
     positions = range(len(outcome.run_plan.plan)) if outcome.run_plan.only is None else outcome.run_plan.only
-    chosen = tuple(positions)
+    all_faults = tuple(positions)
 
     def fails(kept: tuple[int, ...]) -> bool:
-        only = tuple(chosen[position] for position in kept)
-        failing = bool(run_seed(outcome.seed, profile, only=only, tls=outcome.run_plan.tls).failure)
+        subset = tuple(all_faults[position] for position in kept)
+        has_failed = bool(run_seed(outcome.seed, profile, only=subset, tls=outcome.run_plan.tls).failure)
         print(
-            f"seed {outcome.seed}: {len(only)} of {len(chosen)} faults: {'fails' if failing else 'passes'}", flush=True
+            f"seed {outcome.seed}: {len(subset)} of {len(all_faults)} faults: {'fails' if has_failed else 'passes'}",
+            flush=True,
         )
-        return failing
+        return has_failed
 
-    kept = tuple(chosen[position] for position in minimal_failing_subset(len(chosen), fails))
+    kept = tuple(all_faults[position] for position in minimal_failing_subset(len(all_faults), fails))
     shrunk = run_seed(outcome.seed, profile, only=kept, tls=outcome.run_plan.tls)
     print(shrunk.run_plan.text())
     return shrunk

@@ -175,15 +175,15 @@ class Node:
 
         def watched(entry: LogEntry) -> object:
             result = apply(entry)
-            for tell in probes.applied:
-                tell(self, entry, result)
+            for callback in probes.applied:
+                callback(self, entry, result)
             return result
 
         machine.apply = watched  # type: ignore[method-assign]
 
         def leadership(is_leader: bool, term: int) -> None:
-            for tell in probes.elected if is_leader else ():
-                tell(self, term)
+            for callback in probes.elected if is_leader else ():
+                callback(self, term)
 
         self.raft.on_leadership(leadership)
 
@@ -333,8 +333,8 @@ class Cluster:
     @property
     def leader(self) -> Node | None:
         """The running leader with the highest term, or None."""
-        leading = [node for node in self.servers if node.is_leader]
-        return max(leading, key=lambda node: node.raft.term, default=None)
+        leaders = [node for node in self.servers if node.is_leader]
+        return max(leaders, key=lambda node: node.raft.term, default=None)
 
     async def until(self, what: str, holds: Callable[[], object], within_s: float) -> None:
         """Wait until `holds()` is true. Raises Unmet after `within_s` seconds."""

@@ -149,10 +149,10 @@ class SimDisk:
         holder = self._locks.get(path)
         if holder is not None and not holder():
             raise BlockingIOError(errno.EWOULDBLOCK, os.strerror(errno.EWOULDBLOCK), path)
-        held = self._locks[path] = lambda: is_dead()
+        own_lock = self._locks[path] = lambda: is_dead()
 
         def unlock() -> None:
-            if self._locks.get(path) is held:
+            if self._locks.get(path) is own_lock:
                 del self._locks[path]
 
         return unlock
@@ -215,9 +215,9 @@ class SimDisk:
         if path not in self._dirs:
             number = errno.ENOTDIR if path in self._inodes_by_path else errno.ENOENT
             raise OSError(number, os.strerror(number), path)
-        everything = [*self._inodes_by_path, *self._dirs]
+        all_paths = [*self._inodes_by_path, *self._dirs]
         return sorted(
-            {posixpath.basename(name) for name in everything if posixpath.dirname(name) == path and name != "/"}
+            {posixpath.basename(name) for name in all_paths if posixpath.dirname(name) == path and name != "/"}
         )
 
 

@@ -207,10 +207,10 @@ class SimResolver:
             await asyncio.sleep(SILENT_LOOKUP_S)
             raise NetError(f"lookup {host}: Temporary failure in name resolution")
         await asyncio.sleep(DNS_LOOKUP_S)
-        found = self._network.names.get(host.lower().rstrip("."))
-        if not found:
+        addresses = self._network.names.get(host.lower().rstrip("."))
+        if not addresses:
             raise NetError(f"lookup {host}: no such host")
-        return sorted(found, key=lambda ip: ":" in ip)
+        return sorted(addresses, key=lambda ip: ":" in ip)
 
 
 class SimInterfaces:
@@ -220,12 +220,12 @@ class SimInterfaces:
         self._host = host
 
     def addresses(self) -> list[InterfaceAddress]:
-        outside = [ip for ip in self._host.ips if not is_loopback(ip)]
+        external_ips = [ip for ip in self._host.ips if not is_loopback(ip)]
         return [
             InterfaceAddress("lo", LOOPBACK, is_loopback=True),
             *(
                 InterfaceAddress(f"eth{n}", ip, is_loopback=False, is_default_route=n == 0)
-                for n, ip in enumerate(outside)
+                for n, ip in enumerate(external_ips)
             ),
         ]
 

@@ -95,31 +95,31 @@ def schedule(options: FaultOptions, cluster: Cluster, rng: random.Random) -> lis
     """Generate a list of faults, sorted by start time."""
     kinds, weights = [name for name, _ in options.kinds], [weight for _, weight in options.kinds]
     servers = [node.name for node in cluster.servers]
-    everyone = list(cluster.nodes)
-    found = []
+    all_nodes = list(cluster.nodes)
+    faults = []
     for _ in range(options.count):
         kind = rng.choices(kinds, weights)[0]
-        at, lasts = rng.uniform(0, options.span_s), rng.uniform(0.05, options.longest_s)
+        start_s, duration_s = rng.uniform(0, options.span_s), rng.uniform(0.05, options.longest_s)
         strength = 0.0
         if kind in ("halves", "one_way"):
-            nodes = rng.sample(everyone, 2)
+            nodes = rng.sample(all_nodes, 2)
         elif kind in ("loss", "slow", "bytewise", "power_all"):
             nodes = []
             strength = round(rng.uniform(0.05, 0.4), 2) if kind == "loss" else round(rng.uniform(0.01, 0.1), 2)
         elif kind == "bad_disk":
             nodes, strength = [rng.choice(servers)], rng.randrange(20)
         elif kind == "wall":
-            nodes, strength = [rng.choice(everyone)], rng.choice(WALL_JUMPS_S)
+            nodes, strength = [rng.choice(all_nodes)], rng.choice(WALL_JUMPS_S)
         elif kind.startswith("all_"):
             nodes, strength = [], rng.randrange(1000)
         elif kind == "replace":
-            nodes, strength = [rng.choice([name for name in everyone if name not in servers])], rng.randrange(1000)
+            nodes, strength = [rng.choice([name for name in all_nodes if name not in servers])], rng.randrange(1000)
         elif kind == "leave" and cluster.containers is None:
-            nodes = [rng.choice([name for name in everyone if name != "server1"])]
+            nodes = [rng.choice([name for name in all_nodes if name != "server1"])]
         else:
-            nodes = [rng.choice((*servers, *everyone))]
-        found.append(Fault(round(at, 3), kind, tuple(nodes), round(lasts, 3), strength))
-    return sorted(found)
+            nodes = [rng.choice((*servers, *all_nodes))]
+        faults.append(Fault(round(start_s, 3), kind, tuple(nodes), round(duration_s, 3), strength))
+    return sorted(faults)
 
 
 class FaultDriver:
@@ -199,12 +199,12 @@ class FaultDriver:
                 if node.running:
                     await end(node)
         await asyncio.sleep(fault.lasts_s)
-        late = [node for node in nodes if node.is_server][-1:] if rng.random() < 0.3 else []
-        nodes = [node for node in nodes if node not in late]
+        late_nodes = [node for node in nodes if node.is_server][-1:] if rng.random() < 0.3 else []
+        nodes = [node for node in nodes if node not in late_nodes]
         rng.shuffle(nodes)
         for node in nodes:
             await self._start_again(node, rng.uniform(0, 1))
-        for node in late:
+        for node in late_nodes:
             await self._start_again(node, LAST_SERVER_DELAY_S)
 
     async def _replace(self, fault: Fault, node: Node) -> None:

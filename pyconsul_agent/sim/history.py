@@ -102,16 +102,10 @@ class AppliedLog(MutableRecord):
 
     def key_writes(self) -> list[tuple[int, AppliedEntry, KVSRequest]]:
         """Return the KV writes in log order."""
-        ordered = (self.entries[index] for index in sorted(self.entries))
-        return [
-            (applied.index, applied, applied.request) for applied in ordered if isinstance(applied.request, KVSRequest)
-        ]
+        entries = (self.entries[index] for index in sorted(self.entries))
+        return [(entry.index, entry, entry.request) for entry in entries if isinstance(entry.request, KVSRequest)]
 
     def session_writes(self) -> list[tuple[int, AppliedEntry, SessionRequest]]:
         """Return the session writes in log order."""
-        ordered = (self.entries[index] for index in sorted(self.entries))
-        return [
-            (applied.index, applied, applied.request)
-            for applied in ordered
-            if isinstance(applied.request, SessionRequest)
-        ]
+        entries = (self.entries[index] for index in sorted(self.entries))
+        return [(entry.index, entry, entry.request) for entry in entries if isinstance(entry.request, SessionRequest)]

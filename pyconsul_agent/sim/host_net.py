@@ -55,12 +55,12 @@ class SimNet:
         server_name: str | None = None,
     ) -> tuple[asyncio.Transport, ProtocolT]:
         check_process_alive()
-        where = endpoint(host, port)
+        route = endpoint(host, port)
         if local_host:
-            where = f"{endpoint(local_host, 0)}->{where}"
+            route = f"{endpoint(local_host, 0)}->{route}"
         local_ip = local_host or self._host.source_ip(host)
         if not self._host.owns(local_ip):
-            raise dial_failure("tcp", where, OSError(errno.EADDRNOTAVAIL, ""), step="bind")
+            raise dial_failure("tcp", route, OSError(errno.EADDRNOTAVAIL, ""), step="bind")
         client = SimTransport(self._network, self._host, (local_ip, self._host.ephemeral_port()), (host, port))
         outcome: asyncio.Future[None] = self._network.loop.create_future()
         try:
@@ -71,9 +71,9 @@ class SimNet:
                     return client, attach_protocol(client, factory())
                 return await start_tls(self._network, client, factory(), tls, server_name or host)
         except ssl.SSLError as error:
-            raise DialError(f"dial tcp {where}: {tls_reason(error)}") from error
+            raise DialError(f"dial tcp {route}: {tls_reason(error)}") from error
         except OSError as error:  # includes TimeoutError
-            raise dial_failure("tcp", where, error) from error
+            raise dial_failure("tcp", route, error) from error
         finally:
             outcome.cancel()
             if client.joined and client.protocol is None:

@@ -42,16 +42,16 @@ async def request(
 ) -> HTTPResponse:
     """Send a request and return the response. Raises NoAnswer."""
     message = encode(address[0], method, path, body, token=token, keep_alive=keep_alive)
-    sent = False
+    was_sent = False
     writer: asyncio.StreamWriter | None = None
     try:
         async with timeout(timeout_s):
             reader, writer = await open_stream(net, *address, timeout_s=timeout_s)
-            sent = True
+            was_sent = True
             writer.write(message)
             return await read_response(reader)
     except (NetError, OSError, ValueError) as error:  # a TimeoutError is an OSError
-        raise NoAnswer(repr(error), sent=sent) from error
+        raise NoAnswer(repr(error), sent=was_sent) from error
     finally:
         if writer is not None:
             writer.transport.abort()

@@ -59,8 +59,8 @@ class SimListener:
             return
         protocol = self._protocol_factory()
         if self._tls is not None:
-            nobody: Any = None
-            protocol = sslproto.SSLProtocol(self._network.loop, protocol, self._tls, nobody, server_side=True)
+            no_waiter: Any = None
+            protocol = sslproto.SSLProtocol(self._network.loop, protocol, self._tls, no_waiter, server_side=True)
         transport.attach(protocol)
 
     async def close(self) -> None:

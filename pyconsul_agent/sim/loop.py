@@ -200,8 +200,8 @@ class SimLoop(asyncio.BaseEventLoop):
         if self._random.random() < 0.5:
             self._ready.append(handle)
         else:
-            when = self._now + self._random.uniform(0.0, POSTPONED_S_MAX)
-            self.call_at(when, self._ready.append, handle, context=contextvars.Context())
+            run_at = self._now + self._random.uniform(0.0, POSTPONED_S_MAX)
+            self.call_at(run_at, self._ready.append, handle, context=contextvars.Context())
         return True
 
     def _advance_to_next_timer(self) -> None:
@@ -217,12 +217,12 @@ class SimLoop(asyncio.BaseEventLoop):
 
     def _take_due_timers(self) -> None:
         while self._timers and self._timers[0][0] <= self._now:
-            when, _, number, handle = heapq.heappop(self._timers)
+            due_at, _, number, handle = heapq.heappop(self._timers)
             handle._scheduled = False  # type: ignore[attr-defined]
             if handle.cancelled():
                 self._cancelled_count -= 1
                 continue
-            self.digest.update(struct.pack("<dQ", when, number))
+            self.digest.update(struct.pack("<dQ", due_at, number))
             self._ready.append(handle)
 
     def _interleave(self) -> None:
@@ -234,12 +234,12 @@ class SimLoop(asyncio.BaseEventLoop):
         if len(queues) == 1:
             return
         self._ready.clear()
-        waiting = list(queues.values())
-        while waiting:
-            position = self._random.randrange(len(waiting))
-            self._ready.append(waiting[position].popleft())
-            if not waiting[position]:
-                del waiting[position]
+        pending_queues = list(queues.values())
+        while pending_queues:
+            position = self._random.randrange(len(pending_queues))
+            self._ready.append(pending_queues[position].popleft())
+            if not pending_queues[position]:
+                del pending_queues[position]
 
     def release(self, owner: Owner) -> None:
         """Schedule the callbacks that were held back while `owner` was paused."""
@@ -280,8 +280,8 @@ class SimLoop(asyncio.BaseEventLoop):
     def _asyncgen_finalizer_hook(self, agen: Any) -> None:
         """Close an abandoned generator unless its process is dead. It may be collected while any process is running."""
         if is_dead(self._generator_owners.pop(id(agen), None)) or is_dead(CURRENT_OWNER.get()):
-            if inspect.iscoroutine(awaited := getattr(agen, "ag_await", None)):
-                _close_coroutine(awaited)  # closing a task does not reach into the generators that it uses
+            if inspect.iscoroutine(awaitable := getattr(agen, "ag_await", None)):
+                _close_coroutine(awaitable)  # closing a task does not reach into the generators that it uses
             return
         super()._asyncgen_finalizer_hook(agen)  # type: ignore[misc]
 

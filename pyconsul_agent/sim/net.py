@@ -98,8 +98,8 @@ class SimNetwork:
         """Return the host with this name or address, creating it if necessary."""
         if isinstance(host, SimHost):
             return host
-        found = self.hosts.get(host) or self._hosts_by_ip.get(host)
-        return found if found is not None else self.add_host(host)
+        known_host = self.hosts.get(host) or self._hosts_by_ip.get(host)
+        return known_host if known_host is not None else self.add_host(host)
 
     def host(self, ip: str | SimHost) -> SimNet:
         """Return the `Net` for the host with this address."""
@@ -343,13 +343,13 @@ class SimNetwork:
 
     def sockets_of(self, owner: Owner | None) -> list[SimTransport | SimListener | SimDatagrams]:
         """Return a process's open sockets, or the scenario's own sockets if `owner` is None."""
-        found: list[SimTransport | SimListener | SimDatagrams] = []
+        sockets: list[SimTransport | SimListener | SimDatagrams] = []
         for host in self.hosts.values():
-            found += [*host.listeners.values(), *host.unix.values(), *host.datagrams.values()]
-        found += self._transports
+            sockets += [*host.listeners.values(), *host.unix.values(), *host.datagrams.values()]
+        sockets += self._transports
         for members in self.groups.values():
-            found += members
-        return [socket for socket in found if socket.owner is owner]
+            sockets += members
+        return [socket for socket in sockets if socket.owner is owner]
 
     def forget_listener(self, listener: SimListener) -> None:
         bound = listener.host.unix if listener.local[1] < 0 else listener.host.listeners

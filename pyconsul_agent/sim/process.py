@@ -85,8 +85,8 @@ class SimProcess:
             self._error = task.exception()
             if self._error is not None:
                 self._world.report(f"process {owner.name} failed with {self._error!r}", self._error)
-        self.leftovers += [f"{owner.name}: task {left!r}" for left in owner.pending_tasks()]
-        self.leftovers += [f"{owner.name}: {left!r}" for left in self._world.network.sockets_of(owner)]
+        self.leftovers += [f"{owner.name}: task {leftover!r}" for leftover in owner.pending_tasks()]
+        self.leftovers += [f"{owner.name}: {leftover!r}" for leftover in self._world.network.sockets_of(owner)]
         self._clean_exits.append(owner)
         self._finish_run(power_loss=False)
 

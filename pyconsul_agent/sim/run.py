@@ -120,12 +120,12 @@ class Outcome(MutableRecord):
         counts = " ".join(f"{name}={self.history.count(name)}" for name in ("ok", "fail", "info"))
         if not self.failure:
             return f"seed {self.seed}: ok digest={self.digest[:16]} t={self.virtual_s:.1f}s {counts}"
-        only = self.run_plan.only
-        chosen = "" if only is None else f" --faults {','.join(map(str, only))}"
-        chosen += " --tls" if self.run_plan.tls else ""
+        fault_subset = self.run_plan.only
+        flags = "" if fault_subset is None else f" --faults {','.join(map(str, fault_subset))}"
+        flags += " --tls" if self.run_plan.tls else ""
         return (
             f"seed {self.seed}: FAILED t={self.virtual_s:.1f}s {counts}\n{self.failure}\n"
-            f"replay: python -m pyconsul_agent.simulate --seed {self.seed} --profile {self.run_plan.profile}{chosen} -v"
+            f"replay: python -m pyconsul_agent.simulate --seed {self.seed} --profile {self.run_plan.profile}{flags} -v"
         )
 
 
@@ -169,11 +169,11 @@ def run_seed(
     `only` selects a subset of the faults by position. With `tls`, all agents verify each other using real certificates,
     so the digest differs between runs.
     """
-    drawn = choose_plan(seed, profile)
-    drawn.only, drawn.tls = only, tls
+    plan = choose_plan(seed, profile)
+    plan.only, plan.tls = only, tls
     started_at = time.perf_counter()
-    with World(seed, link=drawn.link, steps_max=STEPS_MAX, time_max_s=TIME_MAX_S) as world:
-        run = SeedRun(world, drawn, say)
+    with World(seed, link=plan.link, steps_max=STEPS_MAX, time_max_s=TIME_MAX_S) as world:
+        run = SeedRun(world, plan, say)
         failure = ""
         try:
             world.run(run.scenario())
@@ -189,7 +189,7 @@ def run_seed(
             world.loop.time() - START_S,
             time.perf_counter() - started_at,
             run.history,
-            drawn,
+            plan,
         )
 
 
@@ -234,9 +234,11 @@ class SeedRun:
         Half of the seeds join by DNS name, and some of those never reuse an address.
         """
         rng = self.world.draw("containers")
-        named = rng.random() < 0.5
-        self.cluster.containers = ContainerNetwork(self.cluster, fresh=named and rng.random() < 0.3, named=named)
-        return {**IMAGE_SETTINGS, **({"join": "server1"} if named else {})}
+        use_names = rng.random() < 0.5
+        self.cluster.containers = ContainerNetwork(
+            self.cluster, fresh=use_names and rng.random() < 0.3, named=use_names
+        )
+        return {**IMAGE_SETTINGS, **({"join": "server1"} if use_names else {})}
 
     # --- watching ---------------------------------------------------------------------------------------------------
 
@@ -300,10 +302,10 @@ class SeedRun:
             self._print_line(f"{self.world.loop.time():10.4f} ===== {text}\n")
 
     async def _check_liveness(self) -> None:
-        within = LEADER_WITHIN_ELECTIONS * ELECTION_TIMEOUT_S * self.run_plan.raft_multiplier + 10.0
+        timeout_s = LEADER_WITHIN_ELECTIONS * ELECTION_TIMEOUT_S * self.run_plan.raft_multiplier + 10.0
         if self._election_checker is not None:
-            within = LEADER_WITHIN_S
-        await self.cluster.ready(within)
+            timeout_s = LEADER_WITHIN_S
+        await self.cluster.ready(timeout_s)
         self._log_phase("ready")
         for number in range(LIVENESS_WRITES):
             await self._write_one(number)

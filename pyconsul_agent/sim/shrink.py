@@ -17,23 +17,23 @@ def minimal_failing_subset(count: int, fails: Callable[[tuple[int, ...]], bool])
     `fails` runs the seed with only the given faults, and must be true for the full set. After TRIES_MAX runs, the
     smallest subset found so far is returned.
     """
-    kept, parts, tries = tuple(range(count)), 2, 0
+    subset, parts, attempts = tuple(range(count)), 2, 0
     if fails(()):
         return ()
-    while len(kept) >= 2 and tries < TRIES_MAX:
-        for rest in _slice_complements(kept, parts):
-            tries += 1
+    while len(subset) >= 2 and attempts < TRIES_MAX:
+        for rest in _slice_complements(subset, parts):
+            attempts += 1
             if fails(rest):
-                kept, parts = rest, max(parts - 1, 2)
+                subset, parts = rest, max(parts - 1, 2)
                 break
         else:
-            if parts >= len(kept):
+            if parts >= len(subset):
                 break
-            parts = min(2 * parts, len(kept))
-    return kept
+            parts = min(2 * parts, len(subset))
+    return subset
 
 
 def _slice_complements(positions: Sequence[int], parts: int) -> list[tuple[int, ...]]:
     """Split `positions` into `parts` slices, and return the complement of each slice."""
     size = -(-len(positions) // parts)
-    return [(*positions[:at], *positions[at + size :]) for at in range(0, len(positions), size)]
+    return [(*positions[:offset], *positions[offset + size :]) for offset in range(0, len(positions), size)]

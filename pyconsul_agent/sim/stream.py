@@ -266,13 +266,13 @@ class SimTransport(asyncio.Transport):
 
     def _flush_send_buffer(self) -> None:
         while self._send_buffer and self.pipe.unacknowledged < WINDOW_BYTES:
-            room = min(
+            window_bytes = min(
                 WINDOW_BYTES - self.pipe.unacknowledged, self._network.segment_bytes(self.host, self.pipe.receiver.host)
             )
             data = self._send_buffer.popleft()
-            if len(data) > room:
-                self._send_buffer.appendleft(data[room:])
-                data = data[:room]
+            if len(data) > window_bytes:
+                self._send_buffer.appendleft(data[window_bytes:])
+                data = data[:window_bytes]
             self._send_buffer_bytes -= len(data)
             self.pipe.transit(data)
         if self._send_buffer or not (self._eof or self._closing):

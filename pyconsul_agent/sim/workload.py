@@ -115,12 +115,12 @@ class Workload:
     async def _worker(self, number: int, rng: random.Random) -> None:
         names = [name for name, _ in self._options.weights]
         weights = [weight for _, weight in self._options.weights]
-        mine = _Worker(self, number, rng)
+        worker = _Worker(self, number, rng)
         while self._running:
             await asyncio.sleep(rng.expovariate(1 / self._options.pause_s))
             if not self._running:
                 return
-            await mine.do(rng.choices(names, weights)[0])
+            await worker.do(rng.choices(names, weights)[0])
 
     async def ask(
         self, operation: Operation, node: Node, method: str, path: str, body: bytes = b""

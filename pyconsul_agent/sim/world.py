@@ -126,12 +126,12 @@ class World:
     def leftovers(self) -> list[str]:
         """List the tasks and sockets leaked by the scenario or by processes that have exited."""
         tasks = sorted(asyncio.all_tasks(self.loop), key=lambda task: task.get_name())
-        owned = {task for process in self.processes for task in process.pending_tasks()}
-        found = [f"task {task!r}" for task in tasks if task not in owned]
-        found += [f"socket {socket!r}" for socket in self.network.sockets_of(None)]
+        owned_tasks = {task for process in self.processes for task in process.pending_tasks()}
+        leftovers = [f"task {task!r}" for task in tasks if task not in owned_tasks]
+        leftovers += [f"socket {socket!r}" for socket in self.network.sockets_of(None)]
         for process in self.processes:
-            found += process.leftovers
-        return found
+            leftovers += process.leftovers
+        return leftovers
 
     def report(self, text: str, error: BaseException | None = None) -> None:
         """Record an unhandled error."""

@@ -21,6 +21,6 @@ def check_catalog(
     node: str, local: Iterable[tuple[str, tuple[str, ...]]], catalog: Iterable[tuple[str, tuple[str, ...]]]
 ) -> None:
     """Raise Violation if an agent's (service ID, tags) pairs differ from those in the catalog."""
-    here, there = dict(local), dict(catalog)
-    if here != there:
-        raise Violation(f"I14 anti-entropy: {node} has {here}, but the catalog has {there}")
+    local_state, catalog_state = dict(local), dict(catalog)
+    if local_state != catalog_state:
+        raise Violation(f"I14 anti-entropy: {node} has {local_state}, but the catalog has {catalog_state}")

@@ -20,9 +20,9 @@ def check(history: History, restored: Sequence[float] = ()) -> None:
         if operation.f != "get" or operation.outcome != "ok" or not operation.detail.startswith("wait "):
             continue
         wait = float(operation.detail.removeprefix("wait "))
-        took = operation.end - operation.begin
-        ended_by_restore = any(operation.begin <= at <= operation.end for at in restored)
-        if operation.header == operation.guard and took < wait - 1e-6 and not ended_by_restore:
+        elapsed_s = operation.end - operation.begin
+        ended_by_restore = any(operation.begin <= restored_at <= operation.end for restored_at in restored)
+        if operation.header == operation.guard and elapsed_s < wait - 1e-6 and not ended_by_restore:
             raise Violation(f"I13 blocking query woken without a change: {operation}")
-        if took > wait * (1 + 1 / JITTER_FRACTION) + LATENESS_ALLOWED_S:
+        if elapsed_s > wait * (1 + 1 / JITTER_FRACTION) + LATENESS_ALLOWED_S:
             raise Violation(f"I13 blocking query returned later than its deadline: {operation}")

@@ -28,13 +28,13 @@ class ElectionDeadlineChecker:
     def check(self, now: float) -> None:
         """Raise Violation if the same quorum has been without a leader for too long."""
         self._record_configuration()
-        there = self._connected_quorum()
+        quorum = self._connected_quorum()
         leader = self._cluster.leader
-        if there != self._quorum_members or not there or (leader is not None and leader.server._leader.ready):
-            self._quorum_members, self._waiting_since = there, now
+        if quorum != self._quorum_members or not quorum or (leader is not None and leader.server._leader.ready):
+            self._quorum_members, self._waiting_since = quorum, now
         elif now - self._waiting_since > self._election_limit_s:
             raise Violation(
-                f"no leader for {now - self._waiting_since:.1f} s while {', '.join(there)} are running, a quorum of "
+                f"no leader for {now - self._waiting_since:.1f} s while {', '.join(quorum)} are running, a quorum of "
                 f"{[self._server_name(server.id) for server in voters(self._configuration)]} (entry {self._index})"
             )
 
@@ -60,19 +60,19 @@ class ElectionDeadlineChecker:
         A membership change takes effect as soon as it is appended, and a server that is now down may have committed it
         and continued. There must therefore also be a quorum according to the log of at least one electable server.
         """
-        there = self._quorum_of(self._configuration)
-        states = [self._cluster.nodes[name].raft._raft._s for name in there]
+        quorum = self._quorum_of(self._configuration)
+        states = [self._cluster.nodes[name].raft._raft._s for name in quorum]
         states.sort(key=lambda state: (state.log.last_term, state.log.last))
         electable = states[len(voters(self._configuration)) // 2 :]
-        return there if any(self._quorum_of(state.latest) for state in electable) else []
+        return quorum if any(self._quorum_of(state.latest) for state in electable) else []
 
     def _quorum_of(self, configuration: Configuration) -> list[str]:
-        wanted = [server.id for server in voters(configuration)]
-        nodes = [self._servers[id_] for id_ in wanted if id_ in self._servers and self._servers[id_].is_active]
-        reaches = self._cluster.world.network.reaches
+        voter_ids = [server.id for server in voters(configuration)]
+        nodes = [self._servers[id_] for id_ in voter_ids if id_ in self._servers and self._servers[id_].is_active]
+        can_reach = self._cluster.world.network.reaches
         groups = [
-            [other.name for other in nodes if reaches(node.host, other.host) and reaches(other.host, node.host)]
+            [other.name for other in nodes if can_reach(node.host, other.host) and can_reach(other.host, node.host)]
             for node in nodes
         ]
         largest = max(groups, key=len, default=[])
-        return largest if len(largest) > len(wanted) // 2 else []
+        return largest if len(largest) > len(voter_ids) // 2 else []

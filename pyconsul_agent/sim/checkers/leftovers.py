@@ -9,10 +9,10 @@ from pyconsul_agent.sim.world import World
 
 def check(world: World) -> None:
     """Raise Violation if anything was leaked. Call this after every process has exited."""
-    left = world.leftovers()
+    leftovers = world.leftovers()
     for timer in world.loop.pending_timers():
         owner: Owner | None = timer._context.get(CURRENT_OWNER)  # type: ignore[attr-defined]
         if owner is not None and any(process.exited_cleanly(owner) for process in world.processes):
-            left.append(f"{owner.name}: timer {timer!r}")
-    if left:
-        raise Violation("I16 leftovers:\n" + "\n".join(left))
+            leftovers.append(f"{owner.name}: timer {timer!r}")
+    if leftovers:
+        raise Violation("I16 leftovers:\n" + "\n".join(leftovers))

@@ -29,45 +29,45 @@ def key_versions(truth: AppliedLog) -> dict[str, list[KeyVersion]]:
     Keys that were ever locked are excluded, because sessions can change them without a KV log entry.
     """
     versions: dict[str, list[KeyVersion]] = {}
-    locked: set[str] = set()
-    for index, applied, request in truth.key_writes():
+    locked_keys: set[str] = set()
+    for index, entry, request in truth.key_writes():
         key = request.dir_ent.key.decode("utf-8", "replace")
         history = versions.setdefault(key, [KeyVersion(0, None)])
         now, guard = history[-1], request.dir_ent.modify_index
         if request.op not in REGISTER_OPERATIONS:
-            locked.add(key)
+            locked_keys.add(key)
             continue
-        if key in locked:
+        if key in locked_keys:
             continue
-        holds = guard == (now.index if now.value is not None else 0)
-        if request.op in ("cas", "delete-cas") and (applied.result is True) != (
-            holds or (request.op == "delete-cas" and now.value is None)
+        is_guard_met = guard == (now.index if now.value is not None else 0)
+        if request.op in ("cas", "delete-cas") and (entry.result is True) != (
+            is_guard_met or (request.op == "delete-cas" and now.value is None)
         ):
-            raise Violation(f"P2 wrong condition: {request.op} of {key} guard {guard} at {index}: {applied.result!r}")
-        if request.op == "set" or (request.op == "cas" and holds):
+            raise Violation(f"P2 wrong condition: {request.op} of {key} guard {guard} at {index}: {entry.result!r}")
+        if request.op == "set" or (request.op == "cas" and is_guard_met):
             history.append(KeyVersion(index, (request.dir_ent.value or b"").decode("utf-8", "replace")))
-        elif now.value is not None and (request.op == "delete" or (request.op == "delete-cas" and holds)):
+        elif now.value is not None and (request.op == "delete" or (request.op == "delete-cas" and is_guard_met)):
             history.append(KeyVersion(index, None))
-    return {key: history for key, history in versions.items() if key not in locked}
+    return {key: history for key, history in versions.items() if key not in locked_keys}
 
 
 def check(history: History, truth: AppliedLog) -> None:
     """Raise Violation if any read or conditional write in the history is not linearizable."""
     versions = key_versions(truth)
-    made = {
+    index_by_value = {
         (request.dir_ent.value or b"").decode("utf-8", "replace"): index for index, _, request in truth.key_writes()
     }
-    ended: list[tuple[float, int]] = []
+    completions: list[tuple[float, int]] = []
     for operation in history.operations:
-        shown = _min_visible_index(operation, made)
-        if shown:
-            ended.append((operation.end, shown))
-    ended.sort()
+        visible_index = _min_visible_index(operation, index_by_value)
+        if visible_index:
+            completions.append((operation.end, visible_index))
+    completions.sort()
     times: list[float] = []
     floors: list[int] = []
-    for end, shown in ended:
+    for end, visible_index in completions:
         times.append(end)
-        floors.append(max(shown, floors[-1] if floors else 0))
+        floors.append(max(visible_index, floors[-1] if floors else 0))
     for operation in history.operations:
         if operation.f != "get" or operation.outcome != "ok" or operation.key.startswith("lock/"):
             continue
@@ -87,10 +87,10 @@ def _min_visible_index(operation: Operation, made: dict[str, int]) -> int:
 
 def _check_read(operation: Operation, history: list[KeyVersion], floor: int) -> None:
     for number, version in enumerate(history):
-        until = history[number + 1].index if number + 1 < len(history) else None
-        if version.index > operation.applied_after or (until is not None and until <= floor):
+        next_index = history[number + 1].index if number + 1 < len(history) else None
+        if version.index > operation.applied_after or (next_index is not None and next_index <= floor):
             continue
         if version.value == operation.read and (version.value is None or version.index == operation.index):
             return
-    shown = [version for version in history if version.index <= operation.applied_after][-4:]
-    raise Violation(f"P2 not linearizable: {operation}, floor {floor}, the key was {shown}")
+    recent_versions = [version for version in history if version.index <= operation.applied_after][-4:]
+    raise Violation(f"P2 not linearizable: {operation}, floor {floor}, the key was {recent_versions}")

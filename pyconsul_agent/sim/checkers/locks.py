@@ -20,21 +20,25 @@ def check(history: History, truth: AppliedLog) -> None:
 
 
 def _check_holders(truth: AppliedLog) -> None:
-    ended: dict[str, int] = {}
+    session_ends: dict[str, int] = {}
     for index, _, change in truth.session_writes():
         if change.op == "destroy":
-            ended.setdefault(change.session.id, index)
-    gone = {entry.index for entry in truth.entries.values() if entry.kind == 1}  # a node was deregistered
-    failed = {entry.index for entry in truth.entries.values() if entry.kind == 0}  # a check may have become critical
+            session_ends.setdefault(change.session.id, index)
+    deregister_indexes = {entry.index for entry in truth.entries.values() if entry.kind == 1}  # a node was deregistered
+    register_indexes = {
+        entry.index for entry in truth.entries.values() if entry.kind == 0
+    }  # a check may have become critical
     locks: dict[str, _Lock] = {}
-    taken: dict[str, int] = {}
-    for index, applied, request in truth.key_writes():
+    lock_indexes: dict[str, int] = {}
+    for index, applied_entry, request in truth.key_writes():
         key = request.dir_ent.key.decode("utf-8", "replace")
         lock = locks.setdefault(key, _Lock())
-        if request.op == "lock" and applied.result is True:
-            _require_free(lock, request, index, ended, gone | failed, taken.get(key, 0))
-            lock.holder, taken[key] = request.dir_ent.session, index
-        elif request.op == "unlock" and applied.result is True:
+        if request.op == "lock" and applied_entry.result is True:
+            _require_free(
+                lock, request, index, session_ends, deregister_indexes | register_indexes, lock_indexes.get(key, 0)
+            )
+            lock.holder, lock_indexes[key] = request.dir_ent.session, index
+        elif request.op == "unlock" and applied_entry.result is True:
             if lock.holder != request.dir_ent.session:
                 raise Violation(f"I12 released by another session: {key} at {index}, held by {lock.holder or 'nobody'}")
             lock.holder = ""
@@ -71,14 +75,14 @@ def _check_fencing(history: History) -> None:
 
 def check_sessions(history: History, truth: AppliedLog, *, ttl_s: float) -> None:
     """Raise Violation if a session that no client destroyed expired before its TTL was up."""
-    touched: dict[str, float] = {}
+    last_touched_at: dict[str, float] = {}
     for operation in history.operations:
         if operation.f in ("session", "renew") and operation.outcome == "ok":
-            touched[operation.session] = max(touched.get(operation.session, 0.0), operation.begin)
-    asked = {operation.session for operation in history.operations if operation.f == "destroy"}
-    for index, applied, request in truth.session_writes():
+            last_touched_at[operation.session] = max(last_touched_at.get(operation.session, 0.0), operation.begin)
+    destroyed_ids = {operation.session for operation in history.operations if operation.f == "destroy"}
+    for index, entry, request in truth.session_writes():
         identity = request.session.id
-        if request.op != "destroy" or identity in asked or identity not in touched:
+        if request.op != "destroy" or identity in destroyed_ids or identity not in last_touched_at:
             continue
         renewals = [
             operation.begin
@@ -86,9 +90,9 @@ def check_sessions(history: History, truth: AppliedLog, *, ttl_s: float) -> None
             if operation.session == identity
             and operation.f in ("session", "renew")
             and operation.outcome == "ok"
-            and operation.end <= applied.at
+            and operation.end <= entry.at
         ]
-        if renewals and applied.at < max(renewals) + ttl_s - TTL_SLACK_S:
+        if renewals and entry.at < max(renewals) + ttl_s - TTL_SLACK_S:
             raise Violation(
-                f"P10 session ended early: {identity} at {applied.at:.3f}, index {index}, {max(renewals):.3f}"
+                f"P10 session ended early: {identity} at {entry.at:.3f}, index {index}, {max(renewals):.3f}"
             )

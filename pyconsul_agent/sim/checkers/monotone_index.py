@@ -7,11 +7,11 @@ from pyconsul_agent.sim.history import History, Violation
 
 def check(history: History) -> None:
     """Compare each read with the reads of the same key that completed before it began. Raises Violation."""
-    reads: dict[str, list[tuple[float, int, int]]] = {}
+    reads_by_key: dict[str, list[tuple[float, int, int]]] = {}
     for operation in history.operations:
         if operation.f != "get" or operation.outcome != "ok" or operation.mode == "stale":
             continue
-        before = [read for read in reads.get(operation.key, []) if read[0] < operation.begin]
+        before = [read for read in reads_by_key.get(operation.key, []) if read[0] < operation.begin]
         if operation.read is not None:
             newest = max((read[1] for read in before), default=0)
             if operation.index < newest:
@@ -21,4 +21,4 @@ def check(history: History) -> None:
         header = max((read[2] for read in before), default=0)
         if operation.header < header:
             raise Violation(f"P2 X-Consul-Index goes backwards: {operation} after {header}")
-        reads.setdefault(operation.key, []).append((operation.end, operation.index, operation.header))
+        reads_by_key.setdefault(operation.key, []).append((operation.end, operation.index, operation.header))

@@ -9,20 +9,20 @@ VERBS = {"put": "set", "cas": "cas", "acquire": "lock", "release": "unlock"}
 
 def check(history: History, truth: AppliedLog) -> None:
     """Raise Violation if a write was lost, applied twice, or applied despite being rejected."""
-    written: dict[str, list[AppliedEntry]] = {}
-    for _, applied, request in truth.key_writes():
+    writes_by_value: dict[str, list[AppliedEntry]] = {}
+    for _, entry, request in truth.key_writes():
         if request.op in VERBS.values():
-            written.setdefault((request.dir_ent.value or b"").decode("utf-8", "replace"), []).append(applied)
+            writes_by_value.setdefault((request.dir_ent.value or b"").decode("utf-8", "replace"), []).append(entry)
     for operation in history.operations:
         if operation.f in VERBS:
-            _check_write(operation, written.get(operation.value, []))
+            _check_write(operation, writes_by_value.get(operation.value, []))
     _check_deletes(history, truth)
 
 
 def _check_write(operation: Operation, found: list[AppliedEntry]) -> None:
     if len(found) > 1:
-        raise Violation(f"I10 applied twice: {operation} at {[applied.index for applied in found]}")
-    done = [applied for applied in found if applied.result not in (False, None) or operation.f == "put"]
+        raise Violation(f"I10 applied twice: {operation} at {[entry.index for entry in found]}")
+    done = [entry for entry in found if entry.result not in (False, None) or operation.f == "put"]
     if operation.outcome == "ok":
         if not done:
             raise Violation(f"I10 acknowledged write lost: {operation}")
@@ -38,8 +38,10 @@ def _check_deletes(history: History, truth: AppliedLog) -> None:
     for index, _, request in truth.key_writes():
         if request.op == "delete":
             entries.setdefault(request.dir_ent.key.decode("utf-8", "replace"), []).append(index)
-    wanted = [operation for operation in history.operations if operation.f == "delete" and operation.outcome == "ok"]
-    for operation in sorted(wanted, key=lambda each: each.applied_after):
+    ok_deletes = [
+        operation for operation in history.operations if operation.f == "delete" and operation.outcome == "ok"
+    ]
+    for operation in sorted(ok_deletes, key=lambda each: each.applied_after):
         candidates = entries.get(operation.key, [])
         for index in candidates:
             if operation.applied_before < index <= operation.applied_after:

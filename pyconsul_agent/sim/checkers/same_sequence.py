@@ -24,10 +24,10 @@ class ApplyOrderChecker:
         content = hashlib.sha256(b"%d %d " % (entry.term, entry.type))
         for part in (entry.data or b"", entry.extensions or b""):
             content.update(b"%d " % len(part) + part)
-        what = (content.digest(), f"{type(result).__name__} {result}")
-        other, *seen = self._seen.setdefault(entry.index, (server, *what))
-        if tuple(seen) != what:
+        outcome = (content.digest(), f"{type(result).__name__} {result}")
+        other, *first_outcome = self._seen.setdefault(entry.index, (server, *outcome))
+        if tuple(first_outcome) != outcome:
             raise Violation(
                 f"I4 same sequence: {server} and {other} differ at index {entry.index}:"
-                f" results {what[1]!r}, {seen[1]!r}"
+                f" results {outcome[1]!r}, {first_outcome[1]!r}"
             )

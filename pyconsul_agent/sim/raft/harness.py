@@ -131,10 +131,10 @@ class Simulation:
     def wake(self, node: Node) -> None:
         """Arm the node's timer."""
         raft = node.raft
-        due = None if raft is None else raft.deadline
-        if raft is None or due is None or node.timer_at <= due:
+        deadline = None if raft is None else raft.deadline
+        if raft is None or deadline is None or node.timer_at <= deadline:
             return
-        life, node.timer_at = node.life, due
+        life, node.timer_at = node.life, deadline
 
         def fire() -> None:
             if node.life != life:
@@ -193,19 +193,21 @@ class Simulation:
         assert ready is not None and raft is not None
         node.storing = None
         done = CompletedWork(stable_index=ready.entries[-1].index if ready.entries else 0)
-        received = node.streams.pop(ready.install.token) if ready.install else None
-        restored = node.disk.snapshot, node.disk.state
-        node.disk.store(ready, received)
-        if ready.settle and restored[0] is not None:
-            self.checker.check_restore(node, restored[0], restored[1])
+        received_state = node.streams.pop(ready.install.token) if ready.install else None
+        previous_state = node.disk.snapshot, node.disk.state
+        node.disk.store(ready, received_state)
+        if ready.settle and previous_state[0] is not None:
+            self.checker.check_restore(node, previous_state[0], previous_state[1])
         if ready.revert:
             node.machine, node.seen = node.disk.state.copy(), (0, 0)
             done = CompletedWork(reverted=node.disk.initial())
         self.checker.check_stored(ready.entries)
-        if received is not None:
-            require(received.index > node.machine.index, "state machine goes backwards", node.id, received.index)
-            node.machine = received.copy()
-            done = CompletedWork(installed=True, snapshot_id=f"s{received.index}")
+        if received_state is not None:
+            require(
+                received_state.index > node.machine.index, "state machine goes backwards", node.id, received_state.index
+            )
+            node.machine = received_state.copy()
+            done = CompletedWork(installed=True, snapshot_id=f"s{received_state.index}")
         for effect in ready.after_sync:
             self.leave(node, effect)
         raft.advance(replace(done, stable_index=max(done.stable_index, node.disk.last)), self.now)
@@ -213,10 +215,10 @@ class Simulation:
 
     def check_result(self, node: Node, answer: TicketResult) -> None:
         """Check the result of a completed read or write."""
-        what, floor = node.pending_requests.pop(answer.ticket, ("", 0))
+        kind, floor = node.pending_requests.pop(answer.ticket, ("", 0))
         if answer.error is not None:
             return
-        if what == "write":
+        if kind == "write":
             self.acknowledged_writes += 1
             require(
                 answer.index <= node.machine.index,
@@ -227,7 +229,7 @@ class Simulation:
             self.checker.acknowledged = max(self.checker.acknowledged, answer.index)
             for other in self.nodes:
                 self.checker.check_lease(other, self.now)
-        elif what == "read":
+        elif kind == "read":
             require(answer.index >= floor, "P2 stale verified read", node.id, answer.index, floor)
 
     # -- network ------------------------------------------------------------------------------------------------
@@ -235,11 +237,11 @@ class Simulation:
         """Put a message on the wire."""
         self.checker.check_sent(node, effect)
         if isinstance(effect, Reply):
-            asker, life, sequence, request = node.tokens.pop(effect.token)
+            sender, life, sequence, request = node.tokens.pop(effect.token)
             node.streams.pop(effect.token, None)
             answer: RaftResponse | str | None = effect.error or effect.message
             heartbeat = isinstance(request, AppendEntriesRequest) and not request.prev_log_entry
-            self._schedule_delivery(node, asker, heartbeat, self._reply_callback(asker, life, sequence, answer))
+            self._schedule_delivery(node, sender, heartbeat, self._reply_callback(sender, life, sequence, answer))
             return
         target = self.by_id[effect.to.id]
         stream = node.disk.state.copy() if effect.snapshot_id else None
@@ -305,8 +307,8 @@ class Simulation:
             return
         if node.storing is not None and self.rng.random() < 0.5:
             ready = node.storing
-            received = node.streams.get(ready.install.token) if ready.install else None
-            node.disk.store(ready, received)
+            received_state = node.streams.get(ready.install.token) if ready.install else None
+            node.disk.store(ready, received_state)
             self.checker.check_stored(ready.entries)
         node.raft, node.storing = None, None
         node.life += 1
@@ -332,7 +334,7 @@ class Simulation:
         end, step = self.now + seconds, 0.02
         while self.now < end:
             self.run(step)
-            for fate, rate in (
+            for inject, rate in (
                 (self._inject_crash, self.fault_rates.crashes),
                 (self._inject_partition, self.fault_rates.partitions),
                 (self._inject_membership_change, self.fault_rates.changes),
@@ -343,7 +345,7 @@ class Simulation:
                 (self._inject_write, self.fault_rates.writes),
             ):
                 if self.rng.random() < rate * step:
-                    fate()
+                    inject()
             if self.fault_rates.restores and self.rng.random() < self.fault_rates.restores * step:
                 self._inject_restore()
 
@@ -353,13 +355,13 @@ class Simulation:
 
     def leader(self) -> Node | None:
         """Return the running leader with the highest term, or None."""
-        leading = [node for node in self.nodes if node.raft is not None and node.raft.role is Role.LEADER]
-        return max(leading, key=lambda node: node.raft.term if node.raft else 0, default=None)
+        leaders = [node for node in self.nodes if node.raft is not None and node.raft.role is Role.LEADER]
+        return max(leaders, key=lambda node: node.raft.term if node.raft else 0, default=None)
 
     def _inject_crash(self) -> None:
-        down = [node for node in self.nodes if node.raft is None]
-        if down and self.rng.random() < 0.6:
-            self.restart(self.rng.choice(down))
+        down_nodes = [node for node in self.nodes if node.raft is None]
+        if down_nodes and self.rng.random() < 0.6:
+            self.restart(self.rng.choice(down_nodes))
         else:
             self.crash(self.rng.choice(self.nodes))
 
@@ -373,18 +375,18 @@ class Simulation:
                         self.cut.add(frozenset((node.id, other.id)))
 
     def _inject_membership_change(self) -> None:
-        leading = self.leader()
-        if leading is None or leading.raft is None:
+        leader = self.leader()
+        if leader is None or leader.raft is None:
             return
         kind = self.rng.choice(["add_voter", "add_voter", "add_nonvoter", "demote_voter", "remove_server"])
-        leading.raft.change(Change(kind, self.rng.choice(self.nodes).server), self.now)
-        self.pump(leading)
+        leader.raft.change(Change(kind, self.rng.choice(self.nodes).server), self.now)
+        self.pump(leader)
 
     def _inject_transfer(self) -> None:
-        leading = self.leader()
-        if leading is not None and leading.raft is not None:
-            leading.raft.transfer(self.now)
-            self.pump(leading)
+        leader = self.leader()
+        if leader is not None and leader.raft is not None:
+            leader.raft.transfer(self.now)
+            self.pump(leader)
 
     def _inject_snapshot(self) -> None:
         node = self.rng.choice(self.nodes)
@@ -413,12 +415,12 @@ class Simulation:
         if node is None or node.raft is None or node.storing is not None:
             return
         try:
-            place = node.raft.begin_restore(self.now)
+            base_meta = node.raft.begin_restore(self.now)
         except (NotLeader, RestoredWhileCommitting):
             return
         self.counter += 1
-        index = place.index + self.rng.choice([0, 0, 0, 7])
-        meta, state = replace(place, index=index, id=f"s{index}"), HashStateMachine(index, self.counter)
+        index = base_meta.index + self.rng.choice([0, 0, 0, 7])
+        meta, state = replace(base_meta, index=index, id=f"s{index}"), HashStateMachine(index, self.counter)
         step = self.rng.randrange(8)
         if step == 0:
             self.crash(node)
@@ -482,19 +484,19 @@ class Simulation:
             if self.leader() is not None:
                 break
         self.run(seconds / 2)
-        leading = self.leader()
-        require(leading is not None, "no leader after healing")
-        assert leading is not None and leading.raft is not None
+        leader = self.leader()
+        require(leader is not None, "no leader after healing")
+        assert leader is not None and leader.raft is not None
         before = self.acknowledged_writes
-        self.write(leading)
-        self.pump(leading)
+        self.write(leader)
+        self.pump(leader)
         self.run(0.5)
-        require(self.acknowledged_writes > before, "no progress after healing", leading.id)
-        members = {server.id for server in leading.raft.configuration.servers or ()}
+        require(self.acknowledged_writes > before, "no progress after healing", leader.id)
+        members = {server.id for server in leader.raft.configuration.servers or ()}
         for node in self.nodes:
             if node.id in members:
                 require(
-                    node.machine == leading.machine, "a server did not catch up", node.id, node.machine, leading.machine
+                    node.machine == leader.machine, "a server did not catch up", node.id, node.machine, leader.machine
                 )
 
 

@@ -86,10 +86,10 @@ class Disk(MutableRecord):
         self.snapshot, self.state = meta, state
 
     def _revert_to_kept_state(self) -> None:
-        kept = self.kept
-        assert kept is not None
-        self.log, self.first, self.last = kept.log, kept.first, kept.last
-        self.snapshot, self.state, self.kept = kept.snapshot, kept.state, None
+        saved_state = self.kept
+        assert saved_state is not None
+        self.log, self.first, self.last = saved_state.log, saved_state.first, saved_state.last
+        self.snapshot, self.state, self.kept = saved_state.snapshot, saved_state.state, None
 
     def term(self, index: int) -> int | None:
         """Return the term of the entry at `index`, or None if it is not in the log."""
@@ -107,11 +107,11 @@ class Disk(MutableRecord):
     def store(self, ready: Ready, received: HashStateMachine | None) -> None:
         """Perform the storage part of a Ready."""
         if ready.hard_state is not None:
-            hard = ready.hard_state
-            require(hard.term >= self.hard.term, "I6 term goes backwards on disk", self.hard, hard)
-            earlier = self.votes.setdefault(hard.vote_term, hard.voted_for)
-            require(earlier == hard.voted_for, "I6 two votes in a term", hard, earlier)
-            self.hard = hard
+            hard_state = ready.hard_state
+            require(hard_state.term >= self.hard.term, "I6 term goes backwards on disk", self.hard, hard_state)
+            first_vote = self.votes.setdefault(hard_state.vote_term, hard_state.voted_for)
+            require(first_vote == hard_state.voted_for, "I6 two votes in a term", hard_state, first_vote)
+            self.hard = hard_state
         if ready.truncate_from is not None:
             for index in range(ready.truncate_from, self.last + 1):
                 del self.log[index]
@@ -143,14 +143,14 @@ class Disk(MutableRecord):
 
     def initial(self) -> InitialState:
         """Return the state that a server loads at startup."""
-        found = []
+        configurations = []
         for index in sorted(self.log):
             configuration = messages.configuration_in(self.log[index])
             if configuration is not None:
-                found.append((index, configuration))
+                configurations.append((index, configuration))
         last_term = self.log[self.last].term if self.log else 0
         unproven = self.kept is not None
-        return InitialState(self.hard, self.snapshot, self.first, self.last, last_term, tuple(found), unproven)
+        return InitialState(self.hard, self.snapshot, self.first, self.last, last_term, tuple(configurations), unproven)
 
 
 class Node(MutableRecord):
@@ -204,8 +204,8 @@ class InvariantChecker:
         """Check that entries with the same index and term are identical (I2)."""
         for entry in entries:
             content = (entry.type, entry.data)
-            known = self.entries.setdefault((entry.index, entry.term), content)
-            require(known == content, "I2 log matching", entry.index, entry.term)
+            first_content = self.entries.setdefault((entry.index, entry.term), content)
+            require(first_content == content, "I2 log matching", entry.index, entry.term)
 
     def check_applied(self, node: Node, entry: LogEntry) -> None:
         """Check that state machines at the same index have the same state (I4)."""
@@ -230,10 +230,10 @@ class InvariantChecker:
         raft = node.raft
         if raft is None:
             return
-        commit, applied = raft.commit_index, node.machine.index
-        require(applied <= commit <= raft.last_index, "I5 order", node.id, applied, commit, raft.last_index)
-        require(commit >= node.seen[0] and applied >= node.seen[1], "I5 index decreased", node.id, node.seen)
-        node.seen = (commit, applied)
+        commit, applied_index = raft.commit_index, node.machine.index
+        require(applied_index <= commit <= raft.last_index, "I5 order", node.id, applied_index, commit, raft.last_index)
+        require(commit >= node.seen[0] and applied_index >= node.seen[1], "I5 index decreased", node.id, node.seen)
+        node.seen = (commit, applied_index)
         if raft.role is not Role.LEADER:
             return
         first = self.leaders.get(raft.term)
@@ -241,8 +241,8 @@ class InvariantChecker:
             self.leaders[raft.term] = node.id
             self._check_leader_completeness(node, raft)
         require(self.leaders[raft.term] == node.id, "I1 two leaders", raft.term, first, node.id)
-        settled = raft.term_at(commit) == raft.term  # before that its commit index may just be behind
-        require(raft.uncommitted_configurations <= 1 or not settled, "I8 two concurrent membership changes", node.id)
+        is_settled = raft.term_at(commit) == raft.term  # before that its commit index may just be behind
+        require(raft.uncommitted_configurations <= 1 or not is_settled, "I8 two concurrent membership changes", node.id)
         self.check_lease(node, now)
 
     def check_lease(self, node: Node, now: float) -> None:
@@ -254,32 +254,32 @@ class InvariantChecker:
     def _check_leader_completeness(self, node: Node, raft: Raft) -> None:
         for index in range(max(1, self.committed - 16), self.committed + 1):
             term = raft.term_at(index)
-            compacted = raft.snapshot is not None and index <= raft.snapshot.index
-            require(term == self.terms.get(index, term) or compacted, "I3 completeness", node.id, index, term)
-            require(term is not None or compacted, "I3 entry missing", node.id, index)
+            is_compacted = raft.snapshot is not None and index <= raft.snapshot.index
+            require(term == self.terms.get(index, term) or is_compacted, "I3 completeness", node.id, index, term)
+            require(term is not None or is_compacted, "I3 entry missing", node.id, index)
 
     def check_sent(self, node: Node, effect: Outgoing) -> None:
         """Check that any term, vote or data confirmed by an outgoing message is already on the sender's disk (I7)."""
-        message, hard = effect.message, node.disk.hard
+        message, hard_state = effect.message, node.disk.hard
         term = getattr(message, "term", 0)
         if isinstance(message, RequestPreVoteRequest):
             term -= 1  # a pre-vote carries the sender's next term
         if isinstance(effect, Request):
-            require(term <= hard.term, "I7 term not durable", node.id, term, hard)
+            require(term <= hard_state.term, "I7 term not durable", node.id, term, hard_state)
             return
         request = node.tokens[effect.token][3]
         if isinstance(message, RequestVoteResponse | AppendEntriesResponse):
-            require(term <= hard.term, "I7 term not durable", node.id, term, hard)
+            require(term <= hard_state.term, "I7 term not durable", node.id, term, hard_state)
         if isinstance(message, RequestVoteResponse) and message.granted:
             assert isinstance(request, RequestVoteRequest)
-            given = (hard.vote_term, hard.voted_for) == (request.term, request.candidate)
-            require(given, "I7 vote not durable", node.id, request.term, hard)
+            is_vote_durable = (hard_state.vote_term, hard_state.voted_for) == (request.term, request.candidate)
+            require(is_vote_durable, "I7 vote not durable", node.id, request.term, hard_state)
         if isinstance(message, AppendEntriesResponse) and message.success:
             assert isinstance(request, AppendEntriesRequest)
             for entry in request.entries or ():
-                if hard.term == request.term:  # else a later leader may have replaced them in the same write
+                if hard_state.term == request.term:  # else a later leader may have replaced them in the same write
                     require(node.disk.holds(entry.index, entry.term), "I7 entry not durable", node.id, entry.index)
         if isinstance(message, InstallSnapshotResponse) and message.success:
             assert isinstance(request, InstallSnapshotRequest)
-            held = node.disk.holds(request.last_log_index, request.last_log_term)
-            require(held, "I7 snapshot not durable", node.id, request.last_log_index)
+            is_durable = node.disk.holds(request.last_log_index, request.last_log_term)
+            require(is_durable, "I7 snapshot not durable", node.id, request.last_log_index)
