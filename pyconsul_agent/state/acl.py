@@ -58,10 +58,10 @@ DEFAULT_TOKEN_RULES = TokenRules()
 
 def bootstrap(txn: Txn, token: ACLToken, reset_index: int, rules: TokenRules = DEFAULT_TOKEN_RULES) -> None:
     """Store the initial management token. A repeated bootstrap must give the index of the previous one."""
-    known = txn.tables.index.get(exact_key(BOOTSTRAP_INDEX))
-    if known is not None and reset_index == 0:
+    bootstrap_index = txn.tables.index.get(exact_key(BOOTSTRAP_INDEX))
+    if bootstrap_index is not None and reset_index == 0:
         raise RPCError(BOOTSTRAP_NOT_ALLOWED)
-    if known is not None and reset_index != known:
+    if bootstrap_index is not None and reset_index != bootstrap_index:
         raise RPCError("Invalid ACL bootstrap reset index")
     try:
         put_token(txn, token, rules)
@@ -214,8 +214,8 @@ def _identity_hash_parts(owner: ACLToken | ACLRole) -> list[str]:
         parts += [service.service_name, *(service.datacenters or ())]
     for node in owner.node_identities or ():
         parts += [node.node_name, node.datacenter]
-    for templated in owner.templated_policies or ():
-        parts += [templated.template_name, templated.variable, *(templated.datacenters or ())]
+    for templated_policy in owner.templated_policies or ():
+        parts += [templated_policy.template_name, templated_policy.variable, *(templated_policy.datacenters or ())]
     return parts
 
 

@@ -181,9 +181,9 @@ def _refresh_links(
     table: Table[ACLPolicy] | Table[ACLRole], links: tuple[LinkT, ...] | None
 ) -> tuple[LinkT, ...] | None:
     """Return the links with current names and without deleted targets, or the same object if nothing changed."""
-    found: list[LinkT] = []
+    fresh_links: list[LinkT] = []
     for link in links or ():
         row = table.get(row_id(link.id))
         if row is not None:
-            found.append(link if link.name == row.name else type(link)(id=link.id, name=row.name))
-    return links if tuple(found) == (links or ()) else tuple(found)
+            fresh_links.append(link if link.name == row.name else type(link)(id=link.id, name=row.name))
+    return links if tuple(fresh_links) == (links or ()) else tuple(fresh_links)

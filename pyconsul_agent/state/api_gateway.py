@@ -104,12 +104,12 @@ def _route_reference(route: Route) -> ResourceReference:
 
 def is_newly_refused(route: Route, tables: Tables) -> bool:
     """Return whether the stored status accepts a route that pyconsul would not serve, or only in part."""
-    stored = any(
+    was_accepted = any(
         condition.type == "Accepted" and condition.status == "True" for condition in route.status.conditions or ()
     )
     rules = route.rules if isinstance(route, HTTPRouteConfigEntry) else None
     has_closed_rule = any(_rule_refusal(rule, tables, {}) for rule in rules or ())
-    return stored and (has_closed_rule or _accepted_condition(route, tables, {}).status != "True")
+    return was_accepted and (has_closed_rule or _accepted_condition(route, tables, {}).status != "True")
 
 
 def _accepted_condition(route: Route, tables: Tables, chains: Chains) -> Condition:
@@ -142,17 +142,17 @@ def _with_closed_rules(
 
     Refusing it would also pass the requests of such a rule to another route with a shorter prefix.
     """
-    closed = []
+    messages = []
     for position, rule in enumerate(route.rules or ()):
         problems = []
         if refusal := _rule_refusal(rule, tables, chains):
             problems = [refusal]
         elif rule.filters.url_rewrite or any(service.filters.url_rewrite for service in rule.services or ()):
             problems = rule_problems(rule, chains)
-        closed += [f"Rule[{position}] responds with 503: {problem}" for problem in problems]
-    if not closed:
+        messages += [f"Rule[{position}] responds with 503: {problem}" for problem in problems]
+    if not messages:
         return acceptance
-    return replace(acceptance, message=f"{acceptance.message}, but {'; '.join(closed)}")
+    return replace(acceptance, message=f"{acceptance.message}, but {'; '.join(messages)}")
 
 
 def _rule_refusal(rule: HTTPRouteRule, tables: Tables, chains: Chains) -> str | None:
@@ -217,9 +217,9 @@ class _GatewayBinding:
 
     def bind(self, route: Route, parent: ResourceReference, *, is_accepted: bool) -> None:
         """Attach a route to each compatible listener that the parent reference selects."""
-        named = self.listeners_named_by(parent)
-        refusals = [self._binding_refusal(route, listener, is_accepted) for listener in named]
-        fitting = [listener for listener, refusal in zip(named, refusals, strict=True) if refusal is None]
+        listeners = self.listeners_named_by(parent)
+        refusals = [self._binding_refusal(route, listener, is_accepted) for listener in listeners]
+        fitting = [listener for listener, refusal in zip(listeners, refusals, strict=True) if refusal is None]
         if not fitting:
             unknown = f"failed to bind route {route.name} to gateway {self.entry.name}"
             unknown += f" with listener '{parent.section_name}'"
@@ -231,16 +231,16 @@ class _GatewayBinding:
             self._services.setdefault(service.name, {})[_route_reference(route)] = None
 
     def _binding_refusal(self, route: Route, listener: APIGatewayListener, is_accepted: bool) -> str | None:
-        failed = f"failed to bind route to gateway {self.entry.name}"
+        prefix = f"failed to bind route to gateway {self.entry.name}"
         if self._missing_certificates.intersection(listener.tls.certificates or ()):
-            return f"{failed}: gateway has not been accepted, because listener {listener.name} lacks a certificate"
+            return f"{prefix}: gateway has not been accepted, because listener {listener.name} lacks a certificate"
         if not is_accepted:
-            return f"{failed}: route has not been accepted"
+            return f"{prefix}: route has not been accepted"
         if listener.protocol != route.PROTOCOL:
-            failed = f"failed to bind route {route.name} to gateway {self.entry.name}"
-            return f"{failed}: listener {listener.name} is not a {route.PROTOCOL} listener"
+            prefix = f"failed to bind route {route.name} to gateway {self.entry.name}"
+            return f"{prefix}: listener {listener.name} is not a {route.PROTOCOL} listener"
         if isinstance(route, HTTPRouteConfigEntry) and not route_hosts(route, listener):
-            return f"{failed}: listener {listener.name} does not have any hostnames that match the route"
+            return f"{prefix}: listener {listener.name} does not have any hostnames that match the route"
         return None
 
     def has_conflict(self, listener: APIGatewayListener) -> bool:
@@ -252,36 +252,40 @@ class _GatewayBinding:
 
     def conditions(self) -> list[Condition]:
         if self._missing_certificates:
-            found = [_condition("Accepted", False, "InvalidCertificates", "gateway references invalid certificates")]
+            conditions = [
+                _condition("Accepted", False, "InvalidCertificates", "gateway references invalid certificates")
+            ]
         else:
-            found = [_condition("Accepted", True, "Accepted", "gateway is valid")]
+            conditions = [_condition("Accepted", True, "Accepted", "gateway is valid")]
         for listener in self._listeners:
-            about = ResourceReference(kind=API_GATEWAY, name=self.entry.name, section_name=listener.name)
+            resource = ResourceReference(kind=API_GATEWAY, name=self.entry.name, section_name=listener.name)
             if missing := [
                 reference for reference in listener.tls.certificates or () if reference in self._missing_certificates
             ]:
                 message = "; ".join(f"certificate {quote(reference.name)} not found" for reference in missing)
-                found.append(_condition("ResolvedRefs", False, "InvalidCertificateRef", message, about))
+                conditions.append(_condition("ResolvedRefs", False, "InvalidCertificateRef", message, resource))
             else:
-                found.append(_condition("ResolvedRefs", True, "ResolvedRefs", "resolved refs", about))
+                conditions.append(_condition("ResolvedRefs", True, "ResolvedRefs", "resolved refs", resource))
             if self.has_conflict(listener):
                 message = "TCP-based listeners currently only support binding a single route"
-                found.append(_condition("Conflicted", True, "RouteConflict", message, about))
+                conditions.append(_condition("Conflicted", True, "RouteConflict", message, resource))
             else:
-                found.append(_condition("Conflicted", False, "NoConflict", "listener has no route conflicts", about))
-        return found
+                conditions.append(
+                    _condition("Conflicted", False, "NoConflict", "listener has no route conflicts", resource)
+                )
+        return conditions
 
     def binding(self) -> BoundAPIGatewayConfigEntry:
         listeners = []
         for listener in self._listeners:
-            present = tuple(
+            certificates = tuple(
                 reference
                 for reference in listener.tls.certificates or ()
                 if reference not in self._missing_certificates
             )
             routes = tuple(self._routes[listener.name])
             listeners.append(
-                BoundAPIGatewayListener(name=listener.name, routes=routes or None, certificates=present or None)
+                BoundAPIGatewayListener(name=listener.name, routes=routes or None, certificates=certificates or None)
             )
         services = {name: tuple(routes) for name, routes in sorted(self._services.items())}
         return BoundAPIGatewayConfigEntry(
@@ -293,8 +297,8 @@ class _GatewayBinding:
 
 
 def _condition_key(condition: Condition) -> tuple[str, str, str, str]:
-    about = condition.resource or WHOLE_ENTRY
-    return condition.type, about.kind, about.name, about.section_name
+    resource = condition.resource or WHOLE_ENTRY
+    return condition.type, resource.kind, resource.name, resource.section_name
 
 
 def _status_write(entry: ControlledEntry, conditions: Sequence[Condition], now: GoTime) -> list[EntryWrite]:
@@ -302,18 +306,18 @@ def _status_write(entry: ControlledEntry, conditions: Sequence[Condition], now: 
 
     A condition keeps `LastTransitionTime` while its status and reason are unchanged.
     """
-    stored = sorted(entry.status.conditions or (), key=_condition_key)
-    previous = {_condition_key(condition): condition for condition in stored}
-    wanted = []
+    old_conditions = sorted(entry.status.conditions or (), key=_condition_key)
+    previous = {_condition_key(condition): condition for condition in old_conditions}
+    new_conditions = []
     for condition in sorted(conditions, key=_condition_key):
         before = previous.get(_condition_key(condition))
         if before is not None and (before.status, before.reason) == (condition.status, condition.reason):
-            wanted.append(replace(before, message=condition.message))
+            new_conditions.append(replace(before, message=condition.message))
         else:
-            wanted.append(replace(condition, last_transition_time=now))
-    if wanted == stored:
+            new_conditions.append(replace(condition, last_transition_time=now))
+    if new_conditions == old_conditions:
         return []
-    return [EntryWrite(SET_STATUS, replace(entry, status=Status(conditions=tuple(wanted))))]
+    return [EntryWrite(SET_STATUS, replace(entry, status=Status(conditions=tuple(new_conditions))))]
 
 
 def _binding_write(wanted: BoundAPIGatewayConfigEntry, stored: BoundAPIGatewayConfigEntry | None) -> list[EntryWrite]:

@@ -80,14 +80,14 @@ def tags_by_name(
     rows: Sequence[T], name_and_tags: Callable[[T], tuple[str, Iterable[str] | None]]
 ) -> Steps[dict[str, tuple[str, ...]]]:
     """Collect the tags of all instances of each service. Names and tags are sorted."""
-    found: dict[str, set[str]] = {}
+    tag_sets: dict[str, set[str]] = {}
 
     def note(row: T) -> None:
         name, tags = name_and_tags(row)
-        found.setdefault(name, set()).update(tags or ())
+        tag_sets.setdefault(name, set()).update(tags or ())
 
     yield from map_in_slices(rows, note)
-    return dict((yield from map_in_slices(sorted(found), lambda name: (name, tuple(sorted(found.pop(name)))))))
+    return dict((yield from map_in_slices(sorted(tag_sets), lambda name: (name, tuple(sorted(tag_sets.pop(name)))))))
 
 
 def all_instances(
@@ -113,10 +113,10 @@ def node_services(store: Store, watch: WatchSet, node: str) -> tuple[int, Node |
     watch.prefix(SERVICES, node_prefix(node))
     row = store.tables.nodes.get(fold(node))
     if row is None:
-        found = _nodes_by_id(store, watch, node)
-        if len(found) != 1:
-            return store.index(NODES) if found else 0, None, []
-        row = found[0]
+        matches = _nodes_by_id(store, watch, node)
+        if len(matches) != 1:
+            return store.index(NODES) if matches else 0, None, []
+        row = matches[0]
         watch.prefix(SERVICES, node_prefix(row.node))
     services = [row.service for row in store.tables.services.scan(node_prefix(row.node))]
     return store.index(NODES, SERVICES), row, services
@@ -143,17 +143,19 @@ def instances(
     which any service last lost its final instance, or else `service.<name>` (with `connect`, there may be instances
     without a proxy), or else the highest index of the tables in `missing`. Names are case-insensitive.
     """
-    by, floor = "connect" if connect else "name", 0
-    watch.lookup(SERVICES, by, fold(name))
-    rows = yield from store.tables.services.lookup_in_steps(by, fold(name))
+    index_name, floor = "connect" if connect else "name", 0
+    watch.lookup(SERVICES, index_name, fold(name))
+    rows = yield from store.tables.services.lookup_in_steps(index_name, fold(name))
     if connect:
         floor, gateways = gateway_instances(store, watch, name, TERMINATING_GATEWAY)
         rows = rows + gateways
-    hidden = [service_name for service_name in store.hidden_services if connect or fold(service_name) == fold(name)]
-    indexes = _service_index_names(rows) + [f"service.{service_name}" for service_name in hidden]
+    hidden_names = [
+        service_name for service_name in store.hidden_services if connect or fold(service_name) == fold(name)
+    ]
+    indexes = _service_index_names(rows) + [f"service.{service_name}" for service_name in hidden_names]
     if not indexes:
-        own = _service_index_names(store.tables.services.lookup("name", fold(name)))
-        return store.index(LAST_EXTINCTION_INDEX) or store.index(*own) or store.index(*missing), []
+        own_indexes = _service_index_names(store.tables.services.lookup("name", fold(name)))
+        return store.index(LAST_EXTINCTION_INDEX) or store.index(*own_indexes) or store.index(*missing), []
     for entry in indexes:
         watch.row(INDEX_TABLE, exact_key(entry))
     return max(floor, store.index(*indexes)), rows
@@ -179,14 +181,14 @@ def gateway_instances(store: Store, watch: WatchSet, name: str, kind: str) -> tu
     The index is the highest of the mappings and the gateways. It does not decrease when a gateway is removed.
     """
     watch.lookup(GATEWAY_SERVICES, "service", fold(name))
-    index, found = 0, []
+    index, all_rows = 0, []
     for mapping in store.tables.gateway_services.lookup("service", fold(name)):
         if mapping.gateway_kind != kind:
             continue
-        own, rows = run_steps(instances(store, watch, mapping.gateway.name, missing=()))
-        index = max(index, mapping.modify_index, own)
-        found += rows
-    return index, found
+        gateway_index, rows = run_steps(instances(store, watch, mapping.gateway.name, missing=()))
+        index = max(index, mapping.modify_index, gateway_index)
+        all_rows += rows
+    return index, all_rows
 
 
 def gateway_services(store: Store, watch: WatchSet, gateway: str) -> tuple[int, list[GatewayService]]:
@@ -195,7 +197,7 @@ def gateway_services(store: Store, watch: WatchSet, gateway: str) -> tuple[int, 
     watch.table(CONFIG_ENTRIES)
     watch.row(INDEX_TABLE, exact_key(GATEWAY_SERVICES))
     prefix = gateway_prefix(gateway) if gateway else b""
-    index, found = store.index(GATEWAY_SERVICES), []
+    index, mappings = store.index(GATEWAY_SERVICES), []
     kinds_since = enabled_at(store.tables, VIRTUAL_IPS)
     for row in store.tables.gateway_services.scan(prefix):
         index = max(index, row.modify_index)
@@ -210,8 +212,8 @@ def gateway_services(store: Store, watch: WatchSet, gateway: str) -> tuple[int, 
         is_unmarked = not kinds_since or row.modify_index < kinds_since
         if is_unmarked and row.gateway_kind == TERMINATING_GATEWAY and _is_destination(store, row.service.name):
             index, row = max(index, store.index(CONFIG_ENTRIES)), replace(row, service_kind="destination")
-        found.append(row)
-    return index, found
+        mappings.append(row)
+    return index, mappings
 
 
 def _is_destination(store: Store, name: str) -> bool:
@@ -240,8 +242,8 @@ def instances_at_address(store: Store, watch: WatchSet, address: str) -> tuple[i
 
 def has_tags(service: NodeService, wanted: Iterable[str]) -> bool:
     """Return whether a service has all these tags, ignoring case."""
-    have = {tag.lower() for tag in service.tags or ()}
-    return all(tag.lower() in have for tag in wanted)
+    service_tags = {tag.lower() for tag in service.tags or ()}
+    return all(tag.lower() in service_tags for tag in wanted)
 
 
 def service_node(store: Store, row: ServiceRow) -> ServiceNode:

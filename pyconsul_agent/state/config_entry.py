@@ -104,10 +104,10 @@ def put(txn: Txn, entry: ConfigEntry, *, with_status: bool = False) -> None:
     Raises RPCError if the entry conflicts with other entries.
     """
     existing = txn.tables.config_entries.get(entry_key(entry_kind(entry), entry_name(entry)))
-    created = existing.create_index if existing is not None else txn.index
+    create_index = existing.create_index if existing is not None else txn.index
     if isinstance(entry, ServiceIntentionsConfigEntry) and isinstance(existing, ServiceIntentionsConfigEntry):
         entry = _with_legacy_fields(entry, existing)
-    entry = replace(entry, create_index=created, modify_index=txn.index)
+    entry = replace(entry, create_index=create_index, modify_index=txn.index)
     if not with_status:
         entry = with_status_of(entry, existing)
     _record_case_mismatch(txn, entry)
@@ -227,14 +227,14 @@ def _with_legacy_fields(
     sources = []
     for position, source in enumerate(entry.sources or ()):
         if source.legacy_id:
-            same = by_name.get((source.peer, source.name))
-            if same is not None and not same.legacy_id:
+            same_name_source = by_name.get((source.peer, source.name))
+            if same_name_source is not None and not same_name_source.legacy_id:
                 raise RPCError(f"Sources[{position}].LegacyID: cannot set this field")
-            if same is not None and same.legacy_id != source.legacy_id:
+            if same_name_source is not None and same_name_source.legacy_id != source.legacy_id:
                 raise RPCError(f"Sources[{position}].LegacyID: cannot set this field to a different value")
-            known = by_id.get(source.legacy_id)
-            if known is not None and known.legacy_create_time is not None:
-                time = known.legacy_create_time
+            same_id_source = by_id.get(source.legacy_id)
+            if same_id_source is not None and same_id_source.legacy_create_time is not None:
+                time = same_id_source.legacy_create_time
                 source = replace(source, legacy_create_time=None if time.is_zero else time)
         sources.append(source)
     return replace(entry, sources=tuple(sources)) if entry.sources is not None else entry
@@ -257,33 +257,37 @@ def _validate_graph(tables: Tables, kind: str, name: str, entry: ConfigEntry | N
         return
     if kind in (SERVICE_INTENTIONS, INGRESS_GATEWAY) and entry is None:
         return
-    concerned = _AffectedEntries(tables, kind, name, entry)
+    affected_entries = _AffectedEntries(tables, kind, name, entry)
     overrides: Overrides = {entry_key(kind, name): entry}
     protocols, tops = {}, {}
     # This selects the name format in errors. If virtual IPs are enabled, all servers are newer than 1.10.
     is_later = bool(enabled_at(tables, VIRTUAL_IPS))
-    exported = _exported_services(tables, tables.config_entries.get(entry_key(EXPORTED_SERVICES, "default")), overrides)
-    for service in sorted(concerned.chains.values()):
+    exported_names = _exported_services(
+        tables, tables.config_entries.get(entry_key(EXPORTED_SERVICES, "default")), overrides
+    )
+    for service in sorted(affected_entries.chains.values()):
         entries = chain_entries(tables, service, overrides)[0]
         chain = compile_chain(
             CompileRequest(service, VALIDATION_DATACENTER, TRIAL_TRUST_DOMAIN, with_partitions=is_later), entries
         )
-        if service in exported:
+        if service in exported_names:
             _check_exportable(service, entries)
             _check_same_targets(tables, service, entries)
         protocols[key(service)] = chain.protocol
         tops[key(service)] = (chain.nodes or {})[chain.start_node].type
-    for ingress in concerned.ingresses:
+    for ingress in affected_entries.ingresses:
         _check_ingress(ingress, protocols, tops, strict=kind == INGRESS_GATEWAY)
-    for intentions in concerned.intentions:
+    for intentions in affected_entries.intentions:
         _check_intentions(intentions, protocols)
 
 
 def _check_references(tables: Tables, kind: str, name: str, entry: ConfigEntry | None) -> None:
     """Raise RPCError if a referenced JWT provider would be missing, or the mesh forbids permissive mutual TLS."""
     table = tables.config_entries
-    if isinstance(entry, ServiceIntentionsConfigEntry) and (named := jwt_providers(entry)):
-        if missing := sorted(named - {entry_name(provider) for provider in _entries_of_kind(tables, JWT_PROVIDER)}):
+    if isinstance(entry, ServiceIntentionsConfigEntry) and (provider_names := jwt_providers(entry)):
+        if missing := sorted(
+            provider_names - {entry_name(provider) for provider in _entries_of_kind(tables, JWT_PROVIDER)}
+        ):
             raise combine_problems(
                 [f"Referenced JWT Provider does not exist. Provider Name: {provider_name}" for provider_name in missing]
             )
@@ -418,56 +422,59 @@ class _ProposedEntryReader:
 
     def get(self, kind: str, name: str, form: type[EntryT]) -> EntryT | None:
         row_key = entry_key(kind, name)
-        found = self._overrides[row_key] if row_key in self._overrides else self._table.get(row_key)
-        return found if isinstance(found, form) else None
+        entry = self._overrides[row_key] if row_key in self._overrides else self._table.get(row_key)
+        return entry if isinstance(entry, form) else None
 
 
 def chain_entries(tables: Tables, service: str, overrides: Overrides | None = None) -> tuple[ChainEntries, set[bytes]]:
     """Return all entries that a service's chain may use, and the keys that were looked up."""
     reader = _ProposedEntryReader(tables, overrides or {})
-    found = ChainEntries()
-    asked: set[bytes] = set()
+    entries = ChainEntries()
+    read_keys: set[bytes] = set()
 
     def read(kind: str, name: str, form: type[Any]) -> Any:
-        asked.add(entry_key(kind, name))
+        read_keys.add(entry_key(kind, name))
         return reader.get(kind, name, form)
 
     names = {key(service): service}
     router = read(SERVICE_ROUTER, service, ServiceRouterConfigEntry)
     todo = {key(service): service}
     if router is not None:
-        found.routers[key(service)] = router
+        entries.routers[key(service)] = router
         todo = {key(name): name for name in related_services(router)}
     resolvers: dict[str, str] = {}
     _read_transitively(
-        todo, resolvers, lambda name: read(SERVICE_SPLITTER, name, ServiceSplitterConfigEntry), found.splitters
+        todo, resolvers, lambda name: read(SERVICE_SPLITTER, name, ServiceSplitterConfigEntry), entries.splitters
     )
     names |= resolvers
-    seen: dict[str, str] = {}
+    resolver_names: dict[str, str] = {}
     _read_transitively(
-        resolvers, seen, lambda name: read(SERVICE_RESOLVER, name, ServiceResolverConfigEntry), found.resolvers
+        resolvers,
+        resolver_names,
+        lambda name: read(SERVICE_RESOLVER, name, ServiceResolverConfigEntry),
+        entries.resolvers,
     )
-    names |= seen
-    for folded, name in sorted(names.items()):
+    names |= resolver_names
+    for folded_name, name in sorted(names.items()):
         defaults = read(SERVICE_DEFAULTS, name, ServiceConfigEntry)
         if defaults is not None:
-            found.services[folded] = defaults
-    found.proxy = cast(ProxyConfigEntry | None, read(PROXY_DEFAULTS, PROXY_GLOBAL, ProxyConfigEntry))
-    return found, asked
+            entries.services[folded_name] = defaults
+    entries.proxy = cast(ProxyConfigEntry | None, read(PROXY_DEFAULTS, PROXY_GLOBAL, ProxyConfigEntry))
+    return entries, read_keys
 
 
 def _read_transitively(todo: dict[str, str], seen: dict[str, str], read: Any, into: dict[str, Any]) -> None:
     """Read the entries of the services in `todo`, and transitively of all services that they refer to."""
-    waiting = sorted(todo.items())
-    while waiting:
-        folded, name = waiting.pop()
-        if folded in seen:
+    stack = sorted(todo.items())
+    while stack:
+        folded_name, name = stack.pop()
+        if folded_name in seen:
             continue
-        seen[folded] = name
+        seen[folded_name] = name
         entry = read(name)
         if entry is not None:
-            into[folded] = entry
-            waiting += [(key(other), other) for other in sorted(related_services(entry))]
+            into[folded_name] = entry
+            stack += [(key(other), other) for other in sorted(related_services(entry))]
 
 
 def discovery_chain(store: Store, watch: WatchSet, asked: CompileRequest) -> tuple[int, CompiledDiscoveryChain]:
@@ -479,11 +486,11 @@ def discovery_chain(store: Store, watch: WatchSet, asked: CompileRequest) -> tup
     index = store.index(CONFIG_ENTRIES, TRUST_DOMAIN_INDEX)
     if not asked.with_partitions:
         return index, chain
-    assigned, row = virtual_ip.get(store, watch, asked.service)
+    ip_index, row = virtual_ip.get(store, watch, asked.service)
     if row is not None:
         address = virtual_ip.address_of(store.tables, asked.service)
         chain = replace(chain, auto_virtual_ips=(address,), manual_virtual_ips=row.manual_ips or ())
-    return max(index, assigned), chain
+    return max(index, ip_index), chain
 
 
 def service_protocol(tables: Tables, service: str) -> str:

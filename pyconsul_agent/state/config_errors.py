@@ -35,13 +35,13 @@ def meta_problems(meta: Mapping[str, str] | None) -> list[str]:
 
 def methods_problem(where: str, methods: Iterable[str] | None) -> str | None:
     """Return the first problem in a list of uppercase HTTP methods, or None."""
-    found = set()
+    seen_methods = set()
     for method in methods or ():
         if method not in HTTP_METHODS:
             return f"{where} contains an invalid method {quote(method)}"
-        if method in found:
+        if method in seen_methods:
             return f"{where} contains {quote(method)} more than once"
-        found.add(method)
+        seen_methods.add(method)
     return None
 
 

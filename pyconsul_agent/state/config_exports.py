@@ -39,8 +39,8 @@ def exported_services(
 def consumers(exports: kinds.ConfigEntry | None, service: str) -> set[str]:
     """Return the peers to which a service is exported, by name or by the wildcard."""
     services = exports.services if isinstance(exports, ExportedServicesConfigEntry) else None
-    named = [export for export in services or () if export.name in (service, kinds.WILDCARD)]
-    return {consumer.peer for export in named for consumer in export.consumers or ()}
+    matches = [export for export in services or () if export.name in (service, kinds.WILDCARD)]
+    return {consumer.peer for export in matches for consumer in export.consumers or ()}
 
 
 def check_chain_is_local(service: str, entries: ChainEntries) -> None:
@@ -65,9 +65,9 @@ def check_targets(old: CompiledDiscoveryChain, new: CompiledDiscoveryChain) -> N
     """Raise RPCError if an exported TCP service would route to an identity that its peers do not expect."""
     if is_http_like(new.protocol):
         return
-    known = _target_identities(old)
+    old_identities = _target_identities(old)
     for identity, target in _target_identities(new).items():
-        if identity not in known:
+        if identity not in old_identities:
             raise RPCError(
                 f"peer exported service {quote(new.service_name)} uses protocol={quote(new.protocol)} "
                 f"and cannot introduce new discovery chain targets like {quote(target)}"
@@ -76,8 +76,12 @@ def check_targets(old: CompiledDiscoveryChain, new: CompiledDiscoveryChain) -> N
 
 def _target_identities(chain: CompiledDiscoveryChain) -> dict[tuple[str, str, str], str]:
     resolvers = [node.resolver for node in (chain.nodes or {}).values() if node.resolver is not None]
-    spare = {
+    failover_targets = {
         name for resolver in resolvers if resolver.failover is not None for name in resolver.failover.targets or ()
     }
     targets = (chain.targets or {}).items()
-    return {(target.service, target.datacenter, target.peer): name for name, target in targets if name not in spare}
+    return {
+        (target.service, target.datacenter, target.peer): name
+        for name, target in targets
+        if name not in failover_targets
+    }

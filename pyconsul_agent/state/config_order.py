@@ -37,17 +37,17 @@ def entries_by_key(entries: Iterable[ConfigEntry]) -> Entries:
 
 def differences(here: Entries, there: Entries) -> list[Write]:
     """Return the writes that make `here` equal to `there`, in no particular order."""
-    changed = [(UPSERT, entry) for key, entry in there.items() if here.get(key) != entry]
-    return changed + [(DELETE, entry) for key, entry in here.items() if key not in there]
+    upserts = [(UPSERT, entry) for key, entry in there.items() if here.get(key) != entry]
+    return upserts + [(DELETE, entry) for key, entry in here.items() if key not in there]
 
 
 def plan_indirect_writes(here: Entries, there: Entries) -> Steps[list[Write]]:
     """Plan writes from `here` to `there` when the differences have no valid order. Raises RPCError if that fails."""
     names = _affected_names(differences(here, there), [*here.values(), *there.values()])
-    concerned = [entry for entry in here.values() if entry_name(entry) in names]
+    affected_entries = [entry for entry in here.values() if entry_name(entry) in names]
     scratch = _ScratchStore()
     yield from map_in_slices(list(here.values()), scratch.insert)
-    yield from scratch.write_all([write for entry in concerned for write in _removal_writes(entry)])
+    yield from scratch.write_all([write for entry in affected_entries for write in _removal_writes(entry)])
     if any(map(config_entry.is_permissive, (entry for _, entry in differences(here, there)))):
         mesh = here.get(config_entry.entry_key(kinds.MESH, kinds.MESH))
         mesh = mesh if isinstance(mesh, MeshConfigEntry) else MeshConfigEntry()
@@ -67,9 +67,9 @@ def _affected_names(writes: list[Write], entries: list[ConfigEntry]) -> set[str]
     if any(entry_kind(entry) == kinds.PROXY_DEFAULTS for _, entry in writes):
         return set(map(entry_name, entries))
     names = {entry_name(entry) for _, entry in writes}
-    groups = [related | {entry_name(entry)} for entry in entries if (related := related_services(entry))]
-    while reached := [group for group in groups if group & names and group - names]:
-        names.update(*reached)
+    groups = [related_names | {entry_name(entry)} for entry in entries if (related_names := related_services(entry))]
+    while linked_groups := [group for group in groups if group & names and group - names]:
+        names.update(*linked_groups)
     return names
 
 

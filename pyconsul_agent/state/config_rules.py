@@ -187,10 +187,10 @@ def to_float32(value: float) -> Float32:
 
 def scaled_weight(weight: float) -> int:
     """Convert a percentage to hundredths of a percent, rounding halves away from zero."""
-    scaled = to_float32(to_float32(weight) * 100.0)
-    if not math.isfinite(scaled):
+    hundredths = to_float32(to_float32(weight) * 100.0)
+    if not math.isfinite(hundredths):
         return 0
-    return int(math.copysign(math.floor(abs(scaled) + 0.5), scaled))
+    return int(math.copysign(math.floor(abs(hundredths) + 0.5), hundredths))
 
 
 def normalized_weight(weight: float) -> Float32:
@@ -209,15 +209,15 @@ def _validate_splitter(entry: ServiceSplitterConfigEntry, presented: Presented) 
     _require_name(entry)
     if not entry.splits:
         raise RPCError("no splits configured")
-    found = set()
+    seen_keys = set()
     for split in entry.splits:
         key = (split.service or entry.name, split.service_subset, split.namespace)
-        if key in found:
+        if key in seen_keys:
             service, subset, namespace = map(quote, key)
-            where = f"service={service}, subset={subset}, namespace={namespace}"
-            where += f", partition={quote(split.partition)}" if presented.reworded_entry_errors else ""
-            raise RPCError(f"split destination occurs more than once: {where}")
-        found.add(key)
+            destination = f"service={service}, subset={subset}, namespace={namespace}"
+            destination += f", partition={quote(split.partition)}" if presented.reworded_entry_errors else ""
+            raise RPCError(f"split destination occurs more than once: {destination}")
+        seen_keys.add(key)
     total = sum(scaled_weight(split.weight) for split in entry.splits)
     if total != WEIGHT_SUM:
         raise RPCError(f"the sum of all split weights must be 100, not {to_float32(to_float32(total) / 100):f}")
@@ -271,9 +271,9 @@ def _validate_redirect(entry: ServiceResolverConfigEntry, redirect: ServiceResol
 
 
 def _validate_failover(entry: ServiceResolverConfigEntry, subset: str, failover: ServiceResolverFailover) -> None:
-    where, subsets = f"Bad Failover[{quote(subset)}]", entry.subsets or {}
+    prefix, subsets = f"Bad Failover[{quote(subset)}]", entry.subsets or {}
     if subset != WILDCARD and subset not in subsets:
-        raise RPCError(f"{where}: not a valid subset")
+        raise RPCError(f"{prefix}: not a valid subset")
     if not (
         failover.service
         or failover.service_subset
@@ -282,25 +282,26 @@ def _validate_failover(entry: ServiceResolverConfigEntry, subset: str, failover:
         or failover.targets
         or failover.sameness_group
     ):
-        raise RPCError(f"{where} one of Service, ServiceSubset, Namespace, or Datacenters is required")
-    own = failover.service in ("", entry.name)
-    if failover.service_subset and own and failover.service_subset not in subsets:
+        raise RPCError(f"{prefix} one of Service, ServiceSubset, Namespace, or Datacenters is required")
+    is_same_service = failover.service in ("", entry.name)
+    if failover.service_subset and is_same_service and failover.service_subset not in subsets:
         raise RPCError(
-            f"{where}.ServiceSubset {quote(failover.service_subset)} is not a valid subset of {quote(failover.service)}"
+            f"{prefix}.ServiceSubset {quote(failover.service_subset)} is not a valid subset of "
+            f"{quote(failover.service)}"
         )
     if "" in (failover.datacenters or ()):
-        raise RPCError(f"{where}.Datacenters: found empty datacenter")
+        raise RPCError(f"{prefix}.Datacenters: found empty datacenter")
 
 
 def _validate_balancer(balancer: LoadBalancer) -> None:
     policy = balancer.policy
     if policy not in LOAD_BALANCER_POLICIES:
         raise RPCError(f"Bad LoadBalancer policy: {quote(policy)} is not supported")
-    for name, given, wanted in (
+    for name, config, required_policy in (
         ("RingHashConfig", balancer.ring_hash_config, "ring_hash"),
         ("LeastRequestConfig", balancer.least_request_config, "least_request"),
     ):
-        if given is not None and policy != wanted:
+        if config is not None and policy != required_policy:
             raise RPCError(
                 f"Bad LoadBalancer configuration. {name} specified for incompatible "
                 f"load balancing policy {quote(policy)}"
@@ -355,32 +356,34 @@ def _validate_ingress(entry: IngressGatewayConfigEntry, presented: Presented) ->
 
 
 def _validate_listener(listener: IngressListener, presented: Presented, *, tls: bool) -> None:
-    protocol, services, where = listener.protocol, listener.services or (), f"(listener on port {listener.port})"
+    protocol, services, suffix = listener.protocol, listener.services or (), f"(listener on port {listener.port})"
     if protocol not in LISTENER_PROTOCOLS:
         raise RPCError(f"protocol must be 'tcp', 'http', 'http2', or 'grpc'. '{protocol}' is an unsupported protocol")
     if not services:
         raise RPCError(f"No service declared for listener with port {listener.port}")
     if protocol != "http" and len(services) > 1 and (protocol == "tcp" or not presented.later_entries):
-        which = "L7 protocols, 'http', 'grpc' and 'http2'" if presented.reworded_entry_errors else "protocol = 'http'"
-        raise RPCError(f"Multiple services per listener are only supported for {which} {where}")
+        protocols = (
+            "L7 protocols, 'http', 'grpc' and 'http2'" if presented.reworded_entry_errors else "protocol = 'http'"
+        )
+        raise RPCError(f"Multiple services per listener are only supported for {protocols} {suffix}")
     names, hosts = set(), set()
     owners: dict[str, str] = {}
     for service in services:
         if protocol == "tcp" and service.name == WILDCARD:
-            raise RPCError(f"Wildcard service name is only valid for protocol = 'http' {where}")
+            raise RPCError(f"Wildcard service name is only valid for protocol = 'http' {suffix}")
         if protocol == "tcp" and service.hosts:
-            raise RPCError(f"Associating hosts to a service is not supported for the {protocol} protocol {where}")
+            raise RPCError(f"Associating hosts to a service is not supported for the {protocol} protocol {suffix}")
         if not service.name:
-            raise RPCError(f"Service name cannot be blank {where}")
+            raise RPCError(f"Service name cannot be blank {suffix}")
         if service.name == WILDCARD and service.hosts:
-            raise RPCError(f"Associating hosts to a wildcard service is not supported {where}")
+            raise RPCError(f"Associating hosts to a wildcard service is not supported {suffix}")
         if service.name in names:
-            raise RPCError(f"Service {service.name} cannot be added multiple times {where}")
+            raise RPCError(f"Service {service.name} cannot be added multiple times {suffix}")
         names.add(service.name)
         for host in service.hosts or ():
             # compat: Consul allows two services whose hosts differ only in case, which Envoy rejects.
             if host in hosts or owners.setdefault(host.lower(), service.name) != service.name:
-                raise RPCError(f"Hosts must be unique within a specific listener {where}")
+                raise RPCError(f"Hosts must be unique within a specific listener {suffix}")
             hosts.add(host)
             _validate_host(host, tls=tls)
 
@@ -400,13 +403,13 @@ def _validate_host(host: str, *, tls: bool) -> None:
 
 def _validate_terminating(entry: TerminatingGatewayConfigEntry) -> None:
     _validate_meta(entry)
-    seen = set()
+    seen_names = set()
     for service in entry.services or ():
         if not service.name:
             raise RPCError("Service name cannot be blank.")
-        if service.name in seen:
+        if service.name in seen_names:
             raise RPCError(f"Service {quote(service.name)} was specified more than once within a namespace")
-        seen.add(service.name)
+        seen_names.add(service.name)
         files = (service.ca_file, service.cert_file, service.key_file)
         if (service.cert_file or service.key_file) and not all(files):
             raise RPCError(

@@ -49,8 +49,8 @@ def raise_first(problems: Problems) -> None:
 
 def join_problems(problems: Problems) -> Problems:
     """Yield all problems as a single message, in Consul's format."""
-    if found := list(problems):
-        yield str(combine_problems(found))
+    if problem_list := list(problems):
+        yield str(combine_problems(problem_list))
 
 
 def validate_strictly(entry: ConfigEntry) -> None:
@@ -65,13 +65,15 @@ def _strict_resolver_problems(entry: routing.ServiceResolverConfigEntry) -> Prob
     if entry.redirect is not None and entry.redirect.namespace:
         yield f"Redirect: Setting Namespace {REQUIRES_ENTERPRISE}"
     for subset, rule in sorted((entry.failover or {}).items()):
-        where = f"Bad Failover[{quote(subset)}]: "
+        prefix = f"Bad Failover[{quote(subset)}]: "
         if rule.namespace:
-            yield f"{where}Setting Namespace {REQUIRES_ENTERPRISE}"
+            yield f"{prefix}Setting Namespace {REQUIRES_ENTERPRISE}"
         if subset != WILDCARD and subset not in (entry.subsets or {}):
-            yield f"{where}not a valid subset subset"
+            yield f"{prefix}not a valid subset subset"
         if not (rule.service or rule.service_subset or rule.datacenters or rule.targets or rule.sameness_group):
-            yield f"{where}one of Service, ServiceSubset, Namespace, Targets, SamenessGroup, or Datacenters is required"
+            yield (
+                f"{prefix}one of Service, ServiceSubset, Namespace, Targets, SamenessGroup, or Datacenters is required"
+            )
 
 
 # --- defaults ---------------------------------------------------------------------------------------------------
@@ -122,14 +124,14 @@ def _health_check_problems(check: entries.PassiveHealthCheck | None) -> Problems
 def _destination_problems(destination: DestinationConfig) -> Problems:
     if not destination.addresses:
         yield "Destination must contain at least one valid address"
-    seen = set()
+    seen_addresses = set()
     for address in destination.addresses or ():
-        if address in seen:
+        if address in seen_addresses:
             yield f"Duplicate address '{address}' is not allowed"
         elif WILDCARD in address or not is_domain_name(address):
             reason = f"Could not validate address {address} as an IP or Hostname"
             yield f"Destination address '{address}' is invalid {reason}"
-        seen.add(address)
+        seen_addresses.add(address)
     if not 1 <= destination.port <= PORT_MAX:
         yield f"Invalid Port number {destination.port}"
 
@@ -140,14 +142,14 @@ def _extension_problems(extensions: tuple[EnvoyExtension, ...]) -> Problems:
     compat: the arguments are left to the Consul agent that applies the extension.
     """
     for position, extension in enumerate(extensions):
-        where = f"invalid EnvoyExtensions[{position}]"
+        prefix = f"invalid EnvoyExtensions[{position}]"
         if not extension.name:
-            yield f"{where}: Name is required"
+            yield f"{prefix}: Name is required"
         elif extension.name not in ENVOY_EXTENSIONS:
-            yield f"{where}[{extension.name}]: name {quote(extension.name)} is not a built-in extension"
+            yield f"{prefix}[{extension.name}]: name {quote(extension.name)} is not a built-in extension"
         for name, text in (("EnvoyVersion", extension.envoy_version), ("ConsulVersion", extension.consul_version)):
             if text and not all(map(_VERSION_CONSTRAINT.fullmatch, text.split(","))):
-                yield f"{where}.{name}: Malformed constraint: {text}"
+                yield f"{prefix}.{name}: Malformed constraint: {text}"
 
 
 def _mutual_tls_problems(mode: str) -> Problems:
@@ -225,12 +227,12 @@ def _ingress_problems(entry: entries.IngressGatewayConfigEntry) -> Problems:
     for listener in entry.listeners or ():
         yield from _tls_problems(listener.tls)
         for service in listener.services or ():
-            where = f"(service {quote(service.name)} on listener on port {listener.port})"
+            suffix = f"(service {quote(service.name)} on listener on port {listener.port})"
             for name, headers in (("request", service.request_headers), ("response", service.response_headers)):
                 if listener.protocol == "tcp" and _modifies_headers(headers):
-                    yield f"{name} headers only valid for http, http2 and grpc protocols {where}"
+                    yield f"{name} headers only valid for http, http2 and grpc protocols {suffix}"
             yield from _limit_problems(service)
-            yield from _sds_problems(entry, listener, service, where)
+            yield from _sds_problems(entry, listener, service, suffix)
 
 
 def _modifies_headers(headers: HTTPHeaderModifiers | None) -> bool:
@@ -295,20 +297,20 @@ def _resolver_problems(entry: routing.ServiceResolverConfigEntry) -> Problems:
     if entry.redirect is not None:
         yield from _redirect_problems(entry.redirect)
     for subset, rule in sorted((entry.failover or {}).items()):
-        where = f"Bad Failover[{quote(subset)}]"
-        yield from (f"{where}: {text}" for text in _failover_problems(rule))
+        prefix = f"Bad Failover[{quote(subset)}]"
+        yield from (f"{prefix}: {text}" for text in _failover_problems(rule))
         for position, target in enumerate(rule.targets or ()):
-            yield from (f"{where}.Targets[{position}]: {text}" for text in _target_problems(entry, target))
+            yield from (f"{prefix}.Targets[{position}]: {text}" for text in _target_problems(entry, target))
     if entry.request_timeout < 0:
         yield f"Bad RequestTimeout '{format_duration(entry.request_timeout)}', must be >= 0"
 
 
 def _redirect_problems(redirect: routing.ServiceResolverRedirect) -> Problems:
-    for name, given in (("Partition", redirect.partition), ("SamenessGroup", redirect.sameness_group)):
-        if given:
+    for name, value in (("Partition", redirect.partition), ("SamenessGroup", redirect.sameness_group)):
+        if value:
             yield f"Redirect: Setting {name} {REQUIRES_ENTERPRISE}"
-    for name, given in (("ServiceSubset", redirect.service_subset), ("Datacenter", redirect.datacenter)):
-        if redirect.peer and given:
+    for name, value in (("ServiceSubset", redirect.service_subset), ("Datacenter", redirect.datacenter)):
+        if redirect.peer and value:
             yield f"Redirect.Peer cannot be set with Redirect.{name}"
     if redirect.peer and not redirect.service:
         yield "Redirect.Peer defined without Redirect.Service"
@@ -319,16 +321,16 @@ def _failover_problems(rule: routing.ServiceResolverFailover) -> Problems:
         yield f"Setting SamenessGroup {REQUIRES_ENTERPRISE}"
     if rule.policy is not None and rule.policy.mode:
         yield f"Setting failover policies {REQUIRES_ENTERPRISE}"
-    others = {"Datacenters": rule.datacenters, "ServiceSubset": rule.service_subset, "Service": rule.service}
-    yield from (f"Targets cannot be set with {name}" for name, given in others.items() if given and rule.targets)
+    other_fields = {"Datacenters": rule.datacenters, "ServiceSubset": rule.service_subset, "Service": rule.service}
+    yield from (f"Targets cannot be set with {name}" for name, value in other_fields.items() if value and rule.targets)
 
 
 def _target_problems(entry: routing.ServiceResolverConfigEntry, target: ServiceResolverFailoverTarget) -> Problems:
-    for name, given in (("Partition", target.partition), ("Namespace", target.namespace)):
-        if given:
+    for name, value in (("Partition", target.partition), ("Namespace", target.namespace)):
+        if value:
             yield f"Setting {name} {REQUIRES_ENTERPRISE}"
-    for name, given in (("ServiceSubset", target.service_subset), ("Datacenter", target.datacenter)):
-        if target.peer and given:
+    for name, value in (("ServiceSubset", target.service_subset), ("Datacenter", target.datacenter)):
+        if target.peer and value:
             yield f"Peer cannot be set with {name}"
     subset = target.service_subset
     if subset and target.service in ("", entry.name) and subset not in (entry.subsets or {}):

@@ -100,15 +100,15 @@ def _exports_problems(entry: ExportedServicesConfigEntry) -> Problems:
         if not service.consumers:
             yield f"Services[{position}]: must have at least one consumer"
         for inner, consumer in enumerate(service.consumers or ()):
-            where = f"Services[{position}].Consumers[{inner}]"
+            prefix = f"Services[{position}].Consumers[{inner}]"
             if consumer.partition not in ("", "default"):
-                yield f"{where}: partitions are an enterprise-only feature"
+                yield f"{prefix}: partitions are an enterprise-only feature"
             if consumer.sameness_group:
-                yield f"{where}: sameness-groups are an enterprise-only feature"
+                yield f"{prefix}: sameness-groups are an enterprise-only feature"
             if consumer.peer and consumer.partition:
-                yield f"{where}: must define at most one of Peer, Partition, or SamenessGroup"
+                yield f"{prefix}: must define at most one of Peer, Partition, or SamenessGroup"
             if consumer.peer == WILDCARD:
-                yield f"{where}: exporting to all peers (wildcard) is not supported"
+                yield f"{prefix}: exporting to all peers (wildcard) is not supported"
 
 
 # --- API gateways -----------------------------------------------------------------------------------------------
@@ -276,8 +276,8 @@ def _location_problems(locations: tuple[jwt.JWTLocation, ...]) -> Problems:
         }
         if not _is_exactly_one_set(*places.values()):
             yield "must set exactly one of: JWT location header, query param or cookie"
-        elif unnamed := [name for name, place in places.items() if place is not None and not place.name]:
-            yield f"JWT location {unnamed[0]} name must be specified"
+        elif unnamed_locations := [name for name, source in places.items() if source is not None and not source.name]:
+            yield f"JWT location {unnamed_locations[0]} name must be specified"
 
 
 EXPORTS = EntryRules(normalize=_normalized_exports, problems=with_meta_and_name(_exports_problems))

@@ -59,13 +59,15 @@ def set_roots(txn: Txn, index: int, wanted: Sequence[CARoot]) -> bool:
         return False
     if not all(root.id for root in wanted):
         raise RPCError("Missing CA Root ID")
-    known = dict(txn.tables.ca_roots.rows)
-    for row_key in known:
+    old_roots = dict(txn.tables.ca_roots.rows)
+    for row_key in old_roots:
         txn.delete(txn.tables.ca_roots, row_key)
     for root in wanted:
-        existing = known.get(exact_key(root.id))
-        created = existing.create_index if existing is not None else txn.index
-        txn.put(txn.tables.ca_roots, exact_key(root.id), replace(root, create_index=created, modify_index=txn.index))
+        existing = old_roots.get(exact_key(root.id))
+        create_index = existing.create_index if existing is not None else txn.index
+        txn.put(
+            txn.tables.ca_roots, exact_key(root.id), replace(root, create_index=create_index, modify_index=txn.index)
+        )
     txn.set_index(ROOTS_TABLE)
     return True
 
@@ -85,7 +87,7 @@ def delete_provider_state(txn: Txn, provider_id: str) -> bool:
 
 def next_serial(txn: Txn) -> int:
     """Allocate the next serial number. Serial numbers used to be Raft indexes, so the first continues from those."""
-    known = txn.tables.index.get(exact_key(SERIAL_INDEX))
-    value = (txn.store.index(BUILTIN_PROVIDER_TABLE) if known is None else known) + 1
+    last_serial = txn.tables.index.get(exact_key(SERIAL_INDEX))
+    value = (txn.store.index(BUILTIN_PROVIDER_TABLE) if last_serial is None else last_serial) + 1
     txn.set_index(SERIAL_INDEX, value)
     return value

@@ -136,26 +136,29 @@ class _Compiler:
         self._reject_cycles(start)
         self._flatten_splitters()
         self._drop_unused(start)
-        asked = self._request
+        request = self._request
         if self._uses_l7_routing and not is_http_like(self._protocol):
             raise RPCError(
-                f"discovery chain {quote(asked.service)} uses a protocol {quote(self._protocol)} "
+                f"discovery chain {quote(request.service)} uses a protocol {quote(self._protocol)} "
                 "that does not permit advanced routing or splitting behavior"
             )
-        if asked.protocol and asked.protocol != self._protocol:
-            self._protocol = asked.protocol
+        if request.protocol and request.protocol != self._protocol:
+            self._protocol = request.protocol
             self._applied_overrides.add("protocol")
         chain = CompiledDiscoveryChain(
-            service_name=asked.service,
+            service_name=request.service,
             namespace=NAMESPACE,
-            datacenter=asked.datacenter,
-            customization_hash=_customization_hash(asked, self._applied_overrides),
+            datacenter=request.datacenter,
+            customization_hash=_customization_hash(request, self._applied_overrides),
             protocol=self._protocol,
             start_node=start,
-            nodes={place: _to_graph_node(node, asked.with_partitions) for place, node in sorted(self._nodes.items())},
+            nodes={
+                node_key: _to_graph_node(node, request.with_partitions)
+                for node_key, node in sorted(self._nodes.items())
+            },
             targets={name: self._targets[name] for name in sorted(self._retained_target_ids)},
         )
-        return self._to_newer_format(chain) if asked.with_partitions else chain
+        return self._to_newer_format(chain) if request.with_partitions else chain
 
     def _to_newer_format(self, chain: CompiledDiscoveryChain) -> CompiledDiscoveryChain:
         first = self._nodes[chain.start_node].resolver
@@ -189,11 +192,11 @@ class _Compiler:
         self._record_protocol(router.name)
         for route in router.routes or ():
             destination = route.destination or ServiceRouteDestination(service=service)
-            to = destination.service or service
+            target_service = destination.service or service
             if destination.service_subset:
-                next_node = self._resolve_target(self._ensure_target(to, destination.service_subset))
+                next_node = self._resolve_target(self._ensure_target(target_service, destination.service_subset))
             else:
-                next_node = self._splitter_or_resolver(to)
+                next_node = self._splitter_or_resolver(target_service)
             node.routes.append((route, next_node.place))
         rest = ServiceRoute(
             match=ServiceRouteMatch(http=ServiceRouteHTTPMatch(path_prefix="/")),
@@ -223,12 +226,12 @@ class _Compiler:
         if self._depth > DEPTH_MAX:
             raise RPCError(f"discovery chain {quote(self._request.service)} has too many splitters in a row")
         for split in entry.splits or ():
-            to = split.service or service
+            target_service = split.service or service
             next_node = None
-            if key(to) != key(service) and not split.service_subset:
-                next_node = self._splitter_node(to)
+            if key(target_service) != key(service) and not split.service_subset:
+                next_node = self._splitter_node(target_service)
             if next_node is None:
-                next_node = self._resolve_target(self._ensure_target(to, split.service_subset))
+                next_node = self._resolve_target(self._ensure_target(target_service, split.service_subset))
                 if node.balancer is None and _is_hash_based(next_node.balancer):
                     node.balancer = next_node.balancer
             node.splits.append(
@@ -245,15 +248,17 @@ class _Compiler:
                 return self._resolver_nodes[target.id]
             if not target.peer:
                 self._record_protocol(target.service)
-            found = self._entries.resolvers.get(key(target.service))
-            entry = found or ServiceResolverConfigEntry(name=target.service)
+            stored_entry = self._entries.resolvers.get(key(target.service))
+            entry = stored_entry or ServiceResolverConfigEntry(name=target.service)
             if target.id in history:
                 circle = " -> ".join([*history, target.id])
                 raise RPCError(f"detected circular resolver redirect: [{circle}]")
             history.append(target.id)
             if entry.redirect is not None:
-                to = entry.redirect
-                other = self._rewrite_target(target, to.service, to.service_subset, to.datacenter, to.peer)
+                redirect = entry.redirect
+                other = self._rewrite_target(
+                    target, redirect.service, redirect.service_subset, redirect.datacenter, redirect.peer
+                )
                 if other.id != target.id:
                     target = other
                     continue
@@ -287,14 +292,14 @@ class _Compiler:
         self._resolver_nodes[target.id] = self._nodes[node.place] = node
         rules: Mapping[str, ServiceResolverFailover] = entry.failover or {}
         rule = rules.get(target.service_subset) or rules.get(WILDCARD)
-        if rule is not None and (others := self._failover_targets(target, rule)):
+        if rule is not None and (failover_targets := self._failover_targets(target, rule)):
             policy = rule.policy or (self._entries.proxy.failover_policy if self._entries.proxy else None)
-            names = [self._resolve_target(other, for_failover=True).name for other in others]
+            names = [self._resolve_target(other, for_failover=True).name for other in failover_targets]
             node.resolver = replace(resolver, failover=DiscoveryFailover(targets=tuple(names), policy=policy))
         return node
 
     def _failover_targets(self, target: DiscoveryTarget, rule: ServiceResolverFailover) -> list[DiscoveryTarget]:
-        others = [
+        targets = [
             self._rewrite_target(
                 target,
                 failover_target.service,
@@ -307,7 +312,7 @@ class _Compiler:
             self._rewrite_target(target, rule.service, rule.service_subset, datacenter)
             for datacenter in rule.datacenters or ("",)
         ]
-        return [other for other in others if other.id != target.id]
+        return [other for other in targets if other.id != target.id]
 
     # --- targets --------------------------------------------------------------------------------------------------
 
@@ -334,8 +339,10 @@ class _Compiler:
     def _rewrite_target(
         self, target: DiscoveryTarget, service: str, subset: str, datacenter: str, peer: str = ""
     ) -> DiscoveryTarget:
-        kept = target.service_subset if service in ("", target.service) else ""
-        return self._ensure_target(service or target.service, subset or kept, datacenter or target.datacenter, peer)
+        default_subset = target.service_subset if service in ("", target.service) else ""
+        return self._ensure_target(
+            service or target.service, subset or default_subset, datacenter or target.datacenter, peer
+        )
 
     def _configure_target(
         self, target: DiscoveryTarget, entry: ServiceResolverConfigEntry, timeout: Duration
@@ -346,12 +353,12 @@ class _Compiler:
         target = replace(target, connect_timeout=timeout, subset=subset)
         if defaults is not None and defaults.external_sni:
             target = replace(target, sni=defaults.external_sni, external=True)
-            for given, words in (
+            for setting, words in (
                 (entry.redirect, "redirects"),
                 (entry.subsets, "subsets"),
                 (entry.failover, "failover"),
             ):
-                if given:
+                if setting:
                     raise RPCError(
                         f"service {quote(target.service)} has an external SNI set; "
                         f"cannot define {words} for external services"
@@ -363,8 +370,8 @@ class _Compiler:
             )
             transparent = TransparentProxyConfig(dialed_directly=is_direct and not target.external)
             target = replace(target, transparent_proxy=transparent)
-        here = self._request.proxy_datacenter or self._request.datacenter
-        if target.external or (target.datacenter == here and not self._request.with_partitions):
+        local_datacenter = self._request.proxy_datacenter or self._request.datacenter
+        if target.external or (target.datacenter == local_datacenter and not self._request.with_partitions):
             return replace(target, mesh_gateway=MeshGatewayConfig())
         mode = defaults.mesh_gateway.mode if defaults is not None else ""
         if not mode and self._entries.proxy is not None:
@@ -390,52 +397,52 @@ class _Compiler:
     # --- the whole graph ------------------------------------------------------------------------------------------
 
     def _next_node_keys(self, node: _Node) -> list[str]:
-        return [place for _, place in node.routes] + [split.next_node for split in node.splits]
+        return [node_key for _, node_key in node.routes] + [split.next_node for split in node.splits]
 
     def _reject_cycles(self, start: str) -> None:
-        way: list[str] = []
+        path: list[str] = []
         todo: list[tuple[str, bool]] = [(start, False)]
         clean: set[str] = set()
         while todo:
-            place, leaving = todo.pop()
-            if leaving:
-                clean.add(way.pop())
+            node_key, is_leaving = todo.pop()
+            if is_leaving:
+                clean.add(path.pop())
                 continue
-            if place in way:
-                raise RPCError(f"detected circular reference: [{' -> '.join([*way, place])}]")
-            if place in clean:
+            if node_key in path:
+                raise RPCError(f"detected circular reference: [{' -> '.join([*path, node_key])}]")
+            if node_key in clean:
                 continue
-            way.append(place)
-            todo.append((place, True))
-            todo += [(following, False) for following in self._next_node_keys(self._nodes[place])]
+            path.append(node_key)
+            todo.append((node_key, True))
+            todo += [(next_key, False) for next_key in self._next_node_keys(self._nodes[node_key])]
 
     def _flatten_splitters(self) -> None:
-        changed = True
-        while changed:
-            changed = False
+        has_changed = True
+        while has_changed:
+            has_changed = False
             for node in self._nodes.values():
-                fixed: list[DiscoverySplit] = []
+                flat_splits: list[DiscoverySplit] = []
                 for split in node.splits:
                     inner = self._nodes[split.next_node]
-                    changed |= inner.type == "splitter"
-                    fixed += (
+                    has_changed |= inner.type == "splitter"
+                    flat_splits += (
                         [_merge_split(split, inner_split) for inner_split in inner.splits]
                         if inner.type == "splitter"
                         else [split]
                     )
-                if len(fixed) > FLATTENED_SPLITS_MAX:
+                if len(flat_splits) > FLATTENED_SPLITS_MAX:
                     raise RPCError(f"discovery chain {quote(self._request.service)} has too many splits")
-                node.splits = fixed
+                node.splits = flat_splits
 
     def _drop_unused(self, start: str) -> None:
-        seen: set[str] = set()
+        reachable_keys: set[str] = set()
         todo = [start]
         while todo:
-            place = todo.pop()
-            if place not in seen:
-                seen.add(place)
-                todo += self._next_node_keys(self._nodes[place])
-        self._nodes = {place: node for place, node in self._nodes.items() if place in seen}
+            node_key = todo.pop()
+            if node_key not in reachable_keys:
+                reachable_keys.add(node_key)
+                todo += self._next_node_keys(self._nodes[node_key])
+        self._nodes = {node_key: node for node_key, node in self._nodes.items() if node_key in reachable_keys}
 
 
 def _merge_split(outer: DiscoverySplit, inner: DiscoverySplit) -> DiscoverySplit:
@@ -493,7 +500,7 @@ def _changes_headers(split: DiscoverySplit) -> bool:
 
 
 def _to_graph_node(node: _Node, with_partitions: bool) -> DiscoveryGraphNode:
-    routes = tuple(DiscoveryRoute(definition=rule, next_node=place) for rule, place in node.routes)
+    routes = tuple(DiscoveryRoute(definition=rule, next_node=node_key) for rule, node_key in node.routes)
     splits = tuple(
         split if with_partitions or _changes_headers(split) else replace(split, definition=None)
         for split in node.splits

@@ -21,16 +21,22 @@ def record_loss(txn: Txn, what: str) -> None:
 
 def findings(store: Store) -> list[str]:
     """Return one line for each kind of data that was lost, or that is stored without effect."""
-    stored = [what.decode(errors="replace") for what in store.tables.config_entries.index_keys("unserved")]
-    return describe_records(store) + [f"stored, but has no effect here: {what}" for what in stored[:NOTES_MAX]]
+    unserved_features = [
+        feature.decode(errors="replace") for feature in store.tables.config_entries.index_keys("unserved")
+    ]
+    return describe_records(store) + [
+        f"stored, but has no effect here: {feature}" for feature in unserved_features[:NOTES_MAX]
+    ]
 
 
 def describe_records(store: Store) -> list[str]:
     """Return one line for each kind of lost or ignored data, excluding config entries."""
     index = store.tables.index
-    lost = [
+    loss_lines = [
         f"not applied since index {index.rows[key]}: {key.decode(errors='replace').removeprefix(LOSS_KEY_PREFIX)}"
         for key in index.keys(LOSS_KEY_PREFIX.encode())
     ]
-    kept = [what.decode(errors="replace") for what in store.tables.opaque.index_keys("what")][:NOTES_MAX]
-    return lost + [f"kept for snapshots, but has no effect here: {what}" for what in kept]
+    opaque_features = [feature.decode(errors="replace") for feature in store.tables.opaque.index_keys("what")][
+        :NOTES_MAX
+    ]
+    return loss_lines + [f"kept for snapshots, but has no effect here: {feature}" for feature in opaque_features]

@@ -37,8 +37,8 @@ class EntryRules(Record):
 
 def rules_of(kind: str) -> list[EntryRules]:
     """Load the rules of a kind. An unknown kind has none."""
-    found = []
-    for named in KINDS[kind].rules if kind in KINDS else ():
-        module, _, name = named.partition(".")
-        found.append(getattr(import_module(f"{__package__}.{module}"), name))
-    return found
+    rules = []
+    for dotted_name in KINDS[kind].rules if kind in KINDS else ():
+        module, _, name = dotted_name.partition(".")
+        rules.append(getattr(import_module(f"{__package__}.{module}"), name))
+    return rules

@@ -98,15 +98,15 @@ def external_checks(store: Store, runners: Runners, node_name: str = "") -> Step
         nodes = [node] if (node := store.tables.nodes.get(fold(node_name))) else []
     else:
         nodes = yield from store.tables.nodes.scan_in_steps()
-    found: list[ExternalCheck] = []
+    all_checks: list[ExternalCheck] = []
     work = 0
     for node in nodes:
         rows = [runners.with_runner(node, check) for check in _runnable_checks(store, node)]
-        found += rows
+        all_checks += rows
         if (work := work + 1 + len(rows)) >= SLICE_ROWS:
             work = 0
             yield
-    return found
+    return all_checks
 
 
 def _runnable_checks(store: Store, node: Node) -> Iterator[HealthCheck]:

@@ -48,13 +48,13 @@ def failing_checks(store: Store) -> list[HealthCheck]:
 def failing_instances(store: Store) -> list[FailingInstance]:
     """Return every instance that has a failing check, or whose node has one."""
     services = store.tables.services
-    found: dict[tuple[str, str], FailingInstance] = {}
+    instances: dict[tuple[str, str], FailingInstance] = {}
     for check in failing_checks(store):
         key = service_key(check.node, check.service_id)
         for row in filter(None, [services.get(key)]) if check.service_id else services.scan(key):
             instance = FailingInstance(check.node, row.service.id, row.service.service, [])
-            found.setdefault((check.node.lower(), row.service.id), instance).checks.append(check)
-    return list(found.values())
+            instances.setdefault((check.node.lower(), row.service.id), instance).checks.append(check)
+    return list(instances.values())
 
 
 def instance_count(store: Store, service: str) -> int:

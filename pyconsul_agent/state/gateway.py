@@ -191,12 +191,12 @@ def destination_changed(txn: Txn, name: str) -> None:
 
 def _put_link(txn: Txn, row: GatewayService) -> None:
     existing = txn.tables.gateway_services.get(_key(row))
-    created = existing.create_index if existing is not None else txn.index
+    create_index = existing.create_index if existing is not None else txn.index
     if not enabled_at(txn.tables, VIRTUAL_IPS):  # there may be 1.10 servers, which do not update a link for its kind
         row = replace(row, service_kind="")
     if existing is not None and _same_link(existing, row):
         return
-    row = replace(row, create_index=created, modify_index=txn.index)
+    row = replace(row, create_index=create_index, modify_index=txn.index)
     txn.put(txn.tables.gateway_services, _key(row), row)
     txn.raise_index(GATEWAY_SERVICES)
     if row.gateway_kind == INGRESS_GATEWAY and row.service.name != WILDCARD:
@@ -237,7 +237,7 @@ def service_registered(txn: Txn, node: str, service: NodeService, existing: Node
 
 def _link_proxy(txn: Txn, instance: bytes, service: NodeService, existing: NodeService | None) -> None:
     downstream = service.proxy.destination_service_name
-    named = set()
+    upstream_names = set()
     for upstream in service.proxy.upstreams or ():
         if upstream.destination_type == PREPARED_QUERY:
             continue
@@ -248,9 +248,9 @@ def _link_proxy(txn: Txn, instance: bytes, service: NodeService, existing: NodeS
         link = replace(link, instances=link.instances | {instance}, modify_index=txn.index)
         txn.put(txn.tables.mesh_topology, row_key, link)
         txn.raise_index(MESH_TOPOLOGY)
-        named.add(fold(upstream.destination_name))
+        upstream_names.add(fold(upstream.destination_name))
     for upstream in (existing.proxy.upstreams if existing is not None else None) or ():
-        if fold(upstream.destination_name) not in named:
+        if fold(upstream.destination_name) not in upstream_names:
             txn.delete(txn.tables.mesh_topology, link_key(upstream.destination_name, downstream))
             txn.raise_index(MESH_TOPOLOGY)
 
@@ -287,7 +287,7 @@ def _drop_instance(txn: Txn, link: MeshLink, instance: bytes) -> None:
 def _drop_mapping(txn: Txn, mapping: GatewayService) -> None:
     txn.delete(txn.tables.gateway_services, _key(mapping))
     txn.raise_index(GATEWAY_SERVICES)
-    left = txn.tables.gateway_services.lookup("service", fold(mapping.service.name))
-    if mapping.gateway_kind == INGRESS_GATEWAY and all(link.gateway != mapping.gateway for link in left):
+    remaining_links = txn.tables.gateway_services.lookup("service", fold(mapping.service.name))
+    if mapping.gateway_kind == INGRESS_GATEWAY and all(link.gateway != mapping.gateway for link in remaining_links):
         txn.delete(txn.tables.mesh_topology, link_key(mapping.service.name, mapping.gateway.name))
         txn.raise_index(MESH_TOPOLOGY)

@@ -108,10 +108,10 @@ def ingress_nodes(store: Store, watch: WatchSet, name: str) -> tuple[int, list[C
 def gateway_nodes(store: Store, watch: WatchSet, name: str, kind: str) -> tuple[int, list[CheckServiceNode]]:
     """List the instances of the gateways of one kind that route to a service, without duplicates."""
     index, gateways = gateway_instances(store, watch, name, kind)
-    found: list[CheckServiceNode] = []
+    nodes: list[CheckServiceNode] = []
     for gateway in sorted({row.service.service.lower() for row in gateways}):
-        found += service_nodes(store, watch, gateway)[1]
-    return max(index, store.index(LAST_UNLINK_INDEX)), found
+        nodes += service_nodes(store, watch, gateway)[1]
+    return max(index, store.index(LAST_UNLINK_INDEX)), nodes
 
 
 def with_checks(store: Store, row: ServiceRow) -> CheckServiceNode:
@@ -130,8 +130,8 @@ def _all_with_checks(store: Store, rows: Iterable[ServiceRow]) -> Iterator[Check
     for name, on_node in groupby(rows, attrgetter("node")):
         node, of_node = store.tables.nodes.get(fold(name)), lookup("node_service", service_key(name, ""))
         for row in on_node:
-            own = lookup("node_service", service_key(name, row.service.id)) if row.service.id else ()
-            yield CheckServiceNode(node=node, service=row.service, checks=(*of_node, *own) or None)
+            instance_checks = lookup("node_service", service_key(name, row.service.id)) if row.service.id else ()
+            yield CheckServiceNode(node=node, service=row.service, checks=(*of_node, *instance_checks) or None)
 
 
 def node_info(store: Store, watch: WatchSet, name: str) -> tuple[int, list[NodeInfo]]:

@@ -160,14 +160,14 @@ class ImportedNode:
 
     def _claim_node_id(self, node: Node, old: Node | None) -> Node | None:
         """Delete the node that had this ID under another name. Return the row that `node` replaces."""
-        renamed = self._nodes.first("id", peer_key(self._peer, node.id))
+        node_by_id = self._nodes.first("id", peer_key(self._peer, node.id))
         health = self._checks.get(self._key(registration.SERF_HEALTH))
-        if old is not None and (old.id or renamed) and health is not None and health.status != CRITICAL:
+        if old is not None and (old.id or node_by_id) and health is not None and health.status != CRITICAL:
             raise RPCError(f"Node name {node.node} is reserved by node {old.id}")
-        if renamed is None:
+        if node_by_id is None:
             return old
-        ImportedNode(self._txn, self._peer, renamed.node).delete()
-        return renamed
+        ImportedNode(self._txn, self._peer, node_by_id.node).delete()
+        return node_by_id
 
     def _on_instance_removed(self, old: NodeService) -> bool:
         """Raise the indexes of queries that returned a replaced or deleted instance.
@@ -187,14 +187,14 @@ class ImportedNode:
         return peer_key(self._peer, self._name, *parts)
 
     def _with_indexes(self, row: RowT, old: RowT | None) -> RowT:
-        created = old.create_index if old is not None else self._txn.index
-        return replace(row, create_index=created, modify_index=self._txn.index)
+        create_index = old.create_index if old is not None else self._txn.index
+        return replace(row, create_index=create_index, modify_index=self._txn.index)
 
     def _raise_indexes(self, *names: str) -> None:
         self._txn.raise_index(*(peer_index(self._peer, name) for name in names))
 
     def _raise_service_indexes(self, service_id: str = "") -> None:
         """Raise the indexes of one service instance, or of all instances on the node."""
-        one = self._services.get(self._key(service_id)) if service_id else None
-        for row in self._services.scan(self._key("")) if one is None else [one]:
+        service_row = self._services.get(self._key(service_id)) if service_id else None
+        for row in self._services.scan(self._key("")) if service_row is None else [service_row]:
             self._raise_indexes(service_index(row.service.service), kind_index(row.service.kind))

@@ -77,8 +77,8 @@ def _on_service_lost_instance(txn: Txn, name: str) -> None:
 def _on_destination_lost_proxy(txn: Txn, destination: bytes) -> None:
     """Raise the unlink index if needed, since the remaining proxies may have other names with unchanged indexes."""
     other = txn.tables.services.first("connect", destination)
-    own = () if other is None else (service_index(other.service.service),)
-    if txn.store.index(catalog.LAST_EXTINCTION_INDEX, *own) < txn.index:
+    own_indexes = () if other is None else (service_index(other.service.service),)
+    if txn.store.index(catalog.LAST_EXTINCTION_INDEX, *own_indexes) < txn.index:
         txn.raise_index(catalog.LAST_UNLINK_INDEX)
 
 

@@ -89,15 +89,15 @@ def list_all(store: Store, watch: WatchSet) -> tuple[int, list[Intention]]:
 
 def get(store: Store, watch: WatchSet, intention_id: str) -> tuple[int, Intention | None]:
     """Look up an intention by its legacy ID. Raises RPCError if the ID is not a UUID."""
-    moved = in_config_entries(store.tables)
+    is_migrated = in_config_entries(store.tables)
     try:
         uuid_key(intention_id)
     except ValueError as error:
-        words = "failed config entry lookup: index error" if moved else "failed intention lookup: index error"
+        words = "failed config entry lookup: index error" if is_migrated else "failed intention lookup: index error"
         raise RPCError(f"{words}: {error}") from None
     index, rows = _all_intentions(store, watch)
-    wanted = row_id(intention_id)
-    return index, next((row for row in rows if row.id and row_id(row.id) == wanted), None)
+    target_id = row_id(intention_id)
+    return index, next((row for row in rows if row.id and row_id(row.id) == target_id), None)
 
 
 def get_exact(
@@ -122,8 +122,8 @@ def match(store: Store, watch: WatchSet, name: str, *, by_source: bool) -> tuple
     def side(row: Intention) -> str:
         return row.source_name if by_source else row.destination_name
 
-    found = [row for row in rows if side(row) == WILDCARD or side(row).lower() == name.lower()]
-    return index, sorted(found, key=precedence_key)
+    matches = [row for row in rows if side(row) == WILDCARD or side(row).lower() == name.lower()]
+    return index, sorted(matches, key=precedence_key)
 
 
 # --- writes -----------------------------------------------------------------------------------------------------
@@ -187,10 +187,10 @@ def _create_source(txn: Txn, mutation: IntentionMutation) -> None:
 
 def _entry_with_id(txn: Txn, intention_id: str, verb: str) -> ServiceIntentionsConfigEntry:
     try:
-        found = txn.tables.config_entries.lookup("intention", uuid_key(intention_id))
+        matching_entries = txn.tables.config_entries.lookup("intention", uuid_key(intention_id))
     except ValueError as error:
         raise RPCError(f"Intention lookup failed: failed config entry lookup: index error: {error}") from None
-    for row in found:
+    for row in matching_entries:
         if isinstance(row, ServiceIntentionsConfigEntry):
             _refuse_if_edited(row)
             return row
@@ -213,8 +213,8 @@ def _replace_source(
 
 def _delete_by_id(txn: Txn, intention_id: str) -> None:
     entry = _entry_with_id(txn, intention_id, "delete")
-    kept = tuple(source for source in entry.sources or () if row_id(source.legacy_id) != row_id(intention_id))
-    _store(txn, replace(entry, sources=kept), legacy=True)
+    other_sources = tuple(source for source in entry.sources or () if row_id(source.legacy_id) != row_id(intention_id))
+    _store(txn, replace(entry, sources=other_sources), legacy=True)
 
 
 def _delete_by_name(txn: Txn, mutation: IntentionMutation) -> None:
@@ -222,8 +222,8 @@ def _delete_by_name(txn: Txn, mutation: IntentionMutation) -> None:
     if entry is None:
         return
     sources = list(entry.sources or ())
-    if (place := _source_position(sources, mutation.source.name)) < len(sources):
-        del sources[place]
+    if (position := _source_position(sources, mutation.source.name)) < len(sources):
+        del sources[position]
         _store(txn, replace(entry, sources=tuple(sources)), legacy=False)
 
 
@@ -240,8 +240,8 @@ def _upsert_source(txn: Txn, mutation: IntentionMutation) -> None:
     if entry is None:
         entry = ServiceIntentionsConfigEntry(kind=SERVICE_INTENTIONS, name=mutation.destination.name)
     sources = list(entry.sources or ())
-    place = _source_position(sources, mutation.source.name)
-    sources[place : place + 1] = [_mutation_source(mutation)]
+    position = _source_position(sources, mutation.source.name)
+    sources[position : position + 1] = [_mutation_source(mutation)]
     _store(txn, replace(entry, sources=tuple(sources)), legacy=False)
 
 

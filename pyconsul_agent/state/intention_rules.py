@@ -89,17 +89,17 @@ def validate_intentions(entry: ServiceIntentionsConfigEntry, *, legacy: bool = F
         raise combine_problems(problems)
     if not entry.sources:
         raise RPCError("At least one source is required")
-    seen = set()
+    seen_sources = set()
     for position, source in enumerate(entry.sources):
         problem = _source_problem(entry, source, legacy)
         if problem is not None:
             raise RPCError(f"Sources[{position}].{problem}")
         for permission in source.permissions or ():
             _validate_jwt(permission.jwt)
-        if (source.peer, source.name) in seen:
+        if (source.peer, source.name) in seen_sources:
             peer = f"peer({quote(source.peer)}) " if source.peer else ""
             raise RPCError(f"Sources[{position}] defines {peer}{quote(source.name)} more than once")
-        seen.add((source.peer, source.name))
+        seen_sources.add((source.peer, source.name))
 
 
 def _validate_jwt(required: IntentionJWTRequirement | None) -> None:
@@ -161,13 +161,13 @@ def _legacy_problem(source: SourceIntention) -> str | None:
 
 
 def _not_legacy_problem(source: SourceIntention) -> str | None:
-    for name, given in (
+    for name, is_set in (
         ("LegacyMeta", bool(source.legacy_meta)),
         ("LegacyCreateTime", source.legacy_create_time is not None),
         ("LegacyUpdateTime", source.legacy_update_time is not None),
         ("LegacyID", bool(source.legacy_id)),
     ):
-        if given:
+        if is_set:
             return f"{name} must be omitted"
     return None
 
@@ -251,8 +251,8 @@ def legacy_to_entries(rows: Iterable[Intention]) -> list[ServiceIntentionsConfig
     for row in rows:
         sources.setdefault(row.destination_name, []).append(_source_of(row))
     return [
-        normalized_intentions(ServiceIntentionsConfigEntry(name=name, sources=tuple(found)), legacy=True)
-        for name, found in sorted(sources.items())
+        normalized_intentions(ServiceIntentionsConfigEntry(name=name, sources=tuple(entry_sources)), legacy=True)
+        for name, entry_sources in sorted(sources.items())
     ]
 
 

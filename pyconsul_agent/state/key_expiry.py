@@ -61,9 +61,9 @@ class KeyExpiries:
         """Subtract `passed` from the keys that were written at index `through` or earlier."""
         for key, expiry in self.rows.items():
             if expiry.index <= through:
-                left = Duration(max(expiry.left - passed, 0))
-                self.rows[key] = Expiry(expiry.after, left, expiry.index)
-                self._deadlines[key] = min(self._deadlines[key], now + seconds(left))
+                time_left = Duration(max(expiry.left - passed, 0))
+                self.rows[key] = Expiry(expiry.after, time_left, expiry.index)
+                self._deadlines[key] = min(self._deadlines[key], now + seconds(time_left))
         self._rebuild_heap()
 
     def remaining_s(self, key: bytes, now: float) -> float:
@@ -72,14 +72,14 @@ class KeyExpiries:
 
     def due(self, now: float, limit: int) -> list[bytes]:
         """Return up to `limit` expired keys, oldest first. Their timers remain until the keys are deleted."""
-        found: dict[bytes, float] = {}
-        while self._deadline_heap and self._deadline_heap[0][0] <= now and len(found) < limit:
+        due_keys: dict[bytes, float] = {}
+        while self._deadline_heap and self._deadline_heap[0][0] <= now and len(due_keys) < limit:
             deadline, key = heapq.heappop(self._deadline_heap)
             if self._deadlines.get(key) == deadline:
-                found[key] = deadline
-        for key, deadline in found.items():
+                due_keys[key] = deadline
+        for key, deadline in due_keys.items():
             heapq.heappush(self._deadline_heap, (deadline, key))
-        return list(found)
+        return list(due_keys)
 
     def _rebuild_heap(self) -> None:
         self._deadline_heap = [(deadline, key) for key, deadline in self._deadlines.items()]

@@ -41,9 +41,9 @@ def list_prefix(store: Store, watch: WatchSet, prefix: bytes) -> Steps[tuple[int
     rows = yield from store.tables.kvs.scan_in_steps(prefix)
     if not prefix:
         return store.index(KVS, TOMBSTONES), rows
-    stones = yield from store.tables.tombstones.scan_in_steps(prefix)
-    index = max([row.modify_index for row in rows] + [stone.index for stone in stones], default=0)
-    if stones and not rows:
+    tombstones = yield from store.tables.tombstones.scan_in_steps(prefix)
+    index = max([row.modify_index for row in rows] + [tombstone.index for tombstone in tombstones], default=0)
+    if tombstones and not rows:
         index = max(index, store.index(TREE_DELETION_INDEX))
     return index or store.index(KVS, TOMBSTONES), rows
 
@@ -54,12 +54,15 @@ def list_keys(store: Store, watch: WatchSet, prefix: bytes, separator: bytes) ->
     def names(rows: Sequence[DirEntry]) -> list[str]:
         keys = [row.key for row in rows]
         if separator:
-            keys = [key if (at := key.find(separator, len(prefix))) < 0 else key[: at + len(separator)] for key in keys]
+            keys = [
+                key if (position := key.find(separator, len(prefix))) < 0 else key[: position + len(separator)]
+                for key in keys
+            ]
         return [key.decode("utf-8", "surrogateescape") for key in keys]
 
     index, rows = yield from list_prefix(store, watch, prefix)
-    found = yield from in_slices(rows, names, LARGE_ROW_COUNT)
-    return index, list(dict.fromkeys(found)) if separator else found
+    key_names = yield from in_slices(rows, names, LARGE_ROW_COUNT)
+    return index, list(dict.fromkeys(key_names)) if separator else key_names
 
 
 def page(store: Store, watch: WatchSet, asked: KeyPageRequest, sees: Callable[[bytes], bool]) -> Steps[KeyPage]:
@@ -83,8 +86,8 @@ def page(store: Store, watch: WatchSet, asked: KeyPageRequest, sees: Callable[[b
                 break
             if not sees(key):
                 continue
-            if separator and (at := key.find(separator, len(prefix))) >= 0:
-                folder = key[: at + len(separator)]
+            if separator and (position := key.find(separator, len(prefix))) >= 0:
+                folder = key[: position + len(separator)]
                 names += [folder] if folder > asked.after else []
                 start = prefix_end(folder)
                 break

@@ -21,17 +21,17 @@ class LockDelays:
     def note(self, key: bytes, until: float, now: float) -> None:
         """Refuse locks on `key` until `until`. Expired entries are swept occasionally to keep the table small."""
         if len(self._expires_at) >= self._sweep_size:
-            self._expires_at = {held: end for held, end in self._expires_at.items() if end > now}
+            self._expires_at = {delayed_key: end for delayed_key, end in self._expires_at.items() if end > now}
             self._sweep_size = max(_SWEEP_AT, 2 * len(self._expires_at))
         self._expires_at[key] = until
 
     def remaining_s(self, key: bytes, now: float) -> float:
         """Return the seconds until `key` may be locked, or 0."""
-        until = self._expires_at.get(key, 0.0)
-        if until <= now:
+        expires_at = self._expires_at.get(key, 0.0)
+        if expires_at <= now:
             self._expires_at.pop(key, None)
             return 0.0
-        return until - now
+        return expires_at - now
 
     def clear(self) -> None:
         """Remove all delays, after the state was replaced."""

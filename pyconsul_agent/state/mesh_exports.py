@@ -64,8 +64,8 @@ def calling_peers(store: Store, watch: WatchSet, service: str, datacenter: str) 
     index, entry = config_entry.get(store, watch, EXPORTED_SERVICES, "default")
     peers = consumers(entry, service)
     for name in chain_names(store, watch) if entry is not None else ():
-        if (more := consumers(entry, name) - peers) and (chain := local_chain(store, watch, name, datacenter)):
+        if (new_peers := consumers(entry, name) - peers) and (chain := local_chain(store, watch, name, datacenter)):
             targets = (chain.targets or {}).values()
             if any(target.service == service and target.datacenter == datacenter for target in targets):
-                peers |= more
+                peers |= new_peers
     return index, {peer.lower() for peer in peers}

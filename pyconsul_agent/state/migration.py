@@ -47,22 +47,22 @@ PERMISSIONS_WARNING = (
 def unsupported_features(store: Store, defined: Iterable[ServiceDefinition] = ()) -> dict[str, list[str]]:
     """Return each feature that would stop working, with the names of the affected rows or service definitions."""
     tables = store.tables
-    found: dict[str, dict[str, None]] = {line: {} for line in dropped_data.describe_records(store)}
+    names_by_feature: dict[str, dict[str, None]] = {line: {} for line in dropped_data.describe_records(store)}
     for entry in tables.config_entries.scan():
         for line in unserved_features(entry):
-            found.setdefault(line, {})[_entry_label(entry)] = None
+            names_by_feature.setdefault(line, {})[_entry_label(entry)] = None
         if isinstance(entry, Route) and api_gateway.is_newly_refused(entry, tables):
-            found.setdefault(REFUSED_ROUTES, {})[_entry_label(entry)] = None
+            names_by_feature.setdefault(REFUSED_ROUTES, {})[_entry_label(entry)] = None
     for line, names in (
         (CATALOG_SYNC_WARNING, _synced_from_kubernetes(tables)),
         (PRECEDENCE_WARNING, _ambiguous_calls(store)),
     ):
         for name in names:
-            found.setdefault(line, {})[name] = None
+            names_by_feature.setdefault(line, {})[name] = None
     for row, name in chain(_unsupported_in_rows(tables), *map(_unsupported_in_definition, defined)):
         if row is not Unsupported.ENVOY_JSON or len(tables.acl_tokens):
-            found.setdefault(row.effect, {})[name] = None
-    return {what: list(names) for what, names in found.items()}
+            names_by_feature.setdefault(row.effect, {})[name] = None
+    return {feature: list(names) for feature, names in names_by_feature.items()}
 
 
 def uncertain_features(store: Store) -> list[str]:
@@ -77,7 +77,7 @@ def uncertain_features(store: Store) -> list[str]:
         GATEWAY_ROUTING_WARNING: any(entry_kind(entry) == API_GATEWAY for entry in tables.config_entries.scan()),
         PERMISSIONS_WARNING: len(tables.acl_tokens) > 0,
     }
-    return [line for line, applies in is_possible.items() if applies]
+    return [line for line, may_apply in is_possible.items() if may_apply]
 
 
 def _entry_label(entry: ConfigEntry) -> str:
@@ -138,9 +138,11 @@ def _unsupported_in_jwts(tables: Tables, entry: ConfigEntry) -> Iterator[Unsuppo
             yield Unsupported.JWT_KEY_SERVER
     if isinstance(entry, ServiceIntentionsConfigEntry) and jwt_providers(entry):
         proxies = (row.service.proxy for row in tables.services.scan() if row.service.kind == "connect-proxy")
-        own = {proxy.destination_service_name: folded_keys(proxy.config).get("protocol") for proxy in proxies}
-        names = own if entry.name == WILDCARD else [entry.name]
-        if not all(is_http_like(str(own.get(name) or service_protocol(tables, name))) for name in names):
+        proxy_protocols = {
+            proxy.destination_service_name: folded_keys(proxy.config).get("protocol") for proxy in proxies
+        }
+        names = proxy_protocols if entry.name == WILDCARD else [entry.name]
+        if not all(is_http_like(str(proxy_protocols.get(name) or service_protocol(tables, name))) for name in names):
             yield Unsupported.JWT_WITHOUT_HTTP
 
 

@@ -44,8 +44,8 @@ def note_difference(txn: Txn, what: str) -> None:
 
 def store_differences(txn: Txn, *kinds: str) -> None:
     """Record the first index at which each of these differences occurred."""
-    for what in kinds:
-        txn.store.splits.setdefault(what, txn.index)
+    for kind in kinds:
+        txn.store.splits.setdefault(kind, txn.index)
 
 
 def case_mismatched_checks(tables: Tables, row: ServiceRow) -> list[HealthCheck]:
@@ -62,12 +62,12 @@ def other_capitalization(tables: Tables, entry: ConfigEntry) -> str:
     kind, name = entry_kind(entry), entry_name(entry)
     if kind not in ENTRY_KINDS or kind == SERVICE_INTENTIONS:
         return ""
-    others = [
+    other_entries = [
         tables.config_entries.get(join(fold(other_kind), fold(name)))
         for other_kind in ENTRY_KINDS
         if other_kind != kind
     ]
-    names = {entry_name(other) for other in others if other is not None} | related_services(entry)
+    names = {entry_name(other) for other in other_entries if other is not None} | related_services(entry)
     for other_entry in tables.config_entries.lookup("link", fold(name)):
         if (entry_kind(other_entry), fold(entry_name(other_entry))) != (kind, fold(name)):
             names |= related_services(other_entry)

@@ -16,10 +16,10 @@ from pyconsul_agent.structs.config_routing import ServiceSplit, ServiceSplitterC
 
 def unmergeable_splitters(tables: Tables, entry: ServiceSplitterConfigEntry) -> str:
     """Return the names of two splitters that Consul could not merge after this write, or an empty string."""
-    stored = tables.config_entries.scan(join(fold(SERVICE_SPLITTER), b""))
+    stored_splitters = tables.config_entries.scan(join(fold(SERVICE_SPLITTER), b""))
     splitters = {
         fold(other_entry.name): other_entry
-        for other_entry in (*stored, entry)
+        for other_entry in (*stored_splitters, entry)
         if isinstance(other_entry, ServiceSplitterConfigEntry)
     }
     for splitter in splitters.values():
@@ -38,13 +38,13 @@ def _nested_splits(
     splitters: Mapping[bytes, ServiceSplitterConfigEntry], owner: str, split: ServiceSplit
 ) -> Iterator[tuple[str, ServiceSplit]]:
     """Yield the splits nested below a split, each with the name of its splitter."""
-    seen, waiting = {fold(owner)}, [split]
-    while waiting:
-        each = waiting.pop()
-        name = fold(each.service)
-        if not each.service_subset and name not in seen and (splitter := splitters.get(name)) is not None:
-            seen.add(name)
-            waiting += splitter.splits or ()
+    seen_names, stack = {fold(owner)}, [split]
+    while stack:
+        current = stack.pop()
+        name = fold(current.service)
+        if not current.service_subset and name not in seen_names and (splitter := splitters.get(name)) is not None:
+            seen_names.add(name)
+            stack += splitter.splits or ()
             yield from ((splitter.name, inner) for inner in splitter.splits or ())
 
 

@@ -39,10 +39,10 @@ def index_of(store: Store, node: Node | None, services: Iterable[NodeService], s
     Deletions from before the feature was enabled left no trace. So the result is never below the index at which it was
     enabled, unless the node does not exist and the caller has never `seen` it.
     """
-    since = enabled_at(store.tables, NODE_INDEXES)
-    if not since:  # the nodes table's index still wakes watchers of a deleted node
+    enabled_index = enabled_at(store.tables, NODE_INDEXES)
+    if not enabled_index:  # the nodes table's index still wakes watchers of a deleted node
         return store.index("nodes") if node is None and seen > 1 else 0
     if node is None:
-        return max(since if seen > 1 else 1, store.index(LAST_EXTINCTION_INDEX))
-    written = (service.modify_index for service in services)
-    return max(since, store.index(PREFIX + node.node.lower()), node.modify_index, *written)
+        return max(enabled_index if seen > 1 else 1, store.index(LAST_EXTINCTION_INDEX))
+    service_indexes = (service.modify_index for service in services)
+    return max(enabled_index, store.index(PREFIX + node.node.lower()), node.modify_index, *service_indexes)

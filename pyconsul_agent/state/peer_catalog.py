@@ -83,8 +83,8 @@ def peer_catalog(store: Store, peer: str, *, is_hidden: bool = False) -> Store:
 
 def watch_at_peer(watch: WatchSet, peer: str, looked_at: WatchSet) -> None:
     """Copy the watches that a `peer_catalog` query recorded in `looked_at` to `watch`, using the real table keys."""
-    for touches, note in ((looked_at.rows, watch.row), (looked_at.prefixes, watch.prefix)):
-        for table, key in touches:
+    for watched_keys, note in ((looked_at.rows, watch.row), (looked_at.prefixes, watch.prefix)):
+        for table, key in watched_keys:
             if table == INDEX_TABLE:
                 note(table, exact_key(peer_index(peer, "")) + key)
             elif table.partition(".")[0] in CATALOG_TABLES:

@@ -37,9 +37,9 @@ def list_all(store: Store, watch: WatchSet) -> tuple[int, list[PreparedQuery]]:
 def resolve(store: Store, id_or_name: str) -> PreparedQuery | None:
     """Find a query by ID, then by name, then as the template whose name is the longest matching prefix."""
     table = store.tables.prepared_queries
-    found = table.get(row_id(id_or_name)) or table.first("name", fold(id_or_name))
-    if found is not None:
-        return found
+    query = table.get(row_id(id_or_name)) or table.first("name", fold(id_or_name))
+    if query is not None:
+        return query
     name = fold(id_or_name)
     lengths = range(len(name) + 1) if len(name) <= NAME_BYTES_TRIED_MAX else map(len, table.index_keys("template"))
     for length in sorted(set(lengths), reverse=True):

@@ -64,19 +64,19 @@ class ReadLog:
     @property
     def size(self) -> int:
         """The approximate memory that the log and the rows of its query keep alive."""
-        return sum(reads.size for reads in self.tables.values())
+        return sum(table_reads.size for table_reads in self.tables.values())
 
     def is_current(self, store: Store) -> bool:
         """Return whether the query would read the same now. Only the reads of changed tables are repeated."""
         if self._is_outdated or store.generation != self._store_generation:
             return False
-        for name, reads in self.tables.items():
+        for name, table_reads in self.tables.items():
             table = getattr(store.tables, name)
-            if table.version != reads.version:
-                if not reads.match(table):
+            if table.version != table_reads.version:
+                if not table_reads.match(table):
                     self._is_outdated = True
                     return False
-                reads.version = table.version
+                table_reads.version = table.version
         return True
 
 

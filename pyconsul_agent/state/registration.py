@@ -117,10 +117,10 @@ def _update_node_name_case(txn: Txn, node: str) -> None:
     for check in txn.tables.checks.scan(node_prefix(node)):
         if check.node != node:
             txn.put(txn.tables.checks, check_key(node, check.check_id), replace(check, node=node))
-    for held in txn.tables.coordinates.keys(node_prefix(node)):
-        coordinate = txn.tables.coordinates.rows[held]
+    for coordinate_key in txn.tables.coordinates.keys(node_prefix(node)):
+        coordinate = txn.tables.coordinates.rows[coordinate_key]
         if coordinate.node != node:
-            txn.put(txn.tables.coordinates, held, replace(coordinate, node=node))
+            txn.put(txn.tables.coordinates, coordinate_key, replace(coordinate, node=node))
 
 
 def _touch_services_of(txn: Txn, node: str) -> None:
@@ -206,14 +206,14 @@ def put_check(txn: Txn, check: HealthCheck) -> None:
         row = replace(row, service_name=service.service.service, service_tags=service.service.tags)
     key = check_key(check.node, check.check_id)
     existing = txn.tables.checks.get(key)
-    changed = existing is None or not same_check(existing, row)
-    if changed:
+    has_changed = existing is None or not same_check(existing, row)
+    if has_changed:
         touch_check_services(txn, row, service)
     if row.status == CRITICAL:
         _invalidate_sessions(txn, key)
-    if changed:
-        created = existing.create_index if existing else txn.index
-        txn.put(txn.tables.checks, key, replace(row, create_index=created, modify_index=txn.index))
+    if has_changed:
+        create_index = existing.create_index if existing else txn.index
+        txn.put(txn.tables.checks, key, replace(row, create_index=create_index, modify_index=txn.index))
         txn.set_index(CHECKS)
 
 
@@ -227,11 +227,11 @@ def touch_check_services(txn: Txn, check: HealthCheck, service: ServiceRow | Non
 
 def _invalidate_sessions(txn: Txn, key: bytes) -> None:
     """Invalidate the sessions of a failed check, and of the checks that fail as a result."""
-    failed = [key]
-    while failed:
-        for session in txn.tables.sessions.lookup("check", failed.pop()):
+    failed_checks = [key]
+    while failed_checks:
+        for session in txn.tables.sessions.lookup("check", failed_checks.pop()):
             sessions.invalidate(txn, session)
-            failed += _set_session_checks(txn, session)
+            failed_checks += _set_session_checks(txn, session)
 
 
 def session_changed(txn: Txn, session: Session) -> None:
@@ -242,27 +242,27 @@ def session_changed(txn: Txn, session: Session) -> None:
 
 def _set_session_checks(txn: Txn, session: Session) -> list[bytes]:
     """Update the checks that refer to this session. Return the keys of those that became critical."""
-    failed = []
+    failed_checks = []
     for check in txn.tables.checks.lookup("session", fold(session.node)):
         if not sessions.controls_check(session, check):
             continue
-        lives = any(
+        has_session = any(
             sessions.controls_check(other_session, check)
             for other_session in txn.tables.sessions.lookup("node", fold(check.node))
         )
-        status = "passing" if lives else CRITICAL
+        status = "passing" if has_session else CRITICAL
         if check.status == status:
             continue
         key, output = (
             check_key(check.node, check.check_id),
-            f"Session '{session.id}' {'exists' if lives else 'has ended'}",
+            f"Session '{session.id}' {'exists' if has_session else 'has ended'}",
         )
         touch_check_services(txn, check, txn.tables.services.get(service_key(check.node, check.service_id)))
         txn.put(txn.tables.checks, key, replace(check, status=status, output=output, modify_index=txn.index))
         txn.set_index(CHECKS)
-        if not lives:
-            failed.append(key)
-    return failed
+        if not has_session:
+            failed_checks.append(key)
+    return failed_checks
 
 
 # --- deregistration -------------------------------------------------------------------------------------------
@@ -316,11 +316,11 @@ def delete_service(txn: Txn, node: str, service_id: str) -> None:
     txn.delete(txn.tables.services, key)
     txn.set_index(CHECKS)
     txn.raise_index(SERVICES, kind_index(row.service.kind))
-    others = txn.tables.services.first("name", fold(row.service.service)) is not None
+    has_other_instances = txn.tables.services.first("name", fold(row.service.service)) is not None
     node_index.service_deleted(txn, node)
     virtual_ip.release(txn, row.service.service)
     gateway.service_removed(txn, row)
-    if others:
+    if has_other_instances:
         txn.raise_index(service_index(row.service.service))
     else:
         txn.delete_index(service_index(row.service.service))

@@ -14,10 +14,10 @@ RowT = TypeVar("RowT")
 def put_indexed(txn: Txn, table: Table[RowT], key: bytes, row: RowT, **changes: Any) -> RowT:
     """Store and return `row` with `changes` and the current modify index. A replaced row's create index is kept."""
     existing: Any = table.get(key)
-    created = txn.index if existing is None else existing.create_index
-    stored: RowT = replace(cast(Any, row), create_index=created, modify_index=txn.index, **changes)
-    txn.put(table, key, stored)
-    return stored
+    create_index = txn.index if existing is None else existing.create_index
+    new_row: RowT = replace(cast(Any, row), create_index=create_index, modify_index=txn.index, **changes)
+    txn.put(table, key, new_row)
+    return new_row
 
 
 def delete_if_present(txn: Txn, table: Table[Any], key: bytes, index: str) -> None:

@@ -51,22 +51,22 @@ def resolve(store: Store, watch: WatchSet, request: ServiceConfigRequest) -> Ser
         )
     if service is not None:
         reply = _with_service_defaults(reply, service)
-    asked = _requested_upstreams(request)
+    upstreams = _requested_upstreams(request)
     is_later = request.upstream_service_names is not None and request.upstreams is None and not request.upstream_ids
     if is_later and service is not None:
         reply = replace(reply, meta=service.meta)
-    if not asked and TRANSPARENT not in (request.mode, reply.mode):
+    if not upstreams and TRANSPARENT not in (request.mode, reply.mode):
         return reply
-    configs = _upstream_configs(reader, service, asked, protocol, request.mesh_gateway)
+    configs = _upstream_configs(reader, service, upstreams, protocol, request.mesh_gateway)
     if is_later:
         for config in configs.values():
             if check := config.get("passive_health_check"):
                 config["passive_health_check"] = convert_struct(check, WholePassiveHealthCheck)
         return replace(reply, named_upstream_configs=_named_upstream_configs(configs, request, reply))
-    always = (
+    wildcard_key = (
         WILDCARD_UPSTREAM if request.upstream_service_names is not None else None
     )  # pyconsul agents send both request formats
-    local = {key[1]: config for key, config in configs.items() if not key[0] and (config or key == always)}
+    local = {key[1]: config for key, config in configs.items() if not key[0] and (config or key == wildcard_key)}
     if not local:
         return reply
     if request.upstream_ids:
@@ -78,8 +78,8 @@ def resolve(store: Store, watch: WatchSet, request: ServiceConfigRequest) -> Ser
 def _requested_upstreams(request: ServiceConfigRequest) -> list[PeeredName]:
     """Return the requested upstreams, from whichever field the agent's version uses."""
     local = [upstream_id.id for upstream_id in request.upstream_ids or ()] or request.upstreams or ()
-    named = request.upstream_service_names or ()
-    return [("", name) for name in local] or [(service.peer, service.service_name.name) for service in named]
+    service_names = request.upstream_service_names or ()
+    return [("", name) for name in local] or [(service.peer, service.service_name.name) for service in service_names]
 
 
 def _named_upstream_configs(
@@ -106,13 +106,13 @@ class _EntryReader:
 
     def proxy(self) -> ProxyConfigEntry | None:
         """Return the proxy-defaults entry, or None."""
-        found = self._get(PROXY_DEFAULTS, PROXY_GLOBAL)
-        return found if isinstance(found, ProxyConfigEntry) else None
+        entry = self._get(PROXY_DEFAULTS, PROXY_GLOBAL)
+        return entry if isinstance(entry, ProxyConfigEntry) else None
 
     def service(self, name: str) -> ServiceConfigEntry | None:
         """Return a service's service-defaults entry, or None."""
-        found = self._get(SERVICE_DEFAULTS, name)
-        return found if isinstance(found, ServiceConfigEntry) else None
+        entry = self._get(SERVICE_DEFAULTS, name)
+        return entry if isinstance(entry, ServiceConfigEntry) else None
 
 
 def _protocol(proxy: ProxyConfigEntry) -> str:
@@ -126,13 +126,13 @@ def _protocol(proxy: ProxyConfigEntry) -> str:
 
 
 def _with_service_defaults(reply: ServiceConfigResponse, service: ServiceConfigEntry) -> ServiceConfigResponse:
-    expose, own = reply.expose, service.expose
-    expose = replace(expose, checks=expose.checks or own.checks, paths=own.paths or expose.paths)
-    transparent, asked = reply.transparent_proxy, service.transparent_proxy
+    expose, service_expose = reply.expose, service.expose
+    expose = replace(expose, checks=expose.checks or service_expose.checks, paths=service_expose.paths or expose.paths)
+    transparent, service_transparent = reply.transparent_proxy, service.transparent_proxy
     transparent = replace(
         transparent,
-        outbound_listener_port=asked.outbound_listener_port or transparent.outbound_listener_port,
-        dialed_directly=asked.dialed_directly or transparent.dialed_directly,
+        outbound_listener_port=service_transparent.outbound_listener_port or transparent.outbound_listener_port,
+        dialed_directly=service_transparent.dialed_directly or transparent.dialed_directly,
     )
     settings = {
         "protocol": service.protocol,
@@ -141,8 +141,8 @@ def _with_service_defaults(reply: ServiceConfigResponse, service: ServiceConfigE
         "local_connect_timeout_ms": max(0, service.local_connect_timeout_ms),
         "local_request_timeout_ms": max(0, service.local_request_timeout_ms),
     }
-    given = {name: value for name, value in settings.items() if value}
-    config = {**(reply.proxy_config or {}), **given} if given else reply.proxy_config
+    overrides = {name: value for name, value in settings.items() if value}
+    config = {**(reply.proxy_config or {}), **overrides} if overrides else reply.proxy_config
     return replace(
         reply,
         proxy_config=config,
@@ -166,15 +166,17 @@ def _upstream_configs(
     """Return the configuration of each upstream. The wildcard key holds the default for all others."""
     upstreams = service.upstream_config if service is not None else None
     defaults = upstreams.defaults if upstreams is not None else None
-    named = (upstreams.overrides if upstreams else None) or ()
+    override_list = (upstreams.overrides if upstreams else None) or ()
     overrides = {
-        (other_service.peer, other_service.name): other_service for other_service in named if other_service.name
+        (other_service.peer, other_service.name): other_service for other_service in override_list if other_service.name
     }
     configs = {} if defaults is None else {WILDCARD_UPSTREAM: _settings(defaults)}
     for peer, name in sorted({*asked, *overrides}):
-        own = None if peer else reader.service(name)
-        spoken = own.protocol if own is not None and own.protocol else protocol
-        config: dict[str, Any] = {"protocol": spoken} if spoken else {}
+        upstream_entry = None if peer else reader.service(name)
+        upstream_protocol = (
+            upstream_entry.protocol if upstream_entry is not None and upstream_entry.protocol else protocol
+        )
+        config: dict[str, Any] = {"protocol": upstream_protocol} if upstream_protocol else {}
         config |= _settings(defaults)
         if gateway.mode:
             config["mesh_gateway"] = gateway
@@ -187,7 +189,7 @@ def _settings(config: UpstreamConfig | None) -> dict[str, Any]:
     """Return the fields that are set in an upstream's configuration, under the names that proxies use."""
     if config is None:
         return {}
-    found = {
+    settings = {
         "envoy_listener_json": config.envoy_listener_json,
         "envoy_cluster_json": config.envoy_cluster_json,
         "protocol": config.protocol,
@@ -197,4 +199,4 @@ def _settings(config: UpstreamConfig | None) -> dict[str, Any]:
         "passive_health_check": config.passive_health_check,
         "balance_outbound_connections": config.balance_outbound_connections,
     }
-    return {name: value for name, value in found.items() if value}
+    return {name: value for name, value in settings.items() if value}

@@ -82,12 +82,12 @@ def invalidate(txn: Txn, session: Session) -> None:
     """Delete a session: release or delete its keys, start their lock delays, and delete its prepared queries."""
     key = row_id(session.id)
     remove_row(txn, session)
-    for held in txn.tables.kvs.lookup("session", key):
+    for entry in txn.tables.kvs.lookup("session", key):
         if session.behavior == DELETE:
-            kv.delete(txn, held.key)
+            kv.delete(txn, entry.key)
         else:
-            kv.put(txn, replace(held, session=""), keep_session=False, keep_expiry=True)
-        txn.delay_lock(held.key, session.lock_delay)
+            kv.put(txn, replace(entry, session=""), keep_session=False, keep_expiry=True)
+        txn.delay_lock(entry.key, session.lock_delay)
     queries = txn.tables.prepared_queries.lookup("session", key)
     for query in queries:
         txn.delete(txn.tables.prepared_queries, row_id(query.id))

@@ -274,8 +274,10 @@ class Txn:
             return Changes(self.index, self._touched_keys)
         if self.store.watchers:
             self._touch_indexes()
-        cleared = [(table.name, keys) for table, keys, _, _ in self._bulk_deletions] if self._bulk_deletions else ()
-        changes = Changes(self.index, self._touched_keys, cleared)
+        cleared_keys = (
+            [(table.name, keys) for table, keys, _, _ in self._bulk_deletions] if self._bulk_deletions else ()
+        )
+        changes = Changes(self.index, self._touched_keys, cleared_keys)
         self.store.watchers.notify(changes)
         return changes
 
@@ -285,7 +287,9 @@ class Txn:
             for index in WATCHED_INDEXES.get(table.name, ()):
                 for row in (old, table.get(key)):
                     if row is not None:
-                        self._touched_keys.update((f"{table.name}.{index}", at) for at in table.keys_of(index, row))
+                        self._touched_keys.update(
+                            (f"{table.name}.{index}", index_key) for index_key in table.keys_of(index, row)
+                        )
 
     def abort(self) -> None:
         """Roll back and close the transaction without waking any watcher."""
@@ -294,8 +298,8 @@ class Txn:
 
     def undo(self) -> None:
         """Roll back all writes so far, keeping the transaction open."""
-        for table, keys, rows, at in reversed(self._bulk_deletions):
-            self._undo_to(at)
+        for table, keys, rows, position in reversed(self._bulk_deletions):
+            self._undo_to(position)
             table.put_all(keys, rows)
         self._undo_to(0)
         self._touched_keys, self._bulk_deletions, self._lock_delays, self.splits = set(), [], [], ()

@@ -76,11 +76,11 @@ class Table(Generic[RowT]):
 
         They are copied only if a write occurs while the view is in use.
         """
-        found = None if self._frozen_view is None else self._frozen_view()
-        if found is None:
-            found = copy(self)
-            self._frozen_view = weakref.ref(found)
-        return found
+        view = None if self._frozen_view is None else self._frozen_view()
+        if view is None:
+            view = copy(self)
+            self._frozen_view = weakref.ref(view)
+        return view
 
     def _detach(self) -> None:
         """Give the frozen view, if any, its own copy of the data. Must be called before each write."""
@@ -88,7 +88,7 @@ class Table(Generic[RowT]):
         if reader is not None:
             reader.rows, reader._key_order = self.rows.copy(), self._key_order.copy()
             reader._indexes = {
-                index: {at: keys if type(keys) is tuple else tuple(keys) for at, keys in entries.items()}
+                index: {index_key: keys if type(keys) is tuple else tuple(keys) for index_key, keys in entries.items()}
                 for index, entries in self._indexes.items()
             }
 
@@ -150,15 +150,17 @@ class Table(Generic[RowT]):
 
     def lookup_under(self, index: str, key: bytes, prefix: bytes) -> list[RowT]:
         """Return the rows of `lookup` whose primary keys have `prefix`."""
-        found = self._indexes[index].get(key, ())
-        if isinstance(found, tuple):
-            return [self.rows[primary] for primary in found if primary.startswith(prefix)]
-        return [self.rows[primary] for primary in found.irange(prefix, prefix_end(prefix), inclusive=(True, False))]
+        primary_keys = self._indexes[index].get(key, ())
+        if isinstance(primary_keys, tuple):
+            return [self.rows[primary] for primary in primary_keys if primary.startswith(prefix)]
+        return [
+            self.rows[primary] for primary in primary_keys.irange(prefix, prefix_end(prefix), inclusive=(True, False))
+        ]
 
     def first(self, index: str, key: bytes) -> RowT | None:
         """Return the first row that `lookup` would return, or None."""
-        found = self._indexes[index].get(key)
-        return self.rows[found[0]] if found else None
+        primary_keys = self._indexes[index].get(key)
+        return self.rows[primary_keys[0]] if primary_keys else None
 
     def index_keys(self, index: str) -> Iterator[bytes]:
         """Iterate over the keys of a secondary index, in order."""
@@ -194,8 +196,8 @@ class Table(Generic[RowT]):
         self._key_order.update(keys)
         for index, function in self._index_functions.items():
             for key, row in zip(keys, rows, strict=True):
-                if under := function(row):
-                    _add_to_index(self._indexes[index], key, under)
+                if index_keys := function(row):
+                    _add_to_index(self._indexes[index], key, index_keys)
 
     def remove(self, key: bytes) -> RowT | None:
         """Delete a row and return it, or None if it did not exist."""
@@ -218,31 +220,33 @@ class Table(Generic[RowT]):
         start = self._key_order.bisect_left(prefix)
         self._key_order = SortedList(self._key_order[:start] + self._key_order[start + len(keys) :])
         for entries in self._indexes.values():
-            for at, under in list(entries.items()):
-                if left := [key for key in under if key in self.rows]:
-                    entries[at] = tuple(left) if len(left) <= TUPLE_ROWS_MAX else SortedList(left)
+            for index_key, primary_keys in list(entries.items()):
+                if remaining_keys := [key for key in primary_keys if key in self.rows]:
+                    entries[index_key] = (
+                        tuple(remaining_keys) if len(remaining_keys) <= TUPLE_ROWS_MAX else SortedList(remaining_keys)
+                    )
                 else:
-                    del entries[at]
+                    del entries[index_key]
         self.rows = dict(self.rows)  # a dict does not shrink automatically
         return keys, rows
 
 
 def _add_to_index(entries: Index, key: bytes, under: Iterable[bytes]) -> None:
-    for found in under:
-        keys = entries.get(found, ())
+    for index_key in under:
+        keys = entries.get(index_key, ())
         if not isinstance(keys, tuple):
             keys.add(key)
         else:
-            entries[found] = tuple(sorted((*keys, key))) if len(keys) < TUPLE_ROWS_MAX else SortedList((*keys, key))
+            entries[index_key] = tuple(sorted((*keys, key))) if len(keys) < TUPLE_ROWS_MAX else SortedList((*keys, key))
 
 
 def _remove_from_index(entries: Index, key: bytes, under: Iterable[bytes]) -> None:
-    for found in under:
-        keys = entries[found]
+    for index_key in under:
+        keys = entries[index_key]
         if len(keys) == 1:
-            del entries[found]
+            del entries[index_key]
         elif isinstance(keys, tuple):
-            at = keys.index(key)
-            entries[found] = keys[:at] + keys[at + 1 :]
+            position = keys.index(key)
+            entries[index_key] = keys[:position] + keys[position + 1 :]
         else:
             keys.remove(key)

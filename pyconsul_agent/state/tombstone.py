@@ -8,7 +8,7 @@ from pyconsul_agent.state.store import Txn
 def reap(txn: Txn, index: int) -> int:
     """Delete the tombstones up to `index` and return their number. No index changes."""
     table = txn.tables.tombstones
-    old = [stone.key for stone in table.rows.values() if stone.index <= index]
+    old = [tombstone.key for tombstone in table.rows.values() if tombstone.index <= index]
     for key in sorted(old):
         txn.delete(table, key)
     return len(old)

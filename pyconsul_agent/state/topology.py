@@ -61,8 +61,8 @@ class MeshView:
         Its instances are not read, and the chains of its other upstreams are not compiled.
         """
         upstreams, downstreams = self._links_from_intentions(name)
-        every = self._store.tables.mesh_topology.scan()
-        links = [link for link in every if name in (link.upstream, link.downstream) or shows(link.downstream)]
+        all_links = self._store.tables.mesh_topology.scan()
+        links = [link for link in all_links if name in (link.upstream, link.downstream) or shows(link.downstream)]
         targets = {upstream: self._upstream_targets(upstream) for upstream in sorted({link.upstream for link in links})}
         for link in links:
             if link.downstream == name:
@@ -100,11 +100,13 @@ class MeshView:
         """Return the services with an instance or a virtual IP that intentions allow `name` to call,
         with the reason.
         """
-        called = {row.service.service for row in self._store.tables.services.lookup("kind", b"")}
-        addressed = (row.service for row in self._store.tables.virtual_ips.scan())
-        called |= {service.service_name.name for service in addressed if not service.peer}
+        candidates = {row.service.service for row in self._store.tables.services.lookup("kind", b"")}
+        virtual_ip_services = (row.service for row in self._store.tables.virtual_ips.scan())
+        candidates |= {service.service_name.name for service in virtual_ip_services if not service.peer}
         return {
-            other: why for other in sorted(called - {CONSUL_SERVICE, name}) if (why := self._allow_reason(name, other))
+            other: reason
+            for other in sorted(candidates - {CONSUL_SERVICE, name})
+            if (reason := self._allow_reason(name, other))
         }
 
     def allowed_destinations(self, name: str) -> list[str]:
@@ -118,7 +120,7 @@ class MeshView:
         callers = {proxy.destination_service_name for proxy in self._proxies if proxy.mode == "transparent"}
         return (
             self.allowed_upstreams(name) if name in callers else {},
-            {other: why for other in sorted(callers - {name}) if (why := self._allow_reason(other, name))},
+            {other: reason for other in sorted(callers - {name}) if (reason := self._allow_reason(other, name))},
         )
 
     def _allow_reason(self, source: str, destination: str) -> str:
@@ -160,18 +162,18 @@ class MeshView:
 
     def _instances(self, names: Iterable[str]) -> tuple[CheckServiceNode, ...] | None:
         """Return the instances of these services and of their proxies."""
-        found: list[CheckServiceNode] = []
+        instances: list[CheckServiceNode] = []
         for name in sorted(names):
-            found += health.service_nodes(self._store, self._watch, name)[1]
+            instances += health.service_nodes(self._store, self._watch, name)[1]
             _, in_mesh = health.service_nodes(self._store, self._watch, name, connect=True)
-            found += [row for row in in_mesh if row.service is not None and row.service.kind == CONNECT_PROXY]
-        return tuple(found) or None
+            instances += [row for row in in_mesh if row.service is not None and row.service.kind == CONNECT_PROXY]
+        return tuple(instances) or None
 
     def _protocol(self, name: str, kind: str) -> str:
         if kind == API_GATEWAY:
             gateway: Any = config_entry.get(self._store, self._watch, API_GATEWAY, name)[1]
-            spoken = {listener.protocol for listener in gateway.listeners or ()} if gateway else set()
-            return str(spoken.pop()) if len(spoken) == 1 else "tcp"
+            listener_protocols = {listener.protocol for listener in gateway.listeners or ()} if gateway else set()
+            return str(listener_protocols.pop()) if len(listener_protocols) == 1 else "tcp"
         if kind != INGRESS_GATEWAY:
             return config_entry.service_protocol(self._store.tables, name)
         protocols = {row.protocol for row in self._store.tables.gateway_services.scan(gateway_prefix(name))}

@@ -197,22 +197,22 @@ def _is_cas_stale(stored: int | None, wanted: int) -> bool:
 
 
 def _apply_node_op(txn: Txn, op: TxnNodeOp) -> list[Node]:
-    name, wanted = op.node.node, op.node.modify_index
+    name, cas_index = op.node.node, op.node.modify_index
     existing = txn.tables.nodes.get(fold(name))
-    stored = existing.modify_index if existing else None
+    stored_index = existing.modify_index if existing else None
     if op.verb == "get":
-        found = registration.find_node(txn, op.node)
-        if found is None:
+        node = registration.find_node(txn, op.node)
+        if node is None:
             raise RPCError(f'node "{name}" doesn\'t exist')
-        return [found]
+        return [node]
     if op.verb in ("set", "cas"):
-        if op.verb == "cas" and _is_cas_stale(stored, wanted):
+        if op.verb == "cas" and _is_cas_stale(stored_index, cas_index):
             raise RPCError(f'failed to set node "{name}", index is stale')
         registration.put_node(txn, op.node)
-        found = registration.find_node(txn, op.node)
-        return [found] if found else []
+        node = registration.find_node(txn, op.node)
+        return [node] if node else []
     if op.verb in ("delete", "delete-cas"):
-        if op.verb == "delete-cas" and stored != wanted:
+        if op.verb == "delete-cas" and stored_index != cas_index:
             raise RPCError(f'failed to delete node "{name}", index is stale')
         registration.delete_node(txn, name)
         return []
@@ -220,21 +220,21 @@ def _apply_node_op(txn: Txn, op: TxnNodeOp) -> list[Node]:
 
 
 def _apply_service_op(txn: Txn, op: TxnServiceOp) -> list[TxnResult]:
-    key, wanted = service_key(op.node, op.service.id), op.service.modify_index
+    key, cas_index = service_key(op.node, op.service.id), op.service.modify_index
     words = f'service "{op.service.id}" on node "{op.node}"'
     existing = txn.tables.services.get(key)
-    stored = existing.service.modify_index if existing else None
+    stored_index = existing.service.modify_index if existing else None
     if op.verb == "get":
         if existing is None:
             raise RPCError(f"{words} doesn't exist")
         return [TxnResult(service=existing.service)]
     if op.verb in ("set", "cas"):
-        if op.verb == "cas" and _is_cas_stale(stored, wanted):
+        if op.verb == "cas" and _is_cas_stale(stored_index, cas_index):
             raise RPCError(f"failed to set {words}, index is stale")
         registration.put_service(txn, op.node, op.service)
         return [TxnResult(service=txn.tables.services.rows[key].service)]
     if op.verb in ("delete", "delete-cas"):
-        if op.verb == "delete-cas" and stored != wanted:
+        if op.verb == "delete-cas" and stored_index != cas_index:
             raise RPCError(f"failed to delete {words}, index is stale")
         registration.deregister_service(txn, op.node, op.service.id)
         return []
@@ -242,21 +242,21 @@ def _apply_service_op(txn: Txn, op: TxnServiceOp) -> list[TxnResult]:
 
 
 def _run_check_op(txn: Txn, op: TxnCheckOp) -> list[TxnResult]:
-    key, wanted = check_key(op.check.node, op.check.check_id), op.check.modify_index
+    key, cas_index = check_key(op.check.node, op.check.check_id), op.check.modify_index
     words = f'check "{op.check.check_id}" on node "{op.check.node}"'
     existing = txn.tables.checks.get(key)
-    stored = existing.modify_index if existing else None
+    stored_index = existing.modify_index if existing else None
     if op.verb == "get":
         if existing is None:
             raise RPCError(f"{words} doesn't exist")
         return [TxnResult(check=existing)]
     if op.verb in ("set", "cas"):
-        if op.verb == "cas" and _is_cas_stale(stored, wanted):
+        if op.verb == "cas" and _is_cas_stale(stored_index, cas_index):
             raise RPCError(f"failed to set {words}, index is stale")
         registration.put_check(txn, op.check)
         return [TxnResult(check=txn.tables.checks.rows[key])]
     if op.verb in ("delete", "delete-cas"):
-        if op.verb == "delete-cas" and stored != wanted:
+        if op.verb == "delete-cas" and stored_index != cas_index:
             raise RPCError(f"failed to delete {words}, index is stale")
         if not (op.check.node and op.check.check_id):
             mixed_servers.note_difference(txn, mixed_servers.AMBIGUOUS_CHECK_DELETION)

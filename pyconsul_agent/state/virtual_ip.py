@@ -81,15 +81,15 @@ def _assign_ip(txn: Txn, name: str, peer: str = "") -> str:
 
 
 def _allocate_ip(txn: Txn) -> bytes:
-    free = txn.tables.free_virtual_ips
-    if released := free.get(RELEASED):
-        txn.delete(free, RELEASED)
-        return released.ip
-    offset = _ip_offset((free.get(COUNTER) or FreeVirtualIP()).ip) + 1
+    free_ips = txn.tables.free_virtual_ips
+    if released_row := free_ips.get(RELEASED):
+        txn.delete(free_ips, RELEASED)
+        return released_row.ip
+    offset = _ip_offset((free_ips.get(COUNTER) or FreeVirtualIP()).ip) + 1
     if offset >= OFFSET_END:
         raise RPCError("cannot allocate any more unique service virtual IPs")
     ip = IPV4_IN_IPV6 + offset.to_bytes(4)
-    txn.put(free, COUNTER, FreeVirtualIP(ip=ip, is_counter=True))
+    txn.put(free_ips, COUNTER, FreeVirtualIP(ip=ip, is_counter=True))
     return ip
 
 
@@ -117,14 +117,18 @@ def release(txn: Txn, name: str, *, gateway: str = "", peer: str = "") -> None:
 
 def with_addresses(txn: Txn, service: NodeService, peer: str = "") -> NodeService:
     """Return an instance that is being registered, with its virtual IPs assigned. Raises RPCError."""
-    added: dict[str, ServiceAddress] = {}
+    new_addresses: dict[str, ServiceAddress] = {}
     is_proxy = service.kind == CONNECT_PROXY
     name = service.proxy.destination_service_name if is_proxy else service.service
     if (is_proxy or service.connect.native) and name and enabled_at(txn.tables, VIRTUAL_IPS):
-        added[VIRTUAL_TAG] = ServiceAddress(address=_assign_ip(txn, name, peer), port=service.port)
+        new_addresses[VIRTUAL_TAG] = ServiceAddress(address=_assign_ip(txn, name, peer), port=service.port)
     if service.kind == kinds.TERMINATING_GATEWAY and not peer and enabled_at(txn.tables, GATEWAY_VIRTUAL_IPS):
-        added |= _linked_addresses(txn, txn.tables.config_entries.get(join(fold(service.kind), fold(name))))
-    return replace(service, tagged_addresses={**(service.tagged_addresses or {}), **added}) if added else service
+        new_addresses |= _linked_addresses(txn, txn.tables.config_entries.get(join(fold(service.kind), fold(name))))
+    return (
+        replace(service, tagged_addresses={**(service.tagged_addresses or {}), **new_addresses})
+        if new_addresses
+        else service
+    )
 
 
 def _linked_services(entry: kinds.ConfigEntry | None) -> list[str]:
@@ -173,11 +177,13 @@ def _has_mesh_instance(tables: Tables, name: str) -> bool:
 
 def _update_tagged_addresses(txn: Txn, row: ServiceRow, addresses: dict[str, ServiceAddress]) -> None:
     old = row.service.tagged_addresses
-    tagged = {tag: address for tag, address in (old or {}).items() if not tag.startswith(f"{VIRTUAL_TAG}:")} | addresses
-    if tagged != old:
+    new_addresses = {
+        tag: address for tag, address in (old or {}).items() if not tag.startswith(f"{VIRTUAL_TAG}:")
+    } | addresses
+    if new_addresses != old:
         # compat: Consul's copy of the instance has empty tags and metadata where it had none.
         tags, meta = row.service.tags or (), row.service.meta or {}
-        service = replace(row.service, tags=tags, meta=meta, tagged_addresses=tagged, modify_index=txn.index)
+        service = replace(row.service, tags=tags, meta=meta, tagged_addresses=new_addresses, modify_index=txn.index)
         txn.put(txn.tables.services, service_key(row.node, service.id), replace(row, service=service))
         txn.raise_index("services", service_index(service.service), kind_index(service.kind))
 
@@ -187,11 +193,11 @@ def set_manual_ips(txn: Txn, asked: ServiceVirtualIP) -> ManualIPsResponse:
     table, key = txn.tables.virtual_ips, row_key(asked.service.service_name.name, asked.service.peer)
     if key not in table.rows:
         return ManualIPsResponse()
-    taken, losers = frozenset(asked.manual_ips or ()), []
+    claimed_ips, losers = frozenset(asked.manual_ips or ()), []
     for other, row in list(table.rows.items()):
-        if row.service.service_name != asked.service.service_name and taken.intersection(row.manual_ips or ()):
-            left = tuple(ip for ip in row.manual_ips or () if ip not in taken)
-            txn.put(table, other, replace(row, manual_ips=left or None, modify_index=txn.index))
+        if row.service.service_name != asked.service.service_name and claimed_ips.intersection(row.manual_ips or ()):
+            remaining_ips = tuple(ip for ip in row.manual_ips or () if ip not in claimed_ips)
+            txn.put(table, other, replace(row, manual_ips=remaining_ips or None, modify_index=txn.index))
             losers.append(row.service)
     txn.put(table, key, replace(table.rows[key], manual_ips=asked.manual_ips, modify_index=txn.index))
     _raise_indexes(txn, asked.service.peer)
@@ -234,9 +240,9 @@ def instances_without_address(tables: Tables) -> list[ServiceRow]:
 
 def entries_without_address(tables: Tables) -> list[kinds.ConfigEntry]:
     """Return, for each service without a virtual IP, one stored config entry that would give it one."""
-    found: dict[bytes, kinds.ConfigEntry] = {}
+    entries_by_name: dict[bytes, kinds.ConfigEntry] = {}
     for entry in tables.config_entries.scan():
         name = kinds.entry_name(entry)
         if entry_has_address(kinds.entry_kind(entry), name) and not address_of(tables, name):
-            found.setdefault(fold(name), entry)
-    return list(found.values())
+            entries_by_name.setdefault(fold(name), entry)
+    return list(entries_by_name.values())

@@ -143,10 +143,10 @@ class WatchRegistry:
 
     def unregister(self, token: int) -> None:
         """Forget a registration; unknown tokens are ignored."""
-        found = self._watchers.pop(token, None)
-        if found is None:
+        registration = self._watchers.pop(token, None)
+        if registration is None:
             return
-        rows, prefixes, _ = found
+        rows, prefixes, _ = registration
         for touch in rows:
             _discard_token(self._rows, touch, token)
         for table, prefix in prefixes:
@@ -158,21 +158,25 @@ class WatchRegistry:
 
     def match(self, touched: Iterable[ChangedKey], cleared: Iterable[tuple[str, Sequence[bytes]]] = ()) -> list[int]:
         """Return the tokens whose watches match these changes, in order of registration."""
-        found: set[int] = set()
+        matching_tokens: set[int] = set()
         prefixes: set[ChangedKey] = set()
         for table, key in touched:
-            found |= self._rows.get((table, key), _NO_TOKENS)
+            matching_tokens |= self._rows.get((table, key), _NO_TOKENS)
             for length in self._prefix_length_counts.get(table, ()):
                 if length <= len(key):
                     prefixes.add((table, key[:length]))
         for prefix in prefixes:  # once, however many keys were touched under it
-            found |= self._prefixes.get(prefix, _NO_TOKENS)
+            matching_tokens |= self._prefixes.get(prefix, _NO_TOKENS)
         for table, keys in cleared:
-            for watched, meets in ((self._rows, bytes.__eq__), (self._prefixes, bytes.startswith)):
-                for (name, key), tokens in watched.items():
-                    if name == table and (at := bisect_left(keys, key)) < len(keys) and meets(keys[at], key):
-                        found |= tokens
-        return sorted(found)
+            for watches, is_match in ((self._rows, bytes.__eq__), (self._prefixes, bytes.startswith)):
+                for (name, key), tokens in watches.items():
+                    if (
+                        name == table
+                        and (position := bisect_left(keys, key)) < len(keys)
+                        and is_match(keys[position], key)
+                    ):
+                        matching_tokens |= tokens
+        return sorted(matching_tokens)
 
     def notify(self, changes: Changes) -> None:
         """Wake the reads that a commit affects. Called after the commit is visible."""
