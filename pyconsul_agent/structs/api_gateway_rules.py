@@ -30,11 +30,11 @@ def selects_listener(parent: ResourceReference, gateway: str, listener: APIGatew
 
 def route_hosts(route: HTTPRouteConfigEntry, listener: APIGatewayListener) -> list[str]:
     """Return the hosts, in lower case, under which a listener serves a route."""
-    allowed = listener.hostname.lower() or WILDCARD
+    listener_host = listener.hostname.lower() or WILDCARD
     if not route.hostnames:
-        return [allowed]
+        return [listener_host]
     hosts = dict.fromkeys(host.lower() for host in route.hostnames)
-    return [host for host in hosts if _covers_host(allowed, host)]
+    return [host for host in hosts if _covers_host(listener_host, host)]
 
 
 def _covers_host(allowed: str, host: str) -> bool:

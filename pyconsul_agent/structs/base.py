@@ -125,8 +125,8 @@ def write_condition(field_: Field, hint: Any, mark: str) -> str:
 def convert_struct(source: Any, form: type[ClassT], **fields_: Any) -> ClassT:
     """Return a `form` struct built from `fields_`, taking the other fields from those of the same name in `source`."""
     kind: Any = type(source)
-    shared = {name: getattr(source, name) for name in _shared_field_names(kind, cast(type, form))}
-    return form(**(shared | fields_))
+    shared_fields = {name: getattr(source, name) for name in _shared_field_names(kind, cast(type, form))}
+    return form(**(shared_fields | fields_))
 
 
 @cache

@@ -34,12 +34,12 @@ def request_for(service: NodeService) -> ServiceConfigRequest:
 
     Only the 1.16 form can name a peer. pyconsul servers use it if the first list is absent.
     """
-    own = service.proxy
-    keys = [_key(upstream) for upstream in own.upstreams or () if _is_service(upstream)]
+    proxy = service.proxy
+    keys = [_key(upstream) for upstream in proxy.upstreams or () if _is_service(upstream)]
     return ServiceConfigRequest(
-        name=own.destination_service_name or service.service,
-        mesh_gateway=own.mesh_gateway,
-        mode=own.mode,
+        name=proxy.destination_service_name or service.service,
+        mesh_gateway=proxy.mesh_gateway,
+        mode=proxy.mode,
         upstreams=None if any(peer for peer, _ in keys) else tuple(name for _, name in keys),
         upstream_service_names=tuple(
             PeeredServiceName(service_name=ServiceName(name=name), peer=peer) for peer, name in keys
@@ -74,32 +74,34 @@ def with_gateway_modes(
     Upstreams inherit the central mode. The wildcard upstream also inherits the proxy's mode.
     """
     gateway = central.mesh_gateway if central.mesh_gateway.mode else (central.proxy_config or {}).get("mesh_gateway")
-    inherited = {"mesh_gateway": gateway} if gateway else {}
+    defaults = {"mesh_gateway": gateway} if gateway else {}
     wildcard = configs.get(WILDCARD_UPSTREAM, {}) | ({"mesh_gateway": own} if own.mode else {})
-    merged = {key: inherited | config for key, config in (configs | {WILDCARD_UPSTREAM: wildcard}).items()}
+    merged_configs = {key: defaults | config for key, config in (configs | {WILDCARD_UPSTREAM: wildcard}).items()}
     return {
         key: config
-        for key, config in merged.items()
+        for key, config in merged_configs.items()
         if config or (key == WILDCARD_UPSTREAM and WILDCARD_UPSTREAM in configs)
     }
 
 
 def _upstream_configs_by_name(central: ServiceConfigResponse) -> UpstreamConfigs:
     """Return the upstream configurations from whichever form the server's response uses."""
-    named = central.named_upstream_configs or ()
-    found = (
+    named_configs = central.named_upstream_configs or ()
+    configs = (
         {("", name): config for name, config in (central.upstream_configs or {}).items()}
-        or {(upstream.upstream.peer, upstream.upstream.service_name.name): upstream.config for upstream in named}
+        or {
+            (upstream.upstream.peer, upstream.upstream.service_name.name): upstream.config for upstream in named_configs
+        }
         or {
             ("", upstream_config.upstream.id): upstream_config.config
             for upstream_config in central.upstream_id_configs or ()
         }
     )
-    return {key: dict(config or {}) for key, config in found.items()}
+    return {key: dict(config or {}) for key, config in configs.items()}
 
 
 def _merge_proxy(own: ConnectProxyConfig, central: ServiceConfigResponse) -> ConnectProxyConfig:
-    near, far = own.transparent_proxy, central.transparent_proxy
+    own_settings, central_settings = own.transparent_proxy, central.transparent_proxy
     return replace(
         own,
         config=_overlay(central.proxy_config or {}, own.config or {}) or None,
@@ -112,8 +114,8 @@ def _merge_proxy(own: ConnectProxyConfig, central: ServiceConfigResponse) -> Con
             checks=own.expose.checks or central.expose.checks, paths=own.expose.paths or central.expose.paths
         ),
         transparent_proxy=TransparentProxyConfig(
-            outbound_listener_port=near.outbound_listener_port or far.outbound_listener_port,
-            dialed_directly=near.dialed_directly or far.dialed_directly,
+            outbound_listener_port=own_settings.outbound_listener_port or central_settings.outbound_listener_port,
+            dialed_directly=own_settings.dialed_directly or central_settings.dialed_directly,
         ),
     )
 
@@ -130,19 +132,19 @@ def _merge_upstreams(
     A transparent proxy also gets the upstreams that are only defined centrally.
     """
     rows = list(proxy.upstreams or ())
-    for position, own in enumerate(rows):
-        if _is_service(own) and not own.destination_peer:
+    for position, upstream in enumerate(rows):
+        if _is_service(upstream) and not upstream.destination_peer:
             rows[position] = _merge_upstream(
-                own, central.get(_key(own), {}), proxy.mesh_gateway.mode if inherit_gateway else ""
+                upstream, central.get(_key(upstream), {}), proxy.mesh_gateway.mode if inherit_gateway else ""
             )
-        elif _is_service(own) and (inherit_gateway or _key(own) in central):  # a peer has its own protocol
-            config = central.get(_key(own), central.get(WILDCARD_UPSTREAM, {}))
-            rows[position] = _merge_upstream(own, {key: item for key, item in config.items() if key != "protocol"})
+        elif _is_service(upstream) and (inherit_gateway or _key(upstream) in central):  # a peer has its own protocol
+            config = central.get(_key(upstream), central.get(WILDCARD_UPSTREAM, {}))
+            rows[position] = _merge_upstream(upstream, {key: item for key, item in config.items() if key != "protocol"})
     if proxy.mode == TRANSPARENT:
-        others = sorted(central.keys() - {_key(row) for row in rows if _is_service(row)})
+        central_only_keys = sorted(central.keys() - {_key(row) for row in rows if _is_service(row)})
         rows += [
             _central_upstream(key, central[key], inherit_gateway=inherit_gateway)
-            for key in others
+            for key in central_only_keys
             if inherit_gateway or (central[key] and not key[0])
         ]
     return tuple(rows) or None
@@ -178,11 +180,13 @@ def _is_service(upstream: Upstream) -> bool:
 
 def _overlay(below: Mapping[str, Any], above: Mapping[str, Any]) -> dict[str, Any]:
     """Overlay `above` on `below`. Maps are merged key by key, and other values are replaced."""
-    merged = dict(below)
+    result = dict(below)
     for key, item in above.items():
-        under = _as_map(below[key]) if is_record(below.get(key)) else below.get(key)
-        merged[key] = _overlay(under, item) if isinstance(item, Mapping) and isinstance(under, Mapping) else item
-    return merged
+        base_item = _as_map(below[key]) if is_record(below.get(key)) else below.get(key)
+        result[key] = (
+            _overlay(base_item, item) if isinstance(item, Mapping) and isinstance(base_item, Mapping) else item
+        )
+    return result
 
 
 def _as_map(item: Any) -> Any:

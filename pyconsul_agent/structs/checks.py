@@ -183,8 +183,8 @@ def check_problem(check: CheckType, *, reworded: bool = False) -> str | None:
     if check.interval > 0 and check.ttl > 0:
         return "Interval and TTL cannot both be specified"
     if repeats and check.interval <= 0:
-        others = "TCP, UDP or OSService" if reworded else "or TCP"
-        return f"Interval must be > 0 for Script, HTTP, H2PING, {others} checks"
+        other_kinds = "TCP, UDP or OSService" if reworded else "or TCP"
+        return f"Interval must be > 0 for Script, HTTP, H2PING, {other_kinds} checks"
     if ALIAS in kinds and repeats:
         return "Interval cannot be set for Alias checks"
     if ALIAS in kinds and check.ttl > 0:

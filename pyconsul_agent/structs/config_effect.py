@@ -40,15 +40,15 @@ def unserved_features(entry: ConfigEntry) -> list[str]:
     kind = entry_kind(entry)
     if kind not in kinds.KINDS:
         return [f"config entries of kind {ascii(kind)[1:-1][:NAME_MAX]}"]
-    found = {UNSUPPORTED_BY_KIND[kind]} if kind in UNSUPPORTED_BY_KIND else set()
+    features = {UNSUPPORTED_BY_KIND[kind]} if kind in UNSUPPORTED_BY_KIND else set()
     for owner, name, value in _newer_field_values(entry):
         if not name:
-            found.update(f"field {owner}.{ascii(key)[1:-1][:NAME_MAX]}" for key in value if value[key])
+            features.update(f"field {owner}.{ascii(key)[1:-1][:NAME_MAX]}" for key in value if value[key])
         elif name == "EnvoyExtensions":
-            found.update(
+            features.update(
                 REQUIRED_EXTENSIONS_NOTE if extension.required else OPTIONAL_EXTENSIONS_NOTE for extension in value
             )
-    return sorted(found)
+    return sorted(features)
 
 
 def first_newer_part(entry: ConfigEntry) -> str:

@@ -119,8 +119,8 @@ class EntryKind(Record):
 
 
 def _router_targets(entry: ServiceRouterConfigEntry) -> set[str]:
-    named = {route.destination.service for route in entry.routes or () if route.destination is not None}
-    return (named | {entry.name}) - {""}
+    services = {route.destination.service for route in entry.routes or () if route.destination is not None}
+    return (services | {entry.name}) - {""}
 
 
 def _splitter_targets(entry: ServiceSplitterConfigEntry) -> set[str]:
@@ -129,11 +129,11 @@ def _splitter_targets(entry: ServiceSplitterConfigEntry) -> set[str]:
 
 def _resolver_targets(entry: ServiceResolverConfigEntry) -> set[str]:
     rules = (entry.failover or {}).values()
-    named = {rule.service for rule in rules}
-    named |= {target.service for rule in rules for target in rule.targets or () if not target.peer}
+    services = {rule.service for rule in rules}
+    services |= {target.service for rule in rules for target in rule.targets or () if not target.peer}
     if entry.redirect:
-        named.add(entry.redirect.service)
-    return named - {""}
+        services.add(entry.redirect.service)
+    return services - {""}
 
 
 def _ingress_targets(entry: IngressGatewayConfigEntry) -> set[str]:
@@ -280,10 +280,10 @@ def struct_for_kind(kind: str) -> type[ConfigEntry] | None:
     """Return the struct of a kind, or None for an unknown kind."""
     if kind not in KINDS:
         return None
-    named = KINDS[kind].form
-    if not isinstance(named, str):
-        return named
-    module, _, name = named.partition(".")
+    form_or_name = KINDS[kind].form
+    if not isinstance(form_or_name, str):
+        return form_or_name
+    module, _, name = form_or_name.partition(".")
     form: type[ConfigEntry] = getattr(import_module(f"{__package__}.{module}"), name)
     return form
 

@@ -72,12 +72,12 @@ class RequestNormalizationMeshConfig(Open):
 
     def problem(self) -> str | None:
         """Return an error message if either action is unknown to Envoy, or None if both are valid."""
-        for name, action, known in (
+        for name, action, valid_actions in (
             ("PathWithEscapedSlashesAction", self.path_with_escaped_slashes_action, ESCAPED_SLASHES_ACTIONS),
             ("HeadersWithUnderscoresAction", self.headers_with_underscores_action, UNDERSCORES_ACTIONS),
         ):
-            if action and action not in known:
-                return f"RequestNormalization.{name} must be one of {', '.join(known)}"
+            if action and action not in valid_actions:
+                return f"RequestNormalization.{name} must be one of {', '.join(valid_actions)}"
         return None
 
 
@@ -98,8 +98,8 @@ class MeshHTTPConfig(Open):
     @property
     def normalization(self) -> RequestNormalizationMeshConfig:
         """The settings for incoming requests, or their defaults."""
-        given = self.incoming.request_normalization if self.incoming else None
-        return given or RequestNormalizationMeshConfig()
+        config = self.incoming.request_normalization if self.incoming else None
+        return config or RequestNormalizationMeshConfig()
 
 
 class PeeringMeshConfig(Open):

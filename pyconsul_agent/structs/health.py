@@ -134,8 +134,8 @@ def best_address(instance: CheckServiceNode, *, wan: bool) -> tuple[str, int]:
     """Return the host and port of an instance. With `wan`, prefer the address for callers in other datacenters."""
     node, service = instance.node or Node(), instance.service or NodeService()
     host, port = service.address or node.address, service.port
-    if wan and (tagged := (service.tagged_addresses or {}).get("wan")):
-        return tagged.address or host, tagged.port or port
+    if wan and (wan_address := (service.tagged_addresses or {}).get("wan")):
+        return wan_address.address or host, wan_address.port or port
     if wan:
         return service.address or (node.tagged_addresses or {}).get("wan") or host, port
     return host, port

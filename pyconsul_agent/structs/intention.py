@@ -170,13 +170,16 @@ def needs_jwt(item: Intention | IntentionPermission) -> bool:
 
 def required_providers(rows: Iterable[Intention]) -> set[str]:
     """Return the names of the `jwt-provider` entries that intentions or their permissions refer to."""
-    required = [
+    requirements = [
         requirement
         for row in rows
         for requirement in (row.jwt, *(permission.jwt for permission in row.permissions or ()))
     ]
     return {
-        provider.name for requirement in required if requirement is not None for provider in requirement.providers or ()
+        provider.name
+        for requirement in requirements
+        if requirement is not None
+        for provider in requirement.providers or ()
     }
 
 
@@ -206,10 +209,13 @@ def newer_header_field(permissions: Iterable[IntentionPermission]) -> str:
 
 def jwt_providers(entry: ServiceIntentionsConfigEntry) -> set[str]:
     """Return the names of the `jwt-provider` entries that an entry refers to."""
-    required = [
+    requirements = [
         entry.jwt,
         *(permission.jwt for source in entry.sources or () for permission in source.permissions or ()),
     ]
     return {
-        provider.name for requirement in required if requirement is not None for provider in requirement.providers or ()
+        provider.name
+        for requirement in requirements
+        if requirement is not None
+        for provider in requirement.providers or ()
     }

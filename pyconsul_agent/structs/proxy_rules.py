@@ -51,20 +51,20 @@ def _proxy_problems(service: NodeService, reworded: bool) -> Iterable[str]:
 
 
 def _upstream_list_problems(upstreams: Iterable[Upstream]) -> Iterable[str]:
-    seen: set[str] = set()
+    seen_addresses: set[str] = set()
     for upstream in upstreams:
         problem = _upstream_problem(upstream)
         if problem:
             yield problem
             continue
-        at = upstream.local_bind_socket_path
-        if not at and upstream.local_bind_port:
-            at = f"{upstream.local_bind_address or LOOPBACK}:{upstream.local_bind_port}"
-        if at and at in seen:
-            quoted = '"' + at.replace("\\", "\\\\").replace('"', '\\"') + '"'
-            where = "local bind address and port or unix path"
-            yield f"upstreams cannot contain duplicates by {where}; {quoted} is specified twice"
-        seen.add(at)
+        bind_address = upstream.local_bind_socket_path
+        if not bind_address and upstream.local_bind_port:
+            bind_address = f"{upstream.local_bind_address or LOOPBACK}:{upstream.local_bind_port}"
+        if bind_address and bind_address in seen_addresses:
+            quoted_address = '"' + bind_address.replace("\\", "\\\\").replace('"', '\\"') + '"'
+            criteria = "local bind address and port or unix path"
+            yield f"upstreams cannot contain duplicates by {criteria}; {quoted_address} is specified twice"
+        seen_addresses.add(bind_address)
 
 
 def _upstream_problem(upstream: Upstream) -> str:

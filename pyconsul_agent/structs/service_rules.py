@@ -76,13 +76,13 @@ def _proxy_faults(service: NodeService, reworded: bool) -> Iterator[Fault]:
     if problem := service_problems(service, reworded=reworded):
         yield Fault("proxy", problem)
         return
-    asked = service.connect.sidecar_service
-    if asked is None:
+    sidecar_service = service.connect.sidecar_service
+    if sidecar_service is None:
         return
-    if problem := meta_problem(asked.meta):
+    if problem := meta_problem(sidecar_service.meta):
         yield Fault("sidecar", problem)
     try:
-        sidecar = build_sidecar(service, asked, "", taken=(), ports=PLACEHOLDER_PORT_RANGE)
+        sidecar = build_sidecar(service, sidecar_service, "", taken=(), ports=PLACEHOLDER_PORT_RANGE)
     except ValueError as error:
         yield Fault("proxy", str(error))
         return
@@ -108,15 +108,15 @@ def to_node_service(definition: ServiceDefinition) -> NodeService:
 
 def definition_checks(definition: ServiceDefinition) -> tuple[CheckType, ...]:
     """Return a definition's checks. An empty `check` block is ignored."""
-    alone = () if definition.check == CheckType() else (definition.check,)
-    return (*(definition.checks or ()), *alone)
+    single_check = () if definition.check == CheckType() else (definition.check,)
+    return (*(definition.checks or ()), *single_check)
 
 
 def service_ids(definition: ServiceDefinition) -> tuple[str, ...]:
     """Return the IDs of the services that a definition registers: its own and its sidecar's."""
     identity = definition.id or definition.name
-    asked = definition.connect.sidecar_service if definition.connect is not None else None
-    return (identity,) if asked is None else (identity, identity + SUFFIX)
+    sidecar = definition.connect.sidecar_service if definition.connect is not None else None
+    return (identity,) if sidecar is None else (identity, identity + SUFFIX)
 
 
 def meta_problem(meta: Mapping[str, str] | None, *, allow_reserved: bool = False) -> str | None:

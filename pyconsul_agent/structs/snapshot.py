@@ -58,8 +58,8 @@ def empty_archive() -> ArchiveStream:
 
     async def pieces() -> AsyncGenerator[bytes, None]:
         empty: tuple[bytes, ...] = ()
-        for piece in empty:
-            yield piece
+        for chunk in empty:
+            yield chunk
 
     async def close() -> None:
         return

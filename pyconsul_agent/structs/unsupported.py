@@ -93,8 +93,8 @@ class Unsupported(enum.Enum):
 
 def _is_json_key(key: str) -> bool:
     """Return whether a key is `envoy_*_json` or `envoy_*_json_tpl`, in any spelling that pyconsul or Consul accepts."""
-    folded = key.casefold().replace("_", "")
-    return folded.startswith("envoy") and folded.endswith(("json", "jsontpl"))
+    folded_key = key.casefold().replace("_", "")
+    return folded_key.startswith("envoy") and folded_key.endswith(("json", "jsontpl"))
 
 
 def json_of_proxy(proxy: ConnectProxyConfig) -> set[tuple[str, str]]:

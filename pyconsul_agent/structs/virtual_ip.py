@@ -54,6 +54,10 @@ class ManualIPsResponse(GoStruct):
 
 def without_virtual_ips(stored: NodeService, registered: NodeService) -> NodeService:
     """Return a catalog instance without the virtual IPs that the servers added to its registration."""
-    own, tagged = registered.tagged_addresses or {}, stored.tagged_addresses or {}
-    kept = {tag: address for tag, address in tagged.items() if tag in own or tag.partition(":")[0] != VIRTUAL_TAG}
-    return replace(stored, tagged_addresses=kept)
+    own_addresses, stored_addresses = registered.tagged_addresses or {}, stored.tagged_addresses or {}
+    addresses = {
+        tag: address
+        for tag, address in stored_addresses.items()
+        if tag in own_addresses or tag.partition(":")[0] != VIRTUAL_TAG
+    }
+    return replace(stored, tagged_addresses=addresses)
