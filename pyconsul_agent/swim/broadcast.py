@@ -55,35 +55,35 @@ class TransmitLimitedQueue:
 
         Each costs `overhead` plus its length, up to a total of `limit`.
         """
-        chosen: list[bytes] = []
+        messages: list[bytes] = []
         if not self._entries:
-            return chosen
-        most = retransmit_limit(self._retransmit_mult, node_count)
-        again: list[tuple[_SendOrderKey, _QueuedBroadcast]] = []
-        used = 0
+            return messages
+        max_transmits = retransmit_limit(self._retransmit_mult, node_count)
+        to_requeue: list[tuple[_SendOrderKey, _QueuedBroadcast]] = []
+        used_bytes = 0
         transmits = 0
         while self._entries:
-            space = limit - used - overhead
+            space = limit - used_bytes - overhead
             if space <= 0:
                 break
-            at = self._entries.bisect_left((transmits, -space, -self._last_id - 1))
-            if at == len(self._entries):
+            position = self._entries.bisect_left((transmits, -space, -self._last_id - 1))
+            if position == len(self._entries):
                 break
-            key: _SendOrderKey = self._entries.keys()[at]
+            key: _SendOrderKey = self._entries.keys()[position]
             if key[0] > transmits:  # nothing that fits in this tier
                 transmits = key[0]
                 continue
             entry = self._entries[key]
-            chosen.append(entry.message)
-            used += overhead + len(entry.message)
-            if key[0] + 1 >= most:
+            messages.append(entry.message)
+            used_bytes += overhead + len(entry.message)
+            if key[0] + 1 >= max_transmits:
                 self._finish(key)
             else:
                 self._remove(key)
-                again.append(((key[0] + 1, key[1], key[2]), entry))
-        for key, entry in again:
+                to_requeue.append(((key[0] + 1, key[1], key[2]), entry))
+        for key, entry in to_requeue:
             self._insert(key, entry)
-        return chosen
+        return messages
 
     def prune(self, keep: int) -> None:
         """Drop from the tail (most transmitted, shortest, oldest) until at most `keep` are left."""
@@ -94,8 +94,8 @@ class TransmitLimitedQueue:
         """Return the tickets of the messages that have left the queue since the last call."""
         if not self._finished_tickets:
             return []
-        finished, self._finished_tickets = self._finished_tickets, []
-        return finished
+        tickets, self._finished_tickets = self._finished_tickets, []
+        return tickets
 
     def messages(self) -> list[bytes]:
         """Return the queued messages in order, for statistics and tests."""

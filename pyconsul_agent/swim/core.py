@@ -142,7 +142,7 @@ class Swim:
 
     def next_deadline(self) -> float | None:
         """Return the time by which `tick` must be called, or None before `start`."""
-        due = self._next_gossip_at
+        deadline = self._next_gossip_at
         for time in (
             self._push_pull_at,
             self._prober.next_deadline(),
@@ -150,9 +150,9 @@ class Swim:
             self._streams.next_deadline(),
             min(self._broadcast_deadlines.values()) if self._broadcast_deadlines else None,
         ):
-            if time is not None and (due is None or time < due):
-                due = time
-        return due
+            if time is not None and (deadline is None or time < deadline):
+                deadline = time
+        return deadline
 
     def tick(self, now: float) -> None:
         """Run the tasks that are due: probes, suspicion timeouts, gossip and push/pull."""
@@ -179,9 +179,9 @@ class Swim:
         config = self._config
         if seconds <= LAG_TOLERATED * config.probe_timeout_s:
             return False
-        forgiven = min(seconds, LAG_FORGIVEN_MAX_S)
-        self._prober.postpone(forgiven)
-        self._members.postpone(forgiven)
+        delay_s = min(seconds, LAG_FORGIVEN_MAX_S)
+        self._prober.postpone(delay_s)
+        self._members.postpone(delay_s)
         if self._lag_counted_at is None or now - self._lag_counted_at >= config.probe_interval_s:
             self._lag_counted_at = now
             self._awareness.apply_delta(1)
@@ -226,12 +226,12 @@ class Swim:
         Memberlist ignores such accusations, so a node that missed the refutation (or has moved, so that no gossip
         reaches it) declares a live member dead. Limited to one per `REMIND_INTERVAL_S`.
         """
-        accused = self._members.nodes.get(accusation.node)
-        if accused is None or accused.state != NodeState.ALIVE or now < self._next_refutation_at:
+        accused_node = self._members.nodes.get(accusation.node)
+        if accused_node is None or accused_node.state != NodeState.ALIVE or now < self._next_refutation_at:
             return
-        if accusation.incarnation < accused.incarnation:
+        if accusation.incarnation < accused_node.incarnation:
             self._next_refutation_at = now + REMIND_INTERVAL_S
-            self._sender.send_bare(encode_message(alive_message(accused)), source)
+            self._sender.send_bare(encode_message(alive_message(accused_node)), source)
 
     def send_user(self, to: Address, data: bytes) -> None:
         """Send one upper-layer message to an address on a best-effort basis (serf's query responses and relays)."""
@@ -291,10 +291,10 @@ class Swim:
         if ping.node and ping.node != self._members.name:
             self._log_throttled(now, "Got ping for unexpected node", node=ping.node, source=source[0])
             return
-        to = ack_address(ping.source_address, ping.source_port, source)
+        destination = ack_address(ping.source_address, ping.source_port, source)
         if ping.node and ping.source_node and ping.source_node not in self._members.nodes:
             self._sync_with_member(now)
-        self._sender.send(encode_message(Ack(ping.sequence_number, self._delegate.ack_payload())), to)
+        self._sender.send(encode_message(Ack(ping.sequence_number, self._delegate.ack_payload())), destination)
 
     # --- streams ------------------------------------------------------------------------------------------------
 
@@ -361,7 +361,7 @@ class Swim:
 
     def join(self, targets: Sequence[tuple[str, Address]], now: float) -> tuple[int, ...]:
         """Start a joining push/pull with each (name or "", address). Return the IDs that `JoinFinished` will carry."""
-        return tuple(self._streams.push_pull_with(to, name, join=True, now=now) for name, to in targets)
+        return tuple(self._streams.push_pull_with(address, name, join=True, now=now) for name, address in targets)
 
     @property
     def endpoint(self) -> Address:
@@ -377,8 +377,10 @@ class Swim:
         ticket = self._new_ticket()
         if not self._members.leaving:
             self._members.leaving = True
-            me = self._members.local
-            self._members.handle_dead(Dead(me.incarnation, me.name, me.name), now, ticket=ticket)
+            local_node = self._members.local
+            self._members.handle_dead(
+                Dead(local_node.incarnation, local_node.name, local_node.name), now, ticket=ticket
+            )
             self._await_broadcast(ticket, now + timeout_s)
         else:
             self._effects.append(BroadcastFinished(ticket, timed_out=False))
@@ -479,16 +481,16 @@ class Swim:
             self._effects.append(BroadcastFinished(ticket, timed_out=False))
 
     def _finish_broadcast_waits(self, now: float) -> None:
-        finished = self._queue.take_finished()
+        finished_tickets = self._queue.take_finished()
         if not self._broadcast_deadlines:
             return
-        for ticket in finished:
+        for ticket in finished_tickets:
             if self._broadcast_deadlines.pop(ticket, None) is not None:
                 self._effects.append(BroadcastFinished(ticket, timed_out=False))
         if self._broadcast_deadlines and not self._members.others_alive():  # no member is left to receive the broadcast
             self._effects += [BroadcastFinished(ticket, timed_out=False) for ticket in self._broadcast_deadlines]
             self._broadcast_deadlines.clear()
-        for ticket in [ticket for ticket, until in self._broadcast_deadlines.items() if until <= now]:
+        for ticket in [ticket for ticket, deadline in self._broadcast_deadlines.items() if deadline <= now]:
             del self._broadcast_deadlines[ticket]
             self._effects.append(BroadcastFinished(ticket, timed_out=True))
 

@@ -71,10 +71,12 @@ class ExtraPings:
 
     def _next_watched(self, but: str) -> list[Node]:
         """Return the watched member whose turn it is, unless it is `but` or has gone."""
-        own, nodes = self._members.name, self._members.nodes
+        local_name, nodes = self._members.name, self._members.nodes
         if not self._watched_to_ping:
-            others = [(name < own, name) for name, node in nodes.items() if name != own and not node.is_gone]
-            self._watched_to_ping = [name for _, name in heapq.nsmallest(LOOKED_AT_INTERVALS, others)]
+            candidates = [
+                (name < local_name, name) for name, node in nodes.items() if name != local_name and not node.is_gone
+            ]
+            self._watched_to_ping = [name for _, name in heapq.nsmallest(LOOKED_AT_INTERVALS, candidates)]
         node = nodes.get(self._watched_to_ping.pop()) if self._watched_to_ping else None
         return [] if node is None or node.is_gone or node.name == but else [node]
 

@@ -47,8 +47,8 @@ class Introductions:
         if self._steps_left == self._config.introduction_steps // 2:
             # Repeat, because packets get lost and an accusation may have arrived after the first round.
             self._notified.clear()
-        chosen = members.choose(self._config.gossip_nodes, self._should_notify)
-        for node in chosen:
+        targets = members.choose(self._config.gossip_nodes, self._should_notify)
+        for node in targets:
             self._notified.add(node.name)
             self._sender.send_to_node([encode_message(alive_message(members.local))], node)
         if not self._steps_left:

@@ -126,24 +126,24 @@ class Membership:
     def choose(self, count: int, fits: Callable[[Node], bool]) -> list[Node]:
         """Return up to `count` random other members for which `fits` is true."""
         if len(self.ring) > SCAN_NODES_MAX:
-            found = self._sample_members(count, fits)
-            if len(found) == count:
-                return found
+            sample = self._sample_members(count, fits)
+            if len(sample) == count:
+                return sample
         candidates = [node for name, node in self.nodes.items() if name != self.name and fits(node)]
         return self._rng.sample(candidates, min(count, len(candidates)))
 
     def _sample_members(self, count: int, fits: Callable[[Node], bool]) -> list[Node]:
         """Sample matching members without scanning them all. In a large pool, most members match."""
-        found: dict[str, Node] = {}
+        sample: dict[str, Node] = {}
         for _ in range(DRAWS_PER_NODE * count):
             name = self.ring[int(self._rng.random() * len(self.ring))]
-            if name != self.name and name not in found:
+            if name != self.name and name not in sample:
                 node = self.nodes[name]
                 if fits(node):
-                    found[name] = node
-                    if len(found) == count:
+                    sample[name] = node
+                    if len(sample) == count:
                         break
-        return list(found.values())
+        return list(sample.values())
 
     def next_deadline(self) -> float | None:
         """Return when the first suspicion expires, if there is one."""
@@ -175,10 +175,10 @@ class Membership:
 
         As in memberlist, the broadcast is named by address, so it does not cancel queued messages about this node.
         """
-        me = replace(self.local, incarnation=self.next_incarnation(accused))
-        self.nodes[self.name] = me
+        local_node = replace(self.local, incarnation=self.next_incarnation(accused))
+        self.nodes[self.name] = local_node
         self._awareness.apply_delta(1)
-        self._queue.queue(encode_message(alive_message(me)), name=me.address)
+        self._queue.queue(encode_message(alive_message(local_node)), name=local_node.address)
 
     # --- alive --------------------------------------------------------------------------------------------------
 
@@ -190,52 +190,52 @@ class Membership:
         claim = self._claimed_record(message, now, ours)
         if claim is None:
             return
-        known = self.nodes.get(message.node)
-        moved = False
-        if known is None:
+        existing_node = self.nodes.get(message.node)
+        has_moved = False
+        if existing_node is None:
             if not ours and not self._admit(claim):
                 return
-            known = self._add_dead_record(claim, now)
-        elif known.endpoint != claim.endpoint:
+            existing_node = self._add_dead_record(claim, now)
+        elif existing_node.endpoint != claim.endpoint:
             if not self._delegate.address_allowed(claim.address):
                 self._warn("Rejected IP update", node=claim.name, ip=claim.address)
                 return
-            moved = self._may_change_address(known, claim, message, now)
-            if not moved:
+            has_moved = self._may_change_address(existing_node, claim, message, now)
+            if not has_moved:
                 return
         if local:
-            if message.incarnation < known.incarnation and not moved:
+            if message.incarnation < existing_node.incarnation and not has_moved:
                 return
-        elif message.incarnation <= known.incarnation and not moved:
+        elif message.incarnation <= existing_node.incarnation and not has_moved:
             return
         self.suspicions.pop(message.node, None)
         if local and not ours:
-            self._alive_about_us(message, known)
+            self._alive_about_us(message, existing_node)
             return
         self._queue.queue(encode_message(replace(message, port=claim.port)), name=message.node, ticket=ticket)
-        self._store_alive(known, claim, now)
+        self._store_alive(existing_node, claim, now)
 
     def _is_old_news(self, message: Alive) -> bool:
         """Return whether the message has a known address and no newer incarnation.
 
         Most messages are like this. They change nothing whatever else they contain, so the delegate is not consulted.
         """
-        known = self.nodes.get(message.node)
+        existing_node = self.nodes.get(message.node)
         return (
-            known is not None
-            and message.incarnation <= known.incarnation
+            existing_node is not None
+            and message.incarnation <= existing_node.incarnation
             and message.node != self.name
-            and message.port == known.port
-            and message.address == address_bytes(known.address)
+            and message.port == existing_node.port
+            and message.address == address_bytes(existing_node.address)
         )
 
     def _alive_about_us(self, message: Alive, me: Node) -> None:
-        same = (message.incarnation, message.meta or b"", message.versions) == (
+        is_same = (message.incarnation, message.meta or b"", message.versions) == (
             me.incarnation,
             me.meta or b"",
             me.versions,
         )
-        if not same:
+        if not is_same:
             self._warn("Refuting an alive message", node=self.name, incarnation=message.incarnation)
             self._refute(message.incarnation)
 
@@ -268,13 +268,13 @@ class Membership:
         except DecodeError as error:
             self._warn("Ignoring an alive message", node=message.node, error=str(error))
             return None
-        mine = self._protocol_versions
+        local_versions = self._protocol_versions
         claim = Node(
             name=message.node,
             address=address,
             port=message.port or self.advertise[1],
             meta=message.meta,
-            versions=mine if versions == mine else versions[:VERSIONS_LENGTH],
+            versions=local_versions if versions == local_versions else versions[:VERSIONS_LENGTH],
             incarnation=message.incarnation,
             state=NodeState.ALIVE,
             changed_at=now,
@@ -299,8 +299,8 @@ class Membership:
         node = replace(claim, state=NodeState.DEAD, incarnation=0, changed_at=now)
         self.nodes[node.name] = node
         self.ring.append(node.name)
-        place = self._rng.randrange(len(self.ring))
-        self.ring[place], self.ring[-1] = self.ring[-1], self.ring[place]
+        position = self._rng.randrange(len(self.ring))
+        self.ring[position], self.ring[-1] = self.ring[-1], self.ring[position]
         return node
 
     def _may_change_address(self, known: Node, claim: Node, message: Alive, now: float) -> bool:
@@ -387,36 +387,36 @@ class Membership:
 
     def handle_suspect(self, message: Suspect, now: float) -> None:
         """Handle a suspect message."""
-        known = self.nodes.get(message.node)
-        if known is None or message.incarnation < known.incarnation:
+        existing_node = self.nodes.get(message.node)
+        if existing_node is None or message.incarnation < existing_node.incarnation:
             return
-        running = self.suspicions.get(message.node)
-        if running is not None:
-            if running.confirm(message.sender):
+        active_suspicion = self.suspicions.get(message.node)
+        if active_suspicion is not None:
+            if active_suspicion.confirm(message.sender):
                 self._queue.queue(encode_message(message), name=message.node)
             return
-        if known.state != NodeState.ALIVE:
+        if existing_node.state != NodeState.ALIVE:
             return
         if message.node == self.name:
             self._refute(message.incarnation)
             self._warn("Refuting a suspect message", sender=message.sender)
             return
         self._queue.queue(encode_message(message), name=message.node)
-        self.nodes[known.name] = replace(
-            known, state=NodeState.SUSPECT, incarnation=message.incarnation, changed_at=now
+        self.nodes[existing_node.name] = replace(
+            existing_node, state=NodeState.SUSPECT, incarnation=message.incarnation, changed_at=now
         )
-        suspicion = self.suspicions[known.name] = self._new_suspicion(message.sender, now)
-        if now - self._port_closed_at.get(known.name, -REFUSAL_MEMORY_S) < REFUSAL_MEMORY_S:
+        suspicion = self.suspicions[existing_node.name] = self._new_suspicion(message.sender, now)
+        if now - self._port_closed_at.get(existing_node.name, -REFUSAL_MEMORY_S) < REFUSAL_MEMORY_S:
             self._shorten_suspicion(suspicion)
-        self._accept_remembered_move(known.name, now)
+        self._accept_remembered_move(existing_node.name, now)
 
     def _new_suspicion(self, suspector: str, now: float) -> Suspicion:
         config = self._config
-        needed = config.suspicion_mult - 2
-        if len(self.nodes) - 2 < needed:
-            needed = 0
-        least = self._min_suspicion_ns(len(self.nodes))
-        return Suspicion(suspector, needed, least, config.suspicion_max_timeout_mult * least, now)
+        confirmations = config.suspicion_mult - 2
+        if len(self.nodes) - 2 < confirmations:
+            confirmations = 0
+        min_ns = self._min_suspicion_ns(len(self.nodes))
+        return Suspicion(suspector, confirmations, min_ns, config.suspicion_max_timeout_mult * min_ns, now)
 
     def _shorten_suspicion(self, suspicion: Suspicion) -> None:
         """Shorten a suspicion after the suspect's host reported a closed port, which makes confirmations
@@ -434,8 +434,8 @@ class Membership:
         """Declare dead all members whose suspicion has expired."""
         if not self.suspicions:
             return
-        due = [name for name, suspicion in self.suspicions.items() if suspicion.deadline <= now]
-        for name in due:
+        expired_names = [name for name, suspicion in self.suspicions.items() if suspicion.deadline <= now]
+        for name in expired_names:
             self.expire(name, now)
 
     def expire(self, name: str, now: float) -> None:
@@ -455,11 +455,11 @@ class Membership:
 
     def handle_dead(self, message: Dead, now: float, *, ticket: int | None = None) -> None:
         """Handle a dead message. If the node sent it about itself, it has left."""
-        known = self.nodes.get(message.node)
-        if known is None or message.incarnation < known.incarnation:
+        existing_node = self.nodes.get(message.node)
+        if existing_node is None or message.incarnation < existing_node.incarnation:
             return
         self.suspicions.pop(message.node, None)
-        if known.is_gone:
+        if existing_node.is_gone:
             return
         if message.node == self.name and not self.leaving:
             self._refute(message.incarnation)
@@ -467,7 +467,7 @@ class Membership:
             return
         self._queue.queue(encode_message(message), name=message.node, ticket=ticket)
         state = NodeState.LEFT if message.node == message.sender else NodeState.DEAD
-        node = replace(known, state=state, incarnation=message.incarnation, changed_at=now)
+        node = replace(existing_node, state=state, incarnation=message.incarnation, changed_at=now)
         self.nodes[node.name] = node
         if state == NodeState.DEAD and node.name != self.name:
             self.gone[node.endpoint] = node.name

@@ -129,17 +129,17 @@ class Prober:
 
     def next_deadline(self) -> float | None:
         """Return when `tick` next has work to do."""
-        due = self._next_probe_at if self._periodic_probe is None else None
+        deadline = self._next_probe_at if self._periodic_probe is None else None
         for probe in self._probes.values():
             ends_at = probe.ends_at if probe.sent_indirect_pings else probe.ack_by
-            due = ends_at if due is None else min(due, ends_at)
+            deadline = ends_at if deadline is None else min(deadline, ends_at)
         extra_end_at = self._extra_pings.next_deadline()
         if extra_end_at is not None:
-            due = extra_end_at if due is None else min(due, extra_end_at)
+            deadline = extra_end_at if deadline is None else min(deadline, extra_end_at)
         if self._relays:
-            relayed = min(relay.ends_at for relay in self._relays.values())
-            due = relayed if due is None else min(due, relayed)
-        return due
+            relay_deadline = min(relay.ends_at for relay in self._relays.values())
+            deadline = relay_deadline if deadline is None else min(deadline, relay_deadline)
+        return deadline
 
     def tick(self, now: float) -> None:
         """Advance the running probes and relays, and start the next probe if it is due."""
@@ -202,10 +202,10 @@ class Prober:
         return number
 
     def _contested_node(self) -> Node | None:
-        contested = self._members.contested
-        while contested:
-            name = min(contested)
-            contested.discard(name)
+        contested_names = self._members.contested
+        while contested_names:
+            name = min(contested_names)
+            contested_names.discard(name)
             node = self._members.nodes.get(name)
             if node is not None and not node.is_gone:
                 return node
@@ -343,14 +343,14 @@ class Prober:
 
     def relay_ping(self, request: IndirectPing, source: Address, now: float) -> None:
         """Ping the target on behalf of a member that cannot reach it. Raises DecodeError for an invalid address."""
-        asker = ack_address(request.source_address, request.source_port, source)
+        requester = ack_address(request.source_address, request.source_port, source)
         target = (address_text(request.target), request.port or self._members.advertise[1])
         if len(self._relays) >= PENDING_ACKS_MAX:
             self._emit(log_line(LogLevel.WARN, "Too many indirect pings are waiting, dropping one", source=source[0]))
             return
         number = self._next_sequence_number()
         ends_at = now + self._config.probe_timeout_s
-        self._relays[number] = _RelayedPing(asker, request.sequence_number, request.nack, ends_at)
+        self._relays[number] = _RelayedPing(requester, request.sequence_number, request.nack, ends_at)
         self._sender.send(self._encode_ping(number, request.node), target)
 
     def _expire_relays(self, now: float) -> None:

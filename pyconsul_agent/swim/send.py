@@ -74,12 +74,12 @@ class Sender:
         """Return up to `space` bytes of broadcasts: SWIM's first, then the upper layer's with their type byte."""
         if not self.may_have_broadcasts():
             return []
-        chosen = self._queue.get(COMPOUND_PART_OVERHEAD, space, self._node_count())
-        left = space - sum(map(len, chosen)) - COMPOUND_PART_OVERHEAD * len(chosen)
+        messages = self._queue.get(COMPOUND_PART_OVERHEAD, space, self._node_count())
+        free_bytes = space - sum(map(len, messages)) - COMPOUND_PART_OVERHEAD * len(messages)
         overhead = COMPOUND_PART_OVERHEAD + len(USER_MESSAGE_TYPE)
-        if left > overhead:
-            chosen += [USER_MESSAGE_TYPE + message for message in self._delegate.get_broadcasts(overhead, left)]
-        return chosen
+        if free_bytes > overhead:
+            messages += [USER_MESSAGE_TYPE + message for message in self._delegate.get_broadcasts(overhead, free_bytes)]
+        return messages
 
     def _payload_bytes_max(self) -> int:
         return self._config.packet_bytes_max - COMPOUND_HEADER_OVERHEAD - self._config.packet_overhead

@@ -156,22 +156,27 @@ def verify_protocol(local: Sequence[PushNodeState], remote: Sequence[PushNodeSta
     Each entry's current version must be within the range that every *alive* entry understands. A missing version counts
     as 0, but a remote entry without any versions does not narrow the range.
     """
-    understood = [
+    version_ranges = [
         versions
         for states, skip_empty in ((local, False), (remote, True))
         for state in states
         if state.state == NodeState.ALIVE and (state.versions or not skip_empty)
         for versions in (_pad_versions(state.versions),)
     ]
-    least, most = max((v[0] for v in understood), default=0), min((v[1] for v in understood), default=255)
+    min_version, max_version = (
+        max((v[0] for v in version_ranges), default=0),
+        min((v[1] for v in version_ranges), default=255),
+    )
     delegate_least, delegate_most = (
-        max((v[3] for v in understood), default=0),
-        min((v[4] for v in understood), default=255),
+        max((v[3] for v in version_ranges), default=0),
+        min((v[4] for v in version_ranges), default=255),
     )
     for state in (*local, *remote):
         versions = _pad_versions(state.versions)
-        if not least <= versions[2] <= most:
-            return f"Node '{state.name}' protocol version ({versions[2]}) is incompatible: [{least}, {most}]"
+        if not min_version <= versions[2] <= max_version:
+            return (
+                f"Node '{state.name}' protocol version ({versions[2]}) is incompatible: [{min_version}, {max_version}]"
+            )
         if not delegate_least <= versions[5] <= delegate_most:
             return (
                 f"Node '{state.name}' delegate protocol version ({versions[5]}) is incompatible: "

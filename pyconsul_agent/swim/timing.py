@@ -31,8 +31,8 @@ def suspicion_span_ns(confirmations: int, needed: int, least_ns: int, most_ns: i
     if needed < 1:
         return least_ns
     fraction = math.log(confirmations + 1.0) / math.log(needed + 1.0)
-    most, least = most_ns / NANOSECONDS, least_ns / NANOSECONDS
-    return max(least_ns, math.floor(1000.0 * (most - fraction * (most - least))) * MILLISECOND)
+    max_s, min_s = most_ns / NANOSECONDS, least_ns / NANOSECONDS
+    return max(least_ns, math.floor(1000.0 * (max_s - fraction * (max_s - min_s))) * MILLISECOND)
 
 
 def push_pull_interval_ns(interval_ns: int, node_count: int) -> int:
@@ -48,10 +48,10 @@ def unprobed_probability(node_count: int, extra: int) -> float:
 
     Each other node probes in its own order, and pings `extra` random members with each probe.
     """
-    others = node_count - 1
-    in_turn = max(0.0, 1.0 - LOOKED_AT_INTERVALS / others)
-    by_chance = max(0.0, 1.0 - extra / others) ** LOOKED_AT_INTERVALS
-    return float((in_turn * by_chance) ** (others - 1))
+    peer_count = node_count - 1
+    in_turn = max(0.0, 1.0 - LOOKED_AT_INTERVALS / peer_count)
+    by_chance = max(0.0, 1.0 - extra / peer_count) ** LOOKED_AT_INTERVALS
+    return float((in_turn * by_chance) ** (peer_count - 1))
 
 
 @lru_cache(maxsize=CACHED_POOL_SIZES_MAX)
