@@ -80,12 +80,12 @@ def _simple_template(
 
     def texts(role: Role, fields: Fields) -> EventTexts:
         values = {**fields, "role": role}
-        rendered = tuple(
+        rendered_pairs = tuple(
             (key, source[1:] if source[0] == "=" else source.format_map(values) if "{" in source else values[source])
             for key, source in (pairs or {}).items()
         )
         name = module.format_map(values)
-        lines = (Line(level, name, message.format_map(values), rendered),)
+        lines = (Line(level, name, message.format_map(values), rendered_pairs),)
         old = () if classic is None else (Line(level, subsystem or subsystem_of(name), classic.format_map(values)),)
         screen = tuple(ConsoleLine(c.text.format_map(values), c.held_only, c.is_warning) for c in console)
         return EventTexts(lines, old, screen)
@@ -155,19 +155,19 @@ def _member_event(role: Role, fields: Fields) -> EventTexts:
     `kind` is join, leave, failed, update or reap, in any case, with or without serf's prefix.
     """
     kind = str(fields["kind"]).lower().removeprefix("member-").capitalize()
-    what = f"EventMember{kind}: {fields['name']} {fields['address']}"
+    message = f"EventMember{kind}: {fields['name']} {fields['address']}"
     return EventTexts(
-        modern=(Line(INFO, f"agent.{role}.serf.{_pool(fields)}", f"serf: {what}"),),
-        classic=(Line(INFO, "serf", what),),
+        modern=(Line(INFO, f"agent.{role}.serf.{_pool(fields)}", f"serf: {message}"),),
+        classic=(Line(INFO, "serf", message),),
     )
 
 
 def _rejoin_template(words: str) -> Template:
     def texts(role: Role, fields: Fields) -> EventTexts:
-        what = f"{words} to previously known node: {fields['name']}: {fields['address']}"
+        message = f"{words} to previously known node: {fields['name']}: {fields['address']}"
         return EventTexts(
-            modern=(Line(INFO, f"agent.{role}.serf.{_pool(fields)}", f"serf: {what}"),),
-            classic=(Line(INFO, "serf", what),),
+            modern=(Line(INFO, f"agent.{role}.serf.{_pool(fields)}", f"serf: {message}"),),
+            classic=(Line(INFO, "serf", message),),
         )
 
     return texts
@@ -197,17 +197,17 @@ def _server_change_template(added: bool) -> Template:
 
 def _raft_bootstrap(role: Role, fields: Fields) -> EventTexts:
     peers = fields["peers"]
-    listed = [str(p) for p in peers] if isinstance(peers, list | tuple) else str(peers).split(",")
+    peer_list = [str(p) for p in peers] if isinstance(peers, list | tuple) else str(peers).split(",")
     return EventTexts(
         modern=(
             Line(
                 INFO,
                 "agent.server",
                 "Found expected number of peers, attempting bootstrap",
-                (("peers", ",".join(listed)),),
+                (("peers", ",".join(peer_list)),),
             ),
         ),
-        classic=(Line(INFO, "consul", f"Attempting bootstrap with nodes: {_list(listed)}"),),
+        classic=(Line(INFO, "consul", f"Attempting bootstrap with nodes: {_list(peer_list)}"),),
     )
 
 

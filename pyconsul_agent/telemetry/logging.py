@@ -185,8 +185,8 @@ class LogStream:
 
     def release(self) -> None:
         """Stop holding records back, and print those that were held. Call this after the banner is printed."""
-        held, self._held = self._held, None
-        for record in held or ():
+        held_records, self._held = self._held, None
+        for record in held_records or ():
             self._print(record)
 
     def monitor(self, *, format: Format, level: int, wake: Callable[[], None], with_backlog: bool = False) -> Monitor:

@@ -72,10 +72,10 @@ class HTTPMeter:
             series.add(milliseconds)
         call = CATALOG_CALLS.get(pattern)
         if call is not None:
-            asked, succeeded = self._catalog_call_series.get(call) or self._make_call_series(call)
-            asked.add()
+            calls, successes = self._catalog_call_series.get(call) or self._make_call_series(call)
+            calls.add()
             if status < 400:
-                succeeded.add()
+                successes.add()
 
     def flush_cache_hits(self) -> None:
         """Add `cache_hits` to the samples."""
@@ -98,8 +98,10 @@ class HTTPMeter:
         return self._rows[pattern, method]
 
     def _make_call_series(self, call: str) -> tuple[Series, Series]:
-        made = tuple(self._registry.counter(f"client.api.{kind}{call}", node=self._node) for kind in ("", "success."))
-        self._catalog_call_series[call] = made[0], made[1]
+        counters = tuple(
+            self._registry.counter(f"client.api.{kind}{call}", node=self._node) for kind in ("", "success.")
+        )
+        self._catalog_call_series[call] = counters[0], counters[1]
         return self._catalog_call_series[call]
 
 
@@ -164,9 +166,9 @@ class RPCMeter:
         """Record a call to another datacenter that is known through gossip."""
         series = self._datacenter_counters.get(datacenter)
         if series is None:
-            known = len(self._datacenter_counters) < DATACENTERS_MAX
-            series = self._registry.counter("rpc.cross-dc", datacenter=datacenter if known else "other")
-            if known:
+            has_capacity = len(self._datacenter_counters) < DATACENTERS_MAX
+            series = self._registry.counter("rpc.cross-dc", datacenter=datacenter if has_capacity else "other")
+            if has_capacity:
                 self._datacenter_counters[datacenter] = series
         series.add()
 
@@ -195,12 +197,12 @@ class RPCMeter:
         """Increment a lookup counter. Beyond `LOOKUPS_MAX` counters, services and tags are labeled `other`."""
         series = self._lookup_counters.get((name, service, tags))
         if series is None:
-            known = len(self._lookup_counters) < LOOKUPS_MAX
-            labels = {"service": service if known else "other"}
+            has_capacity = len(self._lookup_counters) < LOOKUPS_MAX
+            labels = {"service": service if has_capacity else "other"}
             if tags:
-                labels["tag"] = tags if known else "other"
+                labels["tag"] = tags if has_capacity else "other"
             series = self._registry.counter(name, **labels)
-            if known:
+            if has_capacity:
                 self._lookup_counters[name, service, tags] = series
         series.add()
 

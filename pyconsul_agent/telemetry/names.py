@@ -12,7 +12,9 @@ WITHOUT_DEFAULT = frozenset({"autopilot.failure_tolerance", "autopilot.healthy",
 
 
 def _declare_all(kind: str, *rows: tuple[str, str]) -> tuple[DeclaredMetric, ...]:
-    return tuple(DeclaredMetric(name, kind, about, has_default=name not in WITHOUT_DEFAULT) for name, about in rows)
+    return tuple(
+        DeclaredMetric(name, kind, help_text, has_default=name not in WITHOUT_DEFAULT) for name, help_text in rows
+    )
 
 
 _USAGE_GAUGES = (

@@ -47,14 +47,14 @@ class GossipMeter:
 
     def record_received(self, kind: str, name: str) -> None:
         """Count a received serf event or query. `kind` is `events` or `queries`."""
-        found = self._series_by_name.get((kind, name))
-        if found is None:
-            known = len(self._series_by_name) < EVENT_NAMES_MAX
-            shown = name if known else "other"
-            found = self._registry.counter(f"serf.{kind}"), self._registry.counter(f"serf.{kind}.{shown}")
-            if known:
-                self._series_by_name[kind, name] = found
-        for series in found:
+        counters = self._series_by_name.get((kind, name))
+        if counters is None:
+            has_capacity = len(self._series_by_name) < EVENT_NAMES_MAX
+            label = name if has_capacity else "other"
+            counters = self._registry.counter(f"serf.{kind}"), self._registry.counter(f"serf.{kind}.{label}")
+            if has_capacity:
+                self._series_by_name[kind, name] = counters
+        for series in counters:
             series.add()
 
     def record_snapshot_write(self, name: str, seconds: float) -> None:
@@ -78,8 +78,8 @@ class CacheHits:
 
     def take(self) -> int:
         """Return the count since the last `take`, and reset it."""
-        taken, self.count = self.count, 0
-        return taken
+        count, self.count = self.count, 0
+        return count
 
 
 class DNSMeter:

@@ -23,8 +23,8 @@ class Family(MutableRecord):
 
 def sanitize_name(name: str) -> str:
     """Replace invalid characters in a name or label with `_`. Colons are kept, as in Consul."""
-    plain = "".join(c if c.isascii() and (c.isalnum() or c in "_:") else "_" for c in name)
-    return f"_{plain}" if plain[:1].isdigit() else plain
+    sanitized_name = "".join(c if c.isascii() and (c.isalnum() or c in "_:") else "_" for c in name)
+    return f"_{sanitized_name}" if sanitized_name[:1].isdigit() else sanitized_name
 
 
 def value_line(name: str, labels: Labels, value: float, suffix: str = "") -> str:
@@ -36,8 +36,8 @@ def summary_lines(name: str, labels: Labels, quantiles: Sequence[float], total: 
     """Return the lines of a summary: the quantiles, then `_sum` and `_count`."""
     lines = []
     for quantile, value in zip(QUANTILES, quantiles, strict=True):
-        braced = _label_block([*_render_labels(labels), f'quantile="{quantile:g}"'])
-        lines.append(f"{name}{braced} {go_number(value)}")
+        label_block = _label_block([*_render_labels(labels), f'quantile="{quantile:g}"'])
+        lines.append(f"{name}{label_block} {go_number(value)}")
     lines.append(value_line(name, labels, total, "_sum"))
     lines.append(value_line(name, labels, count, "_count"))
     return lines
@@ -51,10 +51,10 @@ def render_page(families: Iterable[tuple[str, Family]]) -> str:
 def _render_family(name: str, family: Family) -> str:
     lines = family.lines
     if not lines:
-        nothing = [math.nan] * len(QUANTILES)
-        lines = summary_lines(name, (), nothing, 0, 0) if family.kind == "summary" else [value_line(name, (), 0)]
-    about = family.help.replace("\\", "\\\\").replace("\n", "\\n")
-    return f"# HELP {name} {about}\n# TYPE {name} {family.kind}\n" + "".join(f"{line}\n" for line in lines)
+        nan_quantiles = [math.nan] * len(QUANTILES)
+        lines = summary_lines(name, (), nan_quantiles, 0, 0) if family.kind == "summary" else [value_line(name, (), 0)]
+    help_text = family.help.replace("\\", "\\\\").replace("\n", "\\n")
+    return f"# HELP {name} {help_text}\n# TYPE {name} {family.kind}\n" + "".join(f"{line}\n" for line in lines)
 
 
 def _render_labels(labels: Labels) -> list[str]:
@@ -82,10 +82,10 @@ def go_number(value: float) -> str:
     sign, digits, power = Decimal(repr(float(value))).normalize().as_tuple()
     assert isinstance(power, int)
     exponent = len(digits) + power - 1
-    shown = "".join(map(str, digits))
+    digit_text = "".join(map(str, digits))
     if EXPONENT_MIN <= exponent < EXPONENT_END:
         body = f"{Decimal((0, digits, power)):f}"
     else:
-        mantissa = shown if len(shown) == 1 else f"{shown[0]}.{shown[1:]}"
+        mantissa = digit_text if len(digit_text) == 1 else f"{digit_text[0]}.{digit_text[1:]}"
         body = f"{mantissa}e{'-' if exponent < 0 else '+'}{abs(exponent):02d}"
     return f"-{body}" if sign else body

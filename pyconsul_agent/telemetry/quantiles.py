@@ -48,15 +48,15 @@ class SampleWindow:
 
     def add(self, value: float) -> None:
         """Add one sample."""
-        running = self._current_slice()
-        if running.skip:
-            running.skip -= 1
+        time_slice = self._current_slice()
+        if time_slice.skip:
+            time_slice.skip -= 1
             return
-        running.values.append(value)
-        if len(running.values) >= SLICE_VALUES:
-            running.values = running.values[::2]
-            running.stride *= 2
-        running.skip = running.stride - 1
+        time_slice.values.append(value)
+        if len(time_slice.values) >= SLICE_VALUES:
+            time_slice.values = time_slice.values[::2]
+            time_slice.stride *= 2
+        time_slice.skip = time_slice.stride - 1
 
     def add_zeros(self, count: int) -> None:
         """Add `count` samples of 0."""
@@ -71,21 +71,21 @@ class SampleWindow:
     def quantiles(self, wanted: Sequence[float] = QUANTILES) -> list[float]:
         """Return the value at each quantile, or NaN if there are no recent samples."""
         oldest = self._ticks.now - SLICE_COUNT
-        weighed: list[tuple[float, int]] = []
+        weighted_values: list[tuple[float, int]] = []
         for time_slice in self._slices:
             if time_slice.number > oldest:
-                weighed += [(value, time_slice.stride) for value in time_slice.values]
+                weighted_values += [(value, time_slice.stride) for value in time_slice.values]
                 if time_slice.zeros:
-                    weighed.append((0.0, time_slice.zeros))
-        weighed.sort()
-        return [_value_at_quantile(weighed, quantile) for quantile in wanted]
+                    weighted_values.append((0.0, time_slice.zeros))
+        weighted_values.sort()
+        return [_value_at_quantile(weighted_values, quantile) for quantile in wanted]
 
 
 def _value_at_quantile(weighed: Sequence[tuple[float, int]], quantile: float) -> float:
     rank = quantile * sum(weight for _, weight in weighed)
-    passed = 0
+    cumulative_weight = 0
     for value, weight in weighed:
-        passed += weight
-        if passed >= rank:
+        cumulative_weight += weight
+        if cumulative_weight >= rank:
             return value
     return float("nan")

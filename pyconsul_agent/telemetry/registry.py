@@ -124,10 +124,10 @@ class Series:
             return
         current = self._current
         current.add((1.0,))
-        more = count - 1
-        current.count += more
-        current.total += more
-        current.squares += more
+        extra_count = count - 1
+        current.count += extra_count
+        current.total += extra_count
+        current.squares += extra_count
         if self._emit is not None:
             self._emit(self.kind, self.key, float(count))
 
@@ -141,13 +141,13 @@ class Series:
 
     def take(self) -> Aggregate | None:
         """Return and reset the current aggregate, adding it to the lifetime totals. Return None if it is empty."""
-        taken = self.current
-        if not taken.count:
+        aggregate = self.current
+        if not aggregate.count:
             return None
         self._current = Aggregate()
-        self.lifetime_count += taken.count
-        self.lifetime_total += taken.total
-        return taken
+        self.lifetime_count += aggregate.count
+        self.lifetime_total += aggregate.total
+        return aggregate
 
 
 class DeclaredMetric(Record):
@@ -243,11 +243,11 @@ class Registry:
 
     def display(self) -> dict[str, Any]:
         """Return the last complete interval, or the current one if none is complete yet."""
-        running = self._current_interval()
+        current_interval = self._current_interval()
         return (
             interval_json(self._intervals[-2])
             if len(self._intervals) > 1
-            else interval_json(self._partial_interval(running))
+            else interval_json(self._partial_interval(current_interval))
         )
 
     def completed(self, after: int) -> list[Interval]:
@@ -261,24 +261,22 @@ class Registry:
 
         oldest = self._current_interval().start - (self.retention_s or math.inf)
         families = {
-            text_format.sanitize_name(f"{self._prefix}.{declared.name}"): text_format.Family(
-                declared.kind, declared.help
-            )
-            for declared in self._declared
+            text_format.sanitize_name(f"{self._prefix}.{metric.name}"): text_format.Family(metric.kind, metric.help)
+            for metric in self._declared
         }
 
         def family(key: Key, kind: str) -> tuple[str, list[str]]:
             name = text_format.sanitize_name(key[0])
             return name, families.setdefault(name, text_format.Family(kind, name)).lines
 
-        for key, (value, touched) in self._gauges.items():
-            if touched >= oldest:
+        for key, (value, updated_at) in self._gauges.items():
+            if updated_at >= oldest:
                 name, lines = family(key, "gauge")
                 lines.append(text_format.value_line(name, key[1], value))
         for kind, rows in self._series.items():
             for series in rows.values():
-                running = series.current
-                total, count = series.lifetime_total + running.total, series.lifetime_count + running.count
+                aggregate = series.current
+                total, count = series.lifetime_total + aggregate.total, series.lifetime_count + aggregate.count
                 # A counter is shown at 0 as soon as it exists, or `increase()` would miss its first rise.
                 if not count and kind != "c":
                     continue
@@ -288,16 +286,16 @@ class Registry:
                 else:
                     quantiles = series.recent.quantiles() if series.recent is not None else [math.nan] * len(QUANTILES)
                     lines += text_format.summary_lines(name, series.key[1], quantiles, total, count)
-        hidden = {
-            text_format.sanitize_name(f"{self._prefix}.{declared.name}")
-            for declared in self._declared
-            if not declared.has_default
+        hidden_names = {
+            text_format.sanitize_name(f"{self._prefix}.{metric.name}")
+            for metric in self._declared
+            if not metric.has_default
         }
         return text_format.render_page(
             sorted(
                 (name, other_family)
                 for name, other_family in families.items()
-                if other_family.lines or name not in hidden
+                if other_family.lines or name not in hidden_names
             )
         )
 
@@ -313,11 +311,11 @@ class Registry:
         return self._intervals[-1]
 
     def _complete_interval(self, interval: Interval) -> None:
-        for kind, into in (("c", interval.counters), ("ms", interval.samples)):
+        for kind, aggregates in (("c", interval.counters), ("ms", interval.samples)):
             for key, series in self._series[kind].items():
-                taken = series.take()
-                if taken is not None:
-                    into[key] = taken
+                aggregate = series.take()
+                if aggregate is not None:
+                    aggregates[key] = aggregate
 
     def _partial_interval(self, running: Interval) -> Interval:
         counters, samples = (
@@ -348,8 +346,8 @@ class Registry:
     def _passes_filter(self, name: str) -> bool:
         if not self._rules:
             return self._filter_default
-        plain = f"{self._prefix}.{name}"
-        return next((allow for prefix, allow in self._rules if plain.startswith(prefix)), self._filter_default)
+        full_name = f"{self._prefix}.{name}"
+        return next((allow for prefix, allow in self._rules if full_name.startswith(prefix)), self._filter_default)
 
     def _key(self, name: str, labels: Mapping[str, str], *, host: bool = False) -> Key:
         parts = [self._prefix, self._hostname if host else "", name]

@@ -91,8 +91,8 @@ def _format_utc_offset(instant: datetime) -> str:
 def _modern_line(wall_ns: int, line: Line, zone: tzinfo | None) -> str:
     instant = _local_time(wall_ns, zone)
     stamp = f"{instant:%Y-%m-%dT%H:%M:%S}.{instant.microsecond // 1000:03d}{_format_utc_offset(instant)}"
-    bracketed = f"[{_LEVEL_NAMES[line.level]}]"
-    text = f"{stamp} {bracketed:<7} {line.module}: {escape(line.message)}"
+    level_tag = f"[{_LEVEL_NAMES[line.level]}]"
+    text = f"{stamp} {level_tag:<7} {line.module}: {escape(line.message)}"
     if not line.pairs:
         return text
     return f"{text}:{''.join(_modern_pair(key, value) for key, value in line.pairs)}"
@@ -104,8 +104,8 @@ def _modern_pair(key: str, value: object) -> str:
         block = "".join(f"\n  | {escape(part)}" for part in text.rstrip("\n").split("\n"))
         return f"\n  {escape(key)}={block}\n  "
     text = escape(text)
-    quoted = any(character in text for character in ' "=')
-    return f' {escape(key)}="{text}"' if quoted else f" {escape(key)}={text}"
+    needs_quotes = any(character in text for character in ' "=')
+    return f' {escape(key)}="{text}"' if needs_quotes else f" {escape(key)}={text}"
 
 
 def _classic_text(line: Line) -> str:
@@ -127,8 +127,8 @@ def _json_line(wall_ns: int, line: Line, zone: tzinfo | None) -> str:
     values["@module"] = line.module
     values["@timestamp"] = f"{instant:%Y-%m-%dT%H:%M:%S}.{instant.microsecond:06d}{_format_utc_offset(instant)}"
     text = dumps(values, sort_keys=True, separators=(",", ":"), ensure_ascii=False)
-    for character, escaped in _JSON_ESCAPES:
-        text = text.replace(character, escaped)
+    for character, replacement in _JSON_ESCAPES:
+        text = text.replace(character, replacement)
     return text
 
 

@@ -58,12 +58,12 @@ class FSMMeter:
         row.add(milliseconds)
 
     def _make_series(self, kind: int, op: str, of: str) -> Series:
-        full = len(self._rows) >= COMMANDS_MAX
-        if full:
+        is_full = len(self._rows) >= COMMANDS_MAX
+        if is_full:
             op, of = op and "other", of and "other"
         name = ".".join(part for part in ("fsm", COMMAND_NAMES.get(kind, "other"), of) if part)
         row = self._registry.samples(name, **({"op": op} if op else {}))
-        if not full:
+        if not is_full:
             self._rows[kind, op, of] = row
         return row
 
@@ -100,20 +100,20 @@ class RaftMeter:
 
     def record_reply(self, peer: str, kind: str, entries: int, seconds: float) -> None:
         """Record a peer's response to `heartbeat`, `installSnapshot`, or `appendEntries.rpc` with `entries` entries."""
-        found = self._peers.get((peer, kind))
-        if found is None:
-            known = len(self._peers) < PEERS_MAX
-            label = peer if known else "other"
+        peer_series = self._peers.get((peer, kind))
+        if peer_series is None:
+            has_capacity = len(self._peers) < PEERS_MAX
+            label = peer if has_capacity else "other"
             name = "raft.replication"
-            found = (
+            peer_series = (
                 self._registry.samples(f"{name}.{kind}", peer_id=label),
                 self._registry.counter(f"{name}.appendEntries.logs", peer_id=label),
             )
-            if known:
-                self._peers[peer, kind] = found
-        found[0].add(seconds * 1000)
+            if has_capacity:
+                self._peers[peer, kind] = peer_series
+        peer_series[0].add(seconds * 1000)
         if entries:
-            found[1].add(entries)
+            peer_series[1].add(entries)
 
     def record_duration(self, name: str, seconds: float) -> None:
         """Record the duration of an infrequent operation, such as `raft.snapshot.persist`."""

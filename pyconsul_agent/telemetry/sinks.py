@@ -89,21 +89,21 @@ class FileSink:
 
     def _open(self) -> None:
         """Open the file at `path`, replacing the currently open file."""
-        opened = os.open(self.path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, FILE_MODE)
-        old, self._descriptor = self._descriptor, opened
+        descriptor = os.open(self.path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, FILE_MODE)
+        old, self._descriptor = self._descriptor, descriptor
         if old >= 0:
             os.close(old)
-        found = os.fstat(opened)
-        self._file, self._size = (found.st_dev, found.st_ino), found.st_size
+        file_stat = os.fstat(descriptor)
+        self._file, self._size = (file_stat.st_dev, file_stat.st_ino), file_stat.st_size
         self._opened_ns = self._wall_ns()
 
     def _is_moved(self) -> bool:
         """Return whether the path no longer refers to the open file."""
         try:
-            found = os.stat(self.path)
+            file_stat = os.stat(self.path)
         except FileNotFoundError:
             return True
-        return (found.st_dev, found.st_ino) != self._file
+        return (file_stat.st_dev, file_stat.st_ino) != self._file
 
     def _is_rotation_due(self, more: int) -> bool:
         if self._bytes_max > 0 and self._size and self._size + more > self._bytes_max:

@@ -43,13 +43,13 @@ def dogstatsd_renderer(tags: Sequence[str], hostname: str) -> Render:
     """
 
     def render(kind: str, key: Key, value: float) -> bytes:
-        name, every = key[0], list(tags)
+        name, all_tags = key[0], list(tags)
         if hostname and f".{hostname}." in name:
             name = name.replace(f".{hostname}.", ".", 1)
-            every.append(f"host:{hostname}")
-        every += [f"{label}:{text}" for label, text in key[1]]
-        marked = "|#" + ",".join(_sanitize_tag(tag) for tag in every) if every else ""
-        return f"{_sanitize_name(name)}:{_format_decimal(value)}|{kind}{marked}\n".encode("utf-8", "replace")
+            all_tags.append(f"host:{hostname}")
+        all_tags += [f"{label}:{text}" for label, text in key[1]]
+        tag_suffix = "|#" + ",".join(_sanitize_tag(tag) for tag in all_tags) if all_tags else ""
+        return f"{_sanitize_name(name)}:{_format_decimal(value)}|{kind}{tag_suffix}\n".encode("utf-8", "replace")
 
     return render
 
