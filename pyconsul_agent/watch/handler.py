@@ -57,12 +57,12 @@ def headers(handler: HTTP, news: WatchUpdate) -> list[tuple[str, str]]:
 
 def parse(definition: Mapping[str, Any], environ: Mapping[str, str]) -> Script | HTTP:
     """Parse the handler of a watch definition. Raises BadWatch with Consul's error message."""
-    given = {str(key).lower(): value for key, value in definition.items()}
-    kind, text, arguments = given.get("handler_type", "script"), given.get("handler", ""), given.get("args", [])
+    fields = {str(key).lower(): value for key, value in definition.items()}
+    kind, text, arguments = fields.get("handler_type", "script"), fields.get("handler", ""), fields.get("args", [])
     if kind == "http":
-        if "http_handler_config" not in given:
+        if "http_handler_config" not in fields:
             raise BadWatch("Handler type 'http' requires 'http_handler_config' to be set")
-        return _http(given["http_handler_config"])
+        return _http(fields["http_handler_config"])
     if kind not in ("script", ""):
         raise BadWatch(f"Handler type '{kind}' not recognized")
     if text and arguments:
@@ -85,8 +85,8 @@ def _http(config: Any) -> HTTP:
         config = config[0]
     if not isinstance(config, Mapping):
         raise BadWatch("Failed to parse 'http_handler_config': expected a map")
-    given = {str(key).lower(): value for key, value in config.items()}
-    path, timeout = given.get("path", ""), given.get("timeout", "")
+    fields = {str(key).lower(): value for key, value in config.items()}
+    path, timeout = fields.get("path", ""), fields.get("timeout", "")
     if not isinstance(path, str) or not path:
         raise BadWatch("Failed to parse 'http_handler_config': Requires 'path' to be set")
     try:
@@ -95,10 +95,10 @@ def _http(config: Any) -> HTTP:
         raise BadWatch(f"Failed to parse 'http_handler_config': Failed to parse timeout: {error}") from None
     return HTTP(
         url=path,
-        method=str(given.get("method") or "POST"),
-        headers=tuple(_parse_headers(given.get("header") or {})),
+        method=str(fields.get("method") or "POST"),
+        headers=tuple(_parse_headers(fields.get("header") or {})),
         timeout_s=timeout_s,
-        skip_verify=given.get("tls_skip_verify") is True,
+        skip_verify=fields.get("tls_skip_verify") is True,
     )
 
 
@@ -107,10 +107,10 @@ def _parse_headers(value: Any) -> Sequence[tuple[str, str]]:
         value = value[0]
     if not isinstance(value, Mapping):
         raise BadWatch("Failed to parse 'http_handler_config': header: expected a map")
-    found = []
+    pairs = []
     for name, values in value.items():
         for text in [values] if isinstance(values, str) else values if isinstance(values, list) else [None]:
             if not isinstance(text, str):
                 raise BadWatch(f"Failed to parse 'http_handler_config': header {name}: expected a list of strings")
-            found.append((str(name), text))
-    return found
+            pairs.append((str(name), text))
+    return pairs

@@ -96,8 +96,8 @@ class Plan(MutableRecord):
 
     def _result_if_changed(self, index: int, value: Any) -> WatchUpdate | None:
         self._failures = 0
-        first, before, seen = not self._asked, self._last, self._index
-        if not first and index == seen:
+        first, before, last_index = not self._asked, self._last, self._index
+        if not first and index == last_index:
             return None
         if self.kind == "event":
             # An event index is not a counter but is derived from the last event's ID, so it stays valid after a
@@ -107,7 +107,7 @@ class Plan(MutableRecord):
                 return None
         else:
             # If the index went backwards, the history has changed: start over.
-            self._index = 0 if index < seen else index
+            self._index = 0 if index < last_index else index
             if not first and value == before:
                 return None
         self._asked, self._last = True, value
@@ -166,9 +166,9 @@ class _ParameterReader:
 
 def parse(definition: Mapping[str, Any], *, exempt: Sequence[str] = ()) -> Plan:
     """Parse a definition into a plan, leaving the keys in `exempt` to the handler's parser. Raises BadWatch."""
-    given = _ParameterReader({key: value for key, value in definition.items() if key.lower() not in exempt})
-    datacenter, token, kind = given.text("datacenter"), given.text("token"), given.text("type")
-    given.left.pop("handler_type", None)
+    params = _ParameterReader({key: value for key, value in definition.items() if key.lower() not in exempt})
+    datacenter, token, kind = params.text("datacenter"), params.text("token"), params.text("type")
+    params.left.pop("handler_type", None)
     if not kind:
         raise BadWatch("Watch type must be specified")
     if kind in MESH_TYPES:
@@ -177,11 +177,11 @@ def parse(definition: Mapping[str, Any], *, exempt: Sequence[str] = ()) -> Plan:
         raise BadWatch(f"Unsupported watch type: {kind}")
     query: dict[str, str | Sequence[str]] = {"dc": datacenter} if datacenter else {}
     # The stale setting means nothing for events, which every agent keeps itself.
-    if kind != "event" and given.flag("stale"):
+    if kind != "event" and params.flag("stale"):
         query["stale"] = ""
-    path = _PATH_BUILDERS[kind](given, query)
-    if given.left:
-        raise BadWatch(f"Invalid parameters: [{' '.join(sorted(given.left))}]")
+    path = _PATH_BUILDERS[kind](params, query)
+    if params.left:
+        raise BadWatch(f"Invalid parameters: [{' '.join(sorted(params.left))}]")
     return Plan(kind, path, query, token)
 
 

@@ -14,15 +14,15 @@ Object = dict[str, Any]
 
 def _pick_fields(source: Mapping[str, Any], *fields: tuple[str, Any]) -> Object:
     """Return the named keys in order. A missing key gets its zero value; with `...`, an empty one is omitted."""
-    picked: Object = {}
+    result: Object = {}
     for name, zero in fields:
         value = source.get(name)
         if zero is ...:
             if value:
-                picked[name] = value
+                result[name] = value
         else:
-            picked[name] = zero if value is None and not isinstance(zero, dict) else value
-    return picked
+            result[name] = zero if value is None and not isinstance(zero, dict) else value
+    return result
 
 
 def _sorted_map(value: Mapping[str, Any] | None) -> Object | None:
@@ -45,7 +45,7 @@ def reshape_pair(source: Mapping[str, Any]) -> Object:
 
 def reshape_node(source: Mapping[str, Any]) -> Object:
     """Reshape a catalog node."""
-    picked = _pick_fields(
+    node = _pick_fields(
         source,
         ("ID", ""),
         ("Node", ""),
@@ -57,11 +57,11 @@ def reshape_node(source: Mapping[str, Any]) -> Object:
         ("ModifyIndex", 0),
         ("Locality", ...),
     )
-    return {**picked, "TaggedAddresses": _sorted_map(picked["TaggedAddresses"]), "Meta": _sorted_map(picked["Meta"])}
+    return {**node, "TaggedAddresses": _sorted_map(node["TaggedAddresses"]), "Meta": _sorted_map(node["Meta"])}
 
 
 def _proxy(source: Mapping[str, Any]) -> Object:
-    picked = _pick_fields(
+    proxy = _pick_fields(
         source,
         ("DestinationServiceName", ...),
         ("DestinationServiceID", ...),
@@ -73,12 +73,12 @@ def _proxy(source: Mapping[str, Any]) -> Object:
         ("Config", ...),
         ("Upstreams", ...),
     )
-    return {**picked, "MeshGateway": source.get("MeshGateway") or {}, "Expose": source.get("Expose") or {}}
+    return {**proxy, "MeshGateway": source.get("MeshGateway") or {}, "Expose": source.get("Expose") or {}}
 
 
 def reshape_service(source: Mapping[str, Any]) -> Object:
     """Reshape a service instance."""
-    picked = _pick_fields(
+    service = _pick_fields(
         source,
         ("Kind", ...),
         ("ID", ""),
@@ -96,20 +96,20 @@ def reshape_service(source: Mapping[str, Any]) -> Object:
         ("Ports", ...),
         ("Locality", ...),
     )
-    picked["Meta"] = _sorted_map(picked["Meta"])
-    if "TaggedAddresses" in picked:
-        picked["TaggedAddresses"] = _sorted_map(picked["TaggedAddresses"])
+    service["Meta"] = _sorted_map(service["Meta"])
+    if "TaggedAddresses" in service:
+        service["TaggedAddresses"] = _sorted_map(service["TaggedAddresses"])
     if source.get("Proxy") is not None:
-        picked["Proxy"] = _proxy(source["Proxy"])
+        service["Proxy"] = _proxy(source["Proxy"])
     if source.get("Connect") is not None:
-        picked["Connect"] = source["Connect"]
-    return picked
+        service["Connect"] = source["Connect"]
+    return service
 
 
 def reshape_check(source: Mapping[str, Any]) -> Object:
     """Reshape a health check."""
     definition = source.get("Definition") or {}
-    picked = _pick_fields(
+    check = _pick_fields(
         source,
         ("Node", ""),
         ("CheckID", ""),
@@ -122,7 +122,7 @@ def reshape_check(source: Mapping[str, Any]) -> Object:
         ("ServiceTags", None),
         ("Type", ""),
     )
-    picked["Definition"] = _pick_fields(
+    check["Definition"] = _pick_fields(
         definition,
         ("Interval", "0s"),
         ("Timeout", "0s"),
@@ -137,7 +137,7 @@ def reshape_check(source: Mapping[str, Any]) -> Object:
         ("GRPC", ""),
         ("GRPCUseTLS", False),
     )
-    return {**picked, **_pick_fields(source, ("CreateIndex", 0), ("ModifyIndex", 0))}
+    return {**check, **_pick_fields(source, ("CreateIndex", 0), ("ModifyIndex", 0))}
 
 
 def reshape_entry(source: Mapping[str, Any]) -> Object:
