@@ -80,9 +80,9 @@ def encrypt_archive(
     yield header
     for number, block in enumerate(_split_blocks(archive, itertools.repeat(BLOCK_BYTES))):
         nonce = token_bytes(NONCE_BYTES)
-        sealed = nonce + cipher.encrypt(nonce, block, header + number.to_bytes(8))
-        checksum.update(sealed)
-        yield sealed
+        sealed_block = nonce + cipher.encrypt(nonce, block, header + number.to_bytes(8))
+        checksum.update(sealed_block)
+        yield sealed_block
     yield checksum.digest()
 
 
@@ -102,8 +102,8 @@ def without_checksum(backup: Iterable[bytes]) -> Iterator[bytes]:
     No key is needed. Raises DecodeError.
     """
     checksum, rest = hashlib.sha256(), b""
-    for piece in backup:
-        rest += piece
+    for chunk in backup:
+        rest += chunk
         content, rest = rest[:-CHECKSUM_BYTES], rest[-CHECKSUM_BYTES:]
         checksum.update(content)
         yield content
@@ -115,18 +115,18 @@ def _decrypt(backup: Iterable[bytes], file_key_of: Callable[[bytes], bytes]) -> 
     from cryptography.exceptions import InvalidTag
     from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-    pieces = _split_blocks(backup, itertools.chain([len(FORMAT_2)], itertools.repeat(BLOCK_BYTES)))
-    first_line = next(pieces)
+    chunks = _split_blocks(backup, itertools.chain([len(FORMAT_2)], itertools.repeat(BLOCK_BYTES)))
+    first_line = next(chunks)
     if first_line not in HEADER_BYTES:
         if first_line.startswith(MAGIC) and first_line[len(MAGIC) :].strip().isdigit() and first_line.endswith(b"\n"):
             raise DecodeError("the backup was saved by a later release of pyconsul: open it with that release")
         raise DecodeError(DAMAGED_MESSAGE)
-    pieces = itertools.chain([first_line], pieces)
+    chunks = itertools.chain([first_line], chunks)
     if first_line == FORMAT_2:
-        pieces = without_checksum(pieces)
+        chunks = without_checksum(chunks)
     header_bytes = HEADER_BYTES[first_line]
     blocks = _split_blocks(
-        pieces, itertools.chain([header_bytes], itertools.repeat(NONCE_BYTES + BLOCK_BYTES + TAG_BYTES))
+        chunks, itertools.chain([header_bytes], itertools.repeat(NONCE_BYTES + BLOCK_BYTES + TAG_BYTES))
     )
     if len(header := next(blocks)) < header_bytes:
         raise DecodeError(DAMAGED_MESSAGE)
@@ -170,8 +170,8 @@ def _key_id(key: bytes) -> bytes:
 def _split_blocks(pieces: Iterable[bytes], sizes: Iterator[int]) -> Iterator[bytes]:
     """Yield blocks of these sizes, and a last one that is shorter and may be empty."""
     buffer, size = bytearray(), next(sizes)
-    for piece in pieces:
-        buffer += piece
+    for chunk in pieces:
+        buffer += chunk
         while len(buffer) >= size:
             yield bytes(buffer[:size])
             del buffer[:size]

@@ -22,15 +22,15 @@ def token_and_datacenter(body: bytes) -> tuple[str, str]:
         count = values.unpacker.read_map_header()
         if count > FIELDS_MAX:
             raise DecodeError(f"a request can have at most {FIELDS_MAX} fields")
-        found = {b"Token": b"", b"Datacenter": b""}
+        fields = {b"Token": b"", b"Datacenter": b""}
         for _ in range(count):
-            if (name := values.raw()) in found:
-                found[name] = values.raw()
+            if (name := values.raw()) in fields:
+                fields[name] = values.raw()
             else:
                 values.unpacker.skip()
     except (ValueError, IndexError, msgpack.UnpackException) as error:
         raise DecodeError(f"malformed msgpack: {type(error).__name__}") from error
-    return found[b"Token"].decode("utf-8", TEXT_ERRORS), found[b"Datacenter"].decode("utf-8", TEXT_ERRORS)
+    return fields[b"Token"].decode("utf-8", TEXT_ERRORS), fields[b"Datacenter"].decode("utf-8", TEXT_ERRORS)
 
 
 class _StringReader:

@@ -78,9 +78,9 @@ def without_secrets(address: str) -> str:
             return f"{EXEC_PREFIX}hidden"
         return f"{EXEC_PREFIX}{program} hidden" if arguments else f"{EXEC_PREFIX}{program}"
     public = {"provider", *(key for keys in NON_SECRET_KEYS.values() for key in keys)}
-    found, shown = tokenize(address), []
-    if len(found) % 3 or set(found[1::3]) != {"="}:
+    tokens, pairs = tokenize(address), []
+    if len(tokens) % 3 or set(tokens[1::3]) != {"="}:
         return "provider=hidden"  # keys cannot be distinguished from values
-    for key, value in zip(found[::3], found[2::3], strict=True):
-        shown.append(f"{key}={(redacted_url(value) if '@' in value else value) if key in public else 'hidden'}")
-    return " ".join(shown)
+    for key, value in zip(tokens[::3], tokens[2::3], strict=True):
+        pairs.append(f"{key}={(redacted_url(value) if '@' in value else value) if key in public else 'hidden'}")
+    return " ".join(pairs)

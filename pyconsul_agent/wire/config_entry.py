@@ -120,11 +120,11 @@ def _encode_bound_gateway(value: Any) -> dict[str, Any]:
 
 def _decode_bound_gateway(value: Any) -> Any:
     if type(value) is dict and type(services := value.get(b"Services")) is dict:
-        named = {
+        routes_by_name = {
             build(ServiceName, dict(key)).name if type(key) is _StructKey else key: routes
             for key, routes in services.items()
         }
-        value = value | {b"Services": named}
+        value = value | {b"Services": routes_by_name}
     form: Any = struct_for_kind(BOUND_API_GATEWAY)
     return fields_builder(form)(value)
 

@@ -164,14 +164,14 @@ def parse_query(data: bytes) -> Query | bytes | None:
     if len(data) == HEADER_BYTES:
         return Query(id_, flags, None, 0, 0)
     try:
-        name, type_, cls, at = _read_question(data, HEADER_BYTES)
+        name, type_, cls, offset = _read_question(data, HEADER_BYTES)
     except DecodeError:
         return _HEADER.pack(id_, formerr, 0, 0, 0, 0)
     if not (answers or authority or additional):
         return Query(id_, flags, name, type_, cls)
     try:
-        _, at = _read_records(data, at, answers + authority)
-        records, _ = _read_records(data, at, additional)
+        _, offset = _read_records(data, offset, answers + authority)
+        records, _ = _read_records(data, offset, additional)
         edns = _parse_edns(records)
     except DecodeError:
         return pack(Message(id_, formerr, (name, type_, cls)))
@@ -184,12 +184,12 @@ def parse_usual_query(data: bytes) -> Query | None:
     if match is None:
         return None
     question, labels, udp_size, size, options = match.groups()
-    name, at, count = labels.translate(_LENGTHS_TO_DOTS).decode(), 0, 0
+    name, offset, count = labels.translate(_LENGTHS_TO_DOTS).decode(), 0, 0
     end = len(name)
-    while at < end and 0 < question[at] <= _USUAL_LABEL_MAX:
-        at += question[at] + 1
+    while offset < end and 0 < question[offset] <= _USUAL_LABEL_MAX:
+        offset += question[offset] + 1
         count += 1
-    if at != end or name.count(".") != count:
+    if offset != end or name.count(".") != count:
         return None
     edns = None
     if udp_size is not None:
@@ -206,11 +206,11 @@ def parse_usual_query(data: bytes) -> Query | None:
 def _rejection(data: bytes, id_: int, flags: int) -> bytes:
     """Return a response without a question to an unsupported message. It has an OPT record if the message has one."""
     _, _, questions, answers, authority, additional = _HEADER.unpack_from(data)
-    at = HEADER_BYTES
+    offset = HEADER_BYTES
     try:
         for _ in range(questions if additional else 0):
-            *_, at = _read_question(data, at)
-        edns = _parse_edns(_read_records(data, at, answers + authority + additional)[0]) if additional else None
+            *_, offset = _read_question(data, offset)
+        edns = _parse_edns(_read_records(data, offset, answers + authority + additional)[0]) if additional else None
     except DecodeError:
         edns = None
     return pack(Message(id_, flags, additional=[] if edns is None else [opt_record(edns)]))
@@ -228,26 +228,26 @@ def parse_message(data: bytes) -> Message:
     id_, flags, questions, answers, authority, additional = _HEADER.unpack_from(data)
     if questions > 1:
         raise DecodeError("several questions")
-    message, at = Message(id_, flags), HEADER_BYTES
-    if questions and at < len(data):
-        name, type_, cls, at = _read_question(data, at)
+    message, offset = Message(id_, flags), HEADER_BYTES
+    if questions and offset < len(data):
+        name, type_, cls, offset = _read_question(data, offset)
         message.question = (name, type_, cls)
-    message.answers, at = _read_records(data, at, answers)
-    message.authority, at = _read_records(data, at, authority)
-    message.additional, at = _read_records(data, at, additional)
+    message.answers, offset = _read_records(data, offset, answers)
+    message.authority, offset = _read_records(data, offset, authority)
+    message.additional, offset = _read_records(data, offset, additional)
     return message
 
 
 def _read_question(data: bytes, at: int) -> tuple[str, int, int, int]:
     """Return (name, type, class, next offset). A type or class missing at the end of the message reads as 0."""
     name, at = read_name(data, at)
-    left = len(data) - at
-    if left >= 4:
+    remaining_bytes = len(data) - at
+    if remaining_bytes >= 4:
         type_, cls = _QUESTION.unpack_from(data, at)
         return name, type_, cls, at + 4
-    if left == 0:
+    if remaining_bytes == 0:
         return name, 0, 0, at
-    if left == 1:
+    if remaining_bytes == 1:
         raise DecodeError("truncated DNS question", offset=at)
     return name, _UINT16.unpack_from(data, at)[0], 0, len(data)
 
@@ -338,31 +338,31 @@ def _check_strings(data: bytes, at: int, end: int) -> None:
 
 def _parse_edns(records: list[Record]) -> Edns | None:
     """Parse the last OPT record. Raises DecodeError if its options are malformed."""
-    found: Edns | None = None
+    edns: Edns | None = None
     for record in records:
         if record.type != OPT:
             continue
         raw = record.data[0] if record.data else b""
         assert isinstance(raw, bytes), "OPT is opaque"
-        found = Edns(record.cls, _find_client_subnet(raw))
-    return found
+        edns = Edns(record.cls, _find_client_subnet(raw))
+    return edns
 
 
 def _find_client_subnet(raw: bytes) -> tuple[int, int, bytes] | None:
     """Return the client subnet option with its host bits cleared, or None."""
-    found: tuple[int, int, bytes] | None = None
-    at = 0
-    while at < len(raw):
-        if at + 4 > len(raw):
-            raise DecodeError("truncated EDNS option", offset=at)
-        code, size = _OPTION_HEADER.unpack_from(raw, at)
-        body = raw[at + 4 : at + 4 + size]
+    subnet: tuple[int, int, bytes] | None = None
+    offset = 0
+    while offset < len(raw):
+        if offset + 4 > len(raw):
+            raise DecodeError("truncated EDNS option", offset=offset)
+        code, size = _OPTION_HEADER.unpack_from(raw, offset)
+        body = raw[offset + 4 : offset + 4 + size]
         if len(body) < size:
-            raise DecodeError("truncated EDNS option", offset=at)
-        at += 4 + size
+            raise DecodeError("truncated EDNS option", offset=offset)
+        offset += 4 + size
         if code == ECS_OPTION:
-            found = _parse_subnet(body)
-    return found
+            subnet = _parse_subnet(body)
+    return subnet
 
 
 def _parse_subnet(body: bytes) -> tuple[int, int, bytes]:
@@ -403,7 +403,7 @@ def txt_rdata(text: str) -> tuple[bytes]:
 
 def pack(message: Message, *, compress: bool = True) -> bytes:
     """Encode a message in wire format. Raises CannotPack."""
-    out = bytearray(
+    packet = bytearray(
         _HEADER.pack(
             message.id,
             message.flags,
@@ -413,50 +413,50 @@ def pack(message: Message, *, compress: bool = True) -> bytes:
             len(message.additional),
         )
     )
-    known: dict[str, int] | None = {} if compress else None
+    name_offsets: dict[str, int] | None = {} if compress else None
     if message.question is not None:
         name, type_, cls = message.question
-        _write_name(out, name, known, point=True)
-        out += _QUESTION.pack(type_, cls)
+        _write_name(packet, name, name_offsets, point=True)
+        packet += _QUESTION.pack(type_, cls)
     for section in (message.answers, message.authority, message.additional):
         for name, type_, ttl, data, cls in section:
-            _write_name(out, name, known, point=True)
-            _write_record_body(out, type_, cls, ttl, data, known)
-    return bytes(out)
+            _write_name(packet, name, name_offsets, point=True)
+            _write_record_body(packet, type_, cls, ttl, data, name_offsets)
+    return bytes(packet)
 
 
 def pack_reply(
     query: Query, flags: int, answers: Sequence[Record], authority: Sequence[Record], additional: Sequence[Record]
 ) -> bytes:
     """Encode a compressed reply to a fast-path query, copying its question section. Raises CannotPack."""
-    out = bytearray(_HEADER.pack(query.id, flags, 1, len(answers), len(authority), len(additional)) + query.question)
-    known: dict[str, int] | None = None
+    packet = bytearray(_HEADER.pack(query.id, flags, 1, len(answers), len(authority), len(additional)) + query.question)
+    name_offsets: dict[str, int] | None = None
     for name, type_, ttl, data, cls in (*answers, *authority, *additional):
         if name == query.name:
-            out += _QUESTION_POINTER
+            packet += _QUESTION_POINTER
         elif name == ".":
-            out.append(0)
-        elif known is not None and name in known:
-            out += _UINT16.pack(0xC000 | known[name])
+            packet.append(0)
+        elif name_offsets is not None and name in name_offsets:
+            packet += _UINT16.pack(0xC000 | name_offsets[name])
         else:
-            known = known or _compression_table(query)
-            _write_name(out, name, known, point=True)
+            name_offsets = name_offsets or _compression_table(query)
+            _write_name(packet, name, name_offsets, point=True)
         content = data[0] if data else b""
         if len(data) <= 1 and isinstance(content, bytes) and len(content) <= 0xFFFF:
-            out += _RECORD_HEADER.pack(type_, cls, ttl & 0xFFFFFFFF, len(content)) + content
+            packet += _RECORD_HEADER.pack(type_, cls, ttl & 0xFFFFFFFF, len(content)) + content
         else:
-            known = known or _compression_table(query)
-            _write_record_body(out, type_, cls, ttl, data, known)
-    return bytes(out)
+            name_offsets = name_offsets or _compression_table(query)
+            _write_record_body(packet, type_, cls, ttl, data, name_offsets)
+    return bytes(packet)
 
 
 def _compression_table(query: Query) -> dict[str, int]:
     """Return the compression table that `_write_name` would have built for a fast-path question."""
-    known, name, at = {}, query.name or ".", 0
-    while length := query.question[at]:
-        known[name[at:]] = HEADER_BYTES + at
-        at += length + 1
-    return known
+    name_offsets, name, offset = {}, query.name or ".", 0
+    while length := query.question[offset]:
+        name_offsets[name[offset:]] = HEADER_BYTES + offset
+        offset += length + 1
+    return name_offsets
 
 
 def _write_record_body(
@@ -489,12 +489,12 @@ def _write_name(out: bytearray, name: str, known: dict[str, int] | None, *, poin
     rest = name if name.endswith(".") else f"{name}."
     while rest:
         if known is not None:
-            at = known.get(rest)
-            if at is None:
+            offset = known.get(rest)
+            if offset is None:
                 if len(out) < POINTER_LIMIT:
                     known[rest] = len(out)
             elif point:
-                out += _UINT16.pack(0xC000 | at)
+                out += _UINT16.pack(0xC000 | offset)
                 return
             else:  # the shorter suffixes were recorded with this one
                 out += _packed_labels(rest)
@@ -509,11 +509,11 @@ def _write_name(out: bytearray, name: str, known: dict[str, int] | None, *, poin
 @lru_cache(maxsize=LABELS_CACHED)
 def _packed_labels(name: str) -> bytes:
     """Return all labels of a name with their lengths. Raises CannotPack."""
-    packed = b""
+    buffer = b""
     while name:
         label, name = _packed_label(name)
-        packed += label
-    return packed
+        buffer += label
+    return buffer
 
 
 @lru_cache(maxsize=LABELS_CACHED)
@@ -532,15 +532,19 @@ def _next_label(rest: str) -> tuple[bytes, str]:
     label, _, after = rest.partition(".")
     if "\\" not in label:
         return label.encode("utf-8", "surrogateescape"), after
-    out, at = bytearray(), 0
-    while at < len(rest) and rest[at] != ".":
-        if rest[at] != "\\":
-            out += rest[at].encode("utf-8", "surrogateescape")
-            at += 1
-        elif rest[at + 1 : at + 4].isascii() and rest[at + 1 : at + 4].isdigit() and at + 4 <= len(rest):
-            out.append(int(rest[at + 1 : at + 4]) & 0xFF)
-            at += 4
+    label_bytes, position = bytearray(), 0
+    while position < len(rest) and rest[position] != ".":
+        if rest[position] != "\\":
+            label_bytes += rest[position].encode("utf-8", "surrogateescape")
+            position += 1
+        elif (
+            rest[position + 1 : position + 4].isascii()
+            and rest[position + 1 : position + 4].isdigit()
+            and position + 4 <= len(rest)
+        ):
+            label_bytes.append(int(rest[position + 1 : position + 4]) & 0xFF)
+            position += 4
         else:
-            out += rest[at + 1 : at + 2].encode("utf-8", "surrogateescape")
-            at += 2
-    return bytes(out), rest[at + 1 :]
+            label_bytes += rest[position + 1 : position + 2].encode("utf-8", "surrogateescape")
+            position += 2
+    return bytes(label_bytes), rest[position + 1 :]

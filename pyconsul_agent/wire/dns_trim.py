@@ -145,27 +145,27 @@ def _certainly_fits(message: Message, limit: int) -> bool:
 
 
 def _first_by_owner(records: list[Record]) -> dict[str, Record]:
-    found: dict[str, Record] = {}
+    by_owner: dict[str, Record] = {}
     for record in records:
-        found.setdefault(record.name.lower(), record)
-    return found
+        by_owner.setdefault(record.name.lower(), record)
+    return by_owner
 
 
 def _glue_of(answers: list[Record], glue: Mapping[str, Record]) -> list[Record]:
     """Return one record for each target of the SRV answers, following CNAMEs."""
-    out: list[Record] = []
-    seen: set[str] = set()
+    records: list[Record] = []
+    seen_targets: set[str] = set()
     for answer in answers:
         if answer.type != SRV:
             continue
         target = str(answer.data[-1]).lower()
-        while target not in seen:
-            seen.add(target)
+        while target not in seen_targets:
+            seen_targets.add(target)
             record = glue.get(target)
             if record is None:
                 break
-            out.append(record)
+            records.append(record)
             if record.type != CNAME:
                 break
             target = str(record.data[-1]).lower()
-    return out
+    return records

@@ -37,15 +37,15 @@ class EncodedList:
         """Yield the encoded runs in order, about `BATCH_BYTES` at a time, and then keep them for the next version."""
         runs: dict[Hashable, tuple[Rows, bytes]] = {}
         batch: list[bytes] = []
-        size = yielded = 0
+        size = yielded_bytes = 0
         for run, data in self._split_into_runs(tuple(rows)):
             size += len(data)
             if size <= self._bytes_max:
                 runs[_run_key(run[0])] = run, data
             batch.append(data)
-            if size - yielded >= BATCH_BYTES:
+            if size - yielded_bytes >= BATCH_BYTES:
                 yield batch
-                batch, yielded = [], size
+                batch, yielded_bytes = [], size
         self._runs, self.size = runs, min(size, self._bytes_max)
         if batch:
             yield batch
@@ -64,11 +64,11 @@ class EncodedList:
             start += len(run[0])
 
     def _known_run(self, rows: Rows, start: int) -> tuple[Rows, bytes] | None:
-        known = self._runs.get(_run_key(rows[start]))
-        if known is None:
+        cached_run = self._runs.get(_run_key(rows[start]))
+        if cached_run is None:
             return None
-        run = rows[start : start + len(known[0])]
-        return (run, known[1]) if run == known[0] else None
+        run = rows[start : start + len(cached_run[0])]
+        return (run, cached_run[1]) if run == cached_run[0] else None
 
 
 def _run_key(row: object) -> Hashable:

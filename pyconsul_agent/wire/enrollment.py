@@ -42,18 +42,18 @@ class NewerFormat(DecodeError):
 def encode_row(row: GoStruct) -> str:
     """Encode a row for storage in the system metadata."""
     fields = parse(gojson.encode(row))
-    later = {name: fields.pop(name) for name in NEWER_FIELDS if name in fields}
-    return "\n".join(json.dumps(part, separators=(",", ":")) for part in (fields, later) if part)
+    newer_fields = {name: fields.pop(name) for name in NEWER_FIELDS if name in fields}
+    return "\n".join(json.dumps(part, separators=(",", ":")) for part in (fields, newer_fields) if part)
 
 
 def decode_row(form: type[StructT], text: str) -> StructT:
     """Decode a row, skipping unknown fields from later releases. Raises NewerFormat or ValueError."""
     fields, end = scan(text)
-    later = scan(text[end:])[0] if text[end:].strip() else {}
-    if not (isinstance(fields, dict) and isinstance(later, dict)):
+    newer_fields = scan(text[end:])[0] if text[end:].strip() else {}
+    if not (isinstance(fields, dict) and isinstance(newer_fields, dict)):
         raise ValueError("an enrollment record is not a JSON object")
-    _check_format("the cluster's trust record", fields | later)
-    return decode(form, fields | {name: later[name] for name in NEWER_FIELDS if name in later})
+    _check_format("the cluster's trust record", fields | newer_fields)
+    return decode(form, fields | {name: newer_fields[name] for name in NEWER_FIELDS if name in newer_fields})
 
 
 def takeover_file(restored: int) -> str:
@@ -76,10 +76,10 @@ def encode_identity(identity: Identity) -> tuple[bytes, bytes]:
 def encode_extras(grant: Grant) -> bytes:
     """Return the content of EXTRAS_FILE, which is empty if none is needed."""
     trust = parse(gojson.encode(grant.trust))
-    later = {name: trust[name] for name in NEWER_TRUST_FIELDS if name in trust}
-    if not later and not grant.voucher:
+    newer_fields = {name: trust[name] for name in NEWER_TRUST_FIELDS if name in trust}
+    if not newer_fields and not grant.voucher:
         return b""
-    return _pretty_json({"Generation": grant.trust.generation, "Voucher": grant.voucher, "Trust": later})
+    return _pretty_json({"Generation": grant.trust.generation, "Voucher": grant.voucher, "Trust": newer_fields})
 
 
 def decode_identity(data: bytes, terms: bytes = b"", extras: bytes = b"") -> Identity:
@@ -90,22 +90,22 @@ def decode_identity(data: bytes, terms: bytes = b"", extras: bytes = b"") -> Ide
         trust = fields["Grant"]["Trust"]
         _check_format("its trust record", trust)
         if terms:
-            later = parse(terms)
-            trust["Takeover"], fields["Recovering"] = later["Takeover"], later["Recovering"]
+            newer_fields = parse(terms)
+            trust["Takeover"], fields["Recovering"] = newer_fields["Takeover"], newer_fields["Recovering"]
         if extras:
-            later = parse(extras)
-            fields["Grant"]["Voucher"] = later["Voucher"]
-            if later["Generation"] >= trust["Generation"]:  # otherwise 0.3.0 has written a newer trust record
-                trust.update(later["Trust"])
+            newer_fields = parse(extras)
+            fields["Grant"]["Voucher"] = newer_fields["Voucher"]
+            if newer_fields["Generation"] >= trust["Generation"]:  # otherwise 0.3.0 has written a newer trust record
+                trust.update(newer_fields["Trust"])
     except (KeyError, TypeError):
         raise ValueError("the enrollment record is missing a required field") from None
     return decode(Identity, fields)
 
 
 def _check_format(what: str, fields: Any) -> None:
-    found = fields.get("Format") if isinstance(fields, dict) else None
-    if isinstance(found, int) and found > FORMAT_VERSION:
-        raise NewerFormat(what, found)
+    version = fields.get("Format") if isinstance(fields, dict) else None
+    if isinstance(version, int) and version > FORMAT_VERSION:
+        raise NewerFormat(what, version)
 
 
 def _pretty_json(fields: Any) -> bytes:

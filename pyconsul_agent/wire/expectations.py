@@ -135,8 +135,8 @@ def _decode_body(data: bytes, content_type: str) -> str:
     """Decode a body by its byte order mark, or else by a common declared charset, or else as UTF-8."""
     if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
         return data.decode("utf-16", "replace")
-    declared = None if data.startswith(codecs.BOM_UTF8) else _CHARSET.search(content_type)
-    return data.decode(declared[1] if declared else "utf-8-sig", "replace")
+    charset_match = None if data.startswith(codecs.BOM_UTF8) else _CHARSET.search(content_type)
+    return data.decode(charset_match[1] if charset_match else "utf-8-sig", "replace")
 
 
 def _json_failures(wanted: Mapping[str, Any], text: str) -> Iterator[str]:
@@ -146,9 +146,9 @@ def _json_failures(wanted: Mapping[str, Any], text: str) -> Iterator[str]:
         yield f"Expect.JSON: wanted JSON, got {_to_json(text)}"
         return
     for path, value in sorted(wanted.items()):
-        found = _value_at_path(document, path)
-        if found != value or isinstance(found, bool) != isinstance(value, bool):
-            yield f"Expect.JSON: wanted {_to_json(path)} to be {_to_json(value)}, got {_to_json(found)}"
+        actual = _value_at_path(document, path)
+        if actual != value or isinstance(actual, bool) != isinstance(value, bool):
+            yield f"Expect.JSON: wanted {_to_json(path)} to be {_to_json(value)}, got {_to_json(actual)}"
 
 
 def _value_at_path(value: Any, path: str) -> Any:

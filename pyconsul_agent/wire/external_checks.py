@@ -60,19 +60,19 @@ def is_probed(node: Node) -> bool:
 
 def needs_runner(check: HealthCheck) -> bool:
     """Return whether the check defines something to run. Other checks are updated by the client that registers them."""
-    asked = check.definition
+    definition = check.definition
     return bool(
-        asked.http
-        or asked.tcp
-        or asked.udp
-        or asked.grpc
-        or asked.h2ping
-        or asked.script_args
-        or asked.ttl
-        or asked.docker_container_id
-        or asked.os_service
-        or asked.alias_node
-        or asked.alias_service
+        definition.http
+        or definition.tcp
+        or definition.udp
+        or definition.grpc
+        or definition.h2ping
+        or definition.script_args
+        or definition.ttl
+        or definition.docker_container_id
+        or definition.os_service
+        or definition.alias_node
+        or definition.alias_service
     )
 
 

@@ -31,12 +31,12 @@ def keeping_unknown(form: type, builder: Callable[[Any], Any]) -> Callable[[Any]
     """Wrap the builder of an `Open` struct so that it also keeps unknown fields."""
 
     def build(value: Any) -> Any:
-        made = builder(value)
-        others = value.keys() - struct_shape(form)[0] if type(value) is dict else ()
-        rest = {key: value[key] for key in others if type(key) is bytes and value[key] is not None}
-        kept = {key.decode("utf-8", "surrogateescape"): item for key, item in rest.items()}
-        set_frozen_fields(made, unknown=kept if is_set("", rest) else None)
-        return made
+        record = builder(value)
+        unknown_keys = value.keys() - struct_shape(form)[0] if type(value) is dict else ()
+        rest = {key: value[key] for key in unknown_keys if type(key) is bytes and value[key] is not None}
+        unknown_fields = {key.decode("utf-8", "surrogateescape"): item for key, item in rest.items()}
+        set_frozen_fields(record, unknown=unknown_fields if is_set("", rest) else None)
+        return record
 
     return build
 
@@ -54,9 +54,9 @@ def is_set(key: object, item: Any) -> bool:
 def struct_shape(form: Any) -> tuple[frozenset[bytes], list[tuple[bytes, Any, bool]]]:
     """Return a struct's wire field names, and (name, struct type, is in a map) for each field that holds structs."""
     hints = field_types(form)
-    named = {field.metadata["wire"].encode(): hints[field.name] for field in fields(form)}
-    nested = [(key, *inner) for key, hint in named.items() if (inner := _nested_struct_type(hint))]
-    return DERIVED_FIELDS.union(named), nested
+    hints_by_key = {field.metadata["wire"].encode(): hints[field.name] for field in fields(form)}
+    nested_fields = [(key, *inner) for key, hint in hints_by_key.items() if (inner := _nested_struct_type(hint))]
+    return DERIVED_FIELDS.union(hints_by_key), nested_fields
 
 
 def _nested_struct_type(hint: Any) -> tuple[Any, bool] | None:

@@ -242,11 +242,11 @@ def convert_checked(form: type[M], value: Any) -> M:
 
     Like memberlist, also accept a struct as a list of its fields in Go's order, and bytes as a list of integers.
     """
-    quick = _DECODERS.get(form)
-    if quick is not None and type(value) is dict:
-        found = quick(value.get)
-        if found is not None:
-            return cast(M, found)
+    fast_decoder = _DECODERS.get(form)
+    if fast_decoder is not None and type(value) is dict:
+        decoded = fast_decoder(value.get)
+        if decoded is not None:
+            return cast(M, decoded)
     message = build(form, _as_map(form, value))
     for attribute, limit in _integer_limits(cast(Any, form)):
         number = getattr(message, attribute)

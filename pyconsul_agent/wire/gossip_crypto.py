@@ -59,16 +59,16 @@ def open_block(block: bytes, ciphers: Sequence[Cipher], aad: bytes) -> bytes:
     if not block:
         raise DecodeError("cannot decrypt an empty payload")
     version = block[0]
-    least = OVERHEAD.get(version)
-    if least is None:
+    min_length = OVERHEAD.get(version)
+    if min_length is None:
         raise DecodeError(f"unsupported encryption version {version}")
-    if len(block) < least:
+    if len(block) < min_length:
         raise DecodeError("payload is too small to decrypt")
-    nonce, sealed = block[1 : 1 + NONCE_LENGTH], block[1 + NONCE_LENGTH :]
+    nonce, ciphertext = block[1 : 1 + NONCE_LENGTH], block[1 + NONCE_LENGTH :]
     for cipher in ciphers:
-        plain = cipher.open(nonce, sealed, aad)
-        if plain is not None:
-            return _without_padding(plain) if version == 0 else plain
+        plaintext = cipher.open(nonce, ciphertext, aad)
+        if plaintext is not None:
+            return _without_padding(plaintext) if version == 0 else plaintext
     raise DecodeError(NO_KEY_FITS)
 
 
@@ -91,8 +91,8 @@ def open_packet(data: bytes, ciphers: Sequence[Cipher], *, label: bytes = b"", v
 
     If keys are configured, an undecryptable datagram is treated as plaintext only if `verify_incoming` is false.
     """
-    theirs, rest = split_label(data)
-    if theirs != label:
+    packet_label, rest = split_label(data)
+    if packet_label != label:
         raise DecodeError("packet label does not match")
     if ciphers:
         try:

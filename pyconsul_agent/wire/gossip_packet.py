@@ -123,10 +123,10 @@ def decompress_buffer(value: object, output_max: int) -> bytes:
     if outer.algorithm != 0:
         raise DecodeError(f"unknown compression algorithm {outer.algorithm}")
     believable = max(PACKET_OUTPUT_MAX, COMPRESSION_RATIO_MAX * len(outer.buffer))
-    plain = decompress(outer.buffer, min(output_max, believable))
-    if not plain:
+    data = decompress(outer.buffer, min(output_max, believable))
+    if not data:
         raise DecodeError("compressed message is empty")
-    return plain
+    return data
 
 
 def unpack_compound(data: bytes) -> tuple[list[bytes], int]:
@@ -175,9 +175,9 @@ def _collect_messages(
     if kind == MessageType.COMPOUND:
         if not may_compound:
             raise DecodeError("compound messages cannot be nested")
-        whole, lost = unpack_compound(data)
-        into.truncated += lost
-        for part in whole:
+        parts, truncated_count = unpack_compound(data)
+        into.truncated += truncated_count
+        for part in parts:
             if part and part[0] not in _WRAPPER_TYPES:
                 into.messages.append(part)
                 continue

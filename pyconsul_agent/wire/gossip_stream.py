@@ -86,8 +86,8 @@ def encode_stream(message: StreamMessage) -> bytes:
         return b"".join((b"\x06", encode(header), *map(encode_state, message.states), message.user_state))
     if isinstance(message, UserMessage):
         return b"\x08" + encode(UserStreamHeader(len(message.data))) + message.data
-    single: PacketMessage = message
-    return encode_message(single)
+    packet_message: PacketMessage = message
+    return encode_message(packet_message)
 
 
 def wrap_stream(
@@ -172,9 +172,9 @@ class StreamReader:
         end = STREAM_HEADER_LENGTH + stream_block_length(header)
         if len(self._head) < end:
             return None
-        plain = open_stream_block(header, bytes(self._head[STREAM_HEADER_LENGTH:end]), self._ciphers, self._label)
+        plaintext = open_stream_block(header, bytes(self._head[STREAM_HEADER_LENGTH:end]), self._ciphers, self._label)
         self._head.clear()
-        return decode_stream(plain)
+        return decode_stream(plaintext)
 
 
 def decode_stream(data: bytes) -> StreamMessage:

@@ -82,7 +82,7 @@ class MessageSplitter:
     def feed(self, data: bytes) -> list[bytes]:
         """Consume bytes and return the completed messages. Raises GRPCError for a compressed or oversized message."""
         self._buffer += data
-        whole = []
+        messages = []
         while len(self._buffer) >= PREFIX_BYTES:
             length = int.from_bytes(self._buffer[1:PREFIX_BYTES], "big")
             if self._buffer[0]:
@@ -93,9 +93,9 @@ class MessageSplitter:
             end = PREFIX_BYTES + length
             if len(self._buffer) < end:
                 break
-            whole.append(bytes(self._buffer[PREFIX_BYTES:end]))
+            messages.append(bytes(self._buffer[PREFIX_BYTES:end]))
             del self._buffer[:end]
-        return whole
+        return messages
 
 
 def encode_status_text(text: str) -> str:

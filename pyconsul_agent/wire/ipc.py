@@ -215,9 +215,9 @@ def decode_header(value: object, before: RequestHeader) -> RequestHeader:
     fields = _as_map(RequestHeader, value)
     if not isinstance(fields, dict):
         raise DecodeError(f"a request header must be a map, not {type(value).__name__}")
-    fresh = build(RequestHeader, fields)
-    given = {name: getattr(fresh, name) for key, name in _HEADER_NAMES if key in fields}
-    header = replace(before, **given)
+    new_header = build(RequestHeader, fields)
+    changes = {name: getattr(new_header, name) for key, name in _HEADER_NAMES if key in fields}
+    header = replace(before, **changes)
     _check_ranges(header)
     return header
 

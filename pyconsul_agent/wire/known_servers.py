@@ -41,9 +41,9 @@ def decode(data: bytes) -> KnownServers:
     try:
         document = json.loads(data)
         rows = [[row["id"], row["name"], row["address"]] for row in document["servers"]]
-        left = document["left"]
+        has_left = document["left"]
     except (ValueError, KeyError, TypeError, RecursionError) as error:
         raise DecodeError(f"invalid list of known servers: {type(error).__name__}: {error}") from error
-    if not isinstance(left, bool) or not all(isinstance(value, str) and value for row in rows for value in row):
+    if not isinstance(has_left, bool) or not all(isinstance(value, str) and value for row in rows for value in row):
         raise DecodeError("invalid list of known servers: a value has the wrong type")
-    return KnownServers(tuple(KnownServer(*row) for row in rows), left)
+    return KnownServers(tuple(KnownServer(*row) for row in rows), has_left)

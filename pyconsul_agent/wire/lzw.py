@@ -22,8 +22,8 @@ LAST_CODE = (1 << LAST_WIDTH) - 1
 
 def compress(data: bytes) -> bytes:
     """Compress `data` to the same bytes as Go's compress/lzw."""
-    out = bytearray()
-    bits, filled = CLEAR, FIRST_WIDTH
+    output = bytearray()
+    bits, bit_count = CLEAR, FIRST_WIDTH
     width, high, overflow = FIRST_WIDTH, END, FIRST_OVERFLOW
     table: dict[int, int] = {}  # (prefix code << 8 | next byte) -> code
     code = -1
@@ -36,62 +36,62 @@ def compress(data: bytes) -> bytes:
         if longer is not None:
             code = longer
             continue
-        bits |= code << filled
-        filled += width
+        bits |= code << bit_count
+        bit_count += width
         code = byte
         high += 1
         if high == overflow:
             width += 1
             overflow <<= 1
         if high == LAST_CODE:
-            bits |= CLEAR << filled
-            filled += width
+            bits |= CLEAR << bit_count
+            bit_count += width
             width, high, overflow = FIRST_WIDTH, END, FIRST_OVERFLOW
             table = {}
         else:
             table[key] = high
-        while filled >= 8:
-            out.append(bits & 0xFF)
+        while bit_count >= 8:
+            output.append(bits & 0xFF)
             bits >>= 8
-            filled -= 8
+            bit_count -= 8
     if code >= 0:
-        bits |= code << filled
-        filled += width
+        bits |= code << bit_count
+        bit_count += width
         high += 1
         if high == overflow:
             width += 1
             overflow <<= 1
         if high == LAST_CODE:
-            bits |= CLEAR << filled
-            filled += width
+            bits |= CLEAR << bit_count
+            bit_count += width
             width = FIRST_WIDTH
-    bits |= END << filled
-    filled += width
-    return bytes(out) + bits.to_bytes((filled + 7) // 8, "little")
+    bits |= END << bit_count
+    bit_count += width
+    return bytes(output) + bits.to_bytes((bit_count + 7) // 8, "little")
 
 
 def decompress(data: bytes, bytes_max: int) -> bytes:
     """Decompress `data`. Raises DecodeError for an invalid code, a missing end code, or output over `bytes_max`."""
-    out: list[bytes] = []
+    chunks: list[bytes] = []
     size = 0
     table: dict[int, bytes] = {}
     width, high, overflow = FIRST_WIDTH, END, FIRST_OVERFLOW
     last: bytes | None = None
-    bits, filled = 0, 0
+    bits, bit_count = 0, 0
     for byte in data:
-        bits |= byte << filled
-        filled += 8
-        if filled < width:
+        bits |= byte << bit_count
+        bit_count += 8
+        if bit_count < width:
             continue
         code = bits & ((1 << width) - 1)
         bits >>= width
-        filled -= width
+        bit_count -= width
         if code == CLEAR:
             table = {}
             width, high, overflow, last = FIRST_WIDTH, END, FIRST_OVERFLOW, None
             continue
         if code == END:
-            return b"".join(out)
+            return b"".join(chunks)
         text = _LITERALS[code] if code < CLEAR else table.get(code) if code != high or last is None else last + last[:1]
         if text is None:
             raise DecodeError(f"lzw: invalid code {code}")
@@ -100,7 +100,7 @@ def decompress(data: bytes, bytes_max: int) -> bytes:
         size += len(text)
         if size > bytes_max:
             raise DecodeError(f"lzw: more than {bytes_max} bytes of output")
-        out.append(text)
+        chunks.append(text)
         last = text
         high += 1
         if high >= overflow:

@@ -122,8 +122,8 @@ def unpack(data: bytes) -> Any:
 def build(form: type[T], value: object) -> T:
     """Turn an unpacked plain value into `form`. Raises DecodeError."""
     any_form: Any = form
-    made: T = _builder(any_form)(value)
-    return made
+    result: T = _builder(any_form)(value)
+    return result
 
 
 class MayLoseFields(Exception):
@@ -133,8 +133,8 @@ class MayLoseFields(Exception):
 def build_strictly(form: type[T], value: object) -> T:
     """Convert an unpacked value like `build`, but raise MayLoseFields if any field might be dropped."""
     any_form: Any = form
-    made: T = _builder(any_form, True)(value)
-    return made
+    result: T = _builder(any_form, True)(value)
+    return result
 
 
 def to_plain(value: object) -> Any:
@@ -210,9 +210,9 @@ def _fields_converter(kind: type) -> Callable[[Any], dict[str, Any]]:
 
 @cache
 def _builder(form: Any, strict: bool = False) -> Convert:
-    simple = _SCALAR_DECODERS.get(form)
-    if simple is not None:
-        return simple
+    scalar_decoder = _SCALAR_DECODERS.get(form)
+    if scalar_decoder is not None:
+        return scalar_decoder
     origin, arguments = typing.get_origin(form), typing.get_args(form)
     if origin in (types.UnionType, typing.Union):
         inner = [argument for argument in arguments if argument is not type(None)]
@@ -375,12 +375,12 @@ def _compiled_builder(kind: Any, strict: bool) -> Convert:
         name, hint = field.name, hints[field.name]
         names[f"zero_{name}"] = getattr(names["zero"], name)
         names[f"build_{name}"] = partial(_resolve_builder, names, f"build_{name}", hint, strict)
-        built = f"zero_{name} if item is None else build_{name}(item)"
+        expression = f"zero_{name} if item is None else build_{name}(item)"
         if hint is str:
-            built = f"item.decode('utf-8', {TEXT_ERRORS!r}) if type(item) is bytes else {built}"
+            expression = f"item.decode('utf-8', {TEXT_ERRORS!r}) if type(item) is bytes else {expression}"
         elif hint in _UNCONVERTED_TYPES:
-            built = f"item if type(item) is {_UNCONVERTED_TYPES[hint]} else {built}"
-        lines += [f"item = get({field.metadata['wire'].encode()!r})", f"field_{name} = {built}"]
+            expression = f"item if type(item) is {_UNCONVERTED_TYPES[hint]} else {expression}"
+        lines += [f"item = get({field.metadata['wire'].encode()!r})", f"field_{name} = {expression}"]
     lines.append(f"return kind({', '.join(f'{field.name}=field_{field.name}' for field in fields(kind))})")
     return compile_function(f"{kind.__name__} from msgpack{', strictly' if strict else ''}", lines, names)
 

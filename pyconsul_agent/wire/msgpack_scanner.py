@@ -81,28 +81,28 @@ class ValueScanner:
         pending, position, items = self._pending, self._position, self._items
         available, limit, items_max = len(buffer), self._start + self._bytes_max, self._items_max
         stop, scalar = min(available, limit), _SCALAR_SIZES
-        left = pending[-1] if pending else 0
+        items_left = pending[-1] if pending else 0
         while True:
-            while not left:
+            while not items_left:
                 if len(pending) <= 1:
                     self._pending, self._position, self._items = [], position, items
                     return position
                 pending.pop()
-                left = pending[-1]
-            if items + left <= items_max:
+                items_left = pending[-1]
+            if items + items_left <= items_max:
                 # Runs of scalars make up most of the input, so this loop does the minimum for each.
-                size, run = 0, left
-                while left and position < stop:
+                size, run = 0, items_left
+                while items_left and position < stop:
                     size = scalar[buffer[position]]
                     if not size:
                         break
                     position += size
-                    left -= 1
-                if left < run and position > stop:  # the last value is truncated, which the code below handles
+                    items_left -= 1
+                if items_left < run and position > stop:  # the last value is truncated, which the code below handles
                     position -= size
-                    left += 1
-                items += run - left
-                if not left:
+                    items_left += 1
+                items += run - items_left
+                if not items_left:
                     continue
             if position >= available:
                 break
@@ -113,27 +113,27 @@ class ValueScanner:
                 if lead < 0xA0:
                     size, children = 1, _CHILD_COUNTS[lead - 0x80]
                 else:
-                    found = _read_long_header(buffer, position, available)
-                    if found is None:
+                    header = _read_long_header(buffer, position, available)
+                    if header is None:
                         break
-                    size, children = found
+                    size, children = header
             if position + size > limit:
                 raise DecodeError(f"message exceeds {self._bytes_max} bytes", offset=position)
             if position + size > available:
                 break
             position += size
             items += 1
-            left -= 1
+            items_left -= 1
             # Declared children count immediately, since each needs at least one more byte.
             if items + children > items_max:
                 raise DecodeError(f"message has more than {items_max} values", offset=position)
             if children:
                 if len(pending) > DEPTH_MAX:
                     raise DecodeError(f"message nested deeper than {DEPTH_MAX}", offset=position)
-                pending[-1] = left
+                pending[-1] = items_left
                 pending.append(children)
-                left = children
-        pending[-1] = left
+                items_left = children
+        pending[-1] = items_left
         self._position, self._items = position, items
         return None
 
@@ -143,7 +143,7 @@ def _read_long_header(buffer: bytearray | bytes, position: int, available: int) 
     lead = buffer[position]
     if lead == 0xDA and position + 3 <= available:  # by far the most common case: log entry data
         return 3 + (buffer[position + 1] << 8 | buffer[position + 2]), 0
-    width, more = _LENGTH_PREFIXED.get(lead) or _CONTAINER_FORMATS.get(lead) or (0, 0)
+    width, extra = _LENGTH_PREFIXED.get(lead) or _CONTAINER_FORMATS.get(lead) or (0, 0)
     if not width:
         raise DecodeError(f"not msgpack: byte {lead:#04x}", offset=position)
     head = 1 + width
@@ -151,5 +151,5 @@ def _read_long_header(buffer: bytearray | bytes, position: int, available: int) 
         return None
     number = int.from_bytes(buffer[position + 1 : position + head], "big")
     if lead in _CONTAINER_FORMATS:
-        return head, number * more
-    return head + more + number, 0
+        return head, number * extra
+    return head + extra + number, 0

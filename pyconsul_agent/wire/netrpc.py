@@ -238,14 +238,14 @@ class MessageReader(Generic[HeaderT]):
         if end > bytes_max:
             raise DecodeError("message too large")
         self._consumed += end
-        begun, self._partial_value = self._partial_value, None
-        end -= 0 if begun is None else begun.tell()
+        partial_value, self._partial_value = self._partial_value, None
+        end -= 0 if partial_value is None else partial_value.tell()
         raw = bytes(memoryview(self._buffer)[:end])
         del self._buffer[:end]
-        if begun is None:
+        if partial_value is None:
             return raw
-        begun.write(raw)
-        return begun.getvalue()
+        partial_value.write(raw)
+        return partial_value.getvalue()
 
 
 # --- error texts ----------------------------------------------------------------------------------------------

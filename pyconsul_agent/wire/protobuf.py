@@ -34,12 +34,12 @@ def varint(value: int) -> bytes:
     value &= _UINT64_MASK
     if value < 0x80:
         return bytes((value,))
-    out = bytearray()
+    buffer = bytearray()
     while value >= 0x80:
-        out.append(value & 0x7F | 0x80)
+        buffer.append(value & 0x7F | 0x80)
         value >>= 7
-    out.append(value)
-    return bytes(out)
+    buffer.append(value)
+    return bytes(buffer)
 
 
 def number_field(number: int, value: int) -> bytes:
@@ -88,28 +88,28 @@ def _fields(data: bytes, budget: ElementBudget, depth: int) -> Iterator[tuple[in
 
     Values are bytes if length-delimited, or else 64-bit integers.
     """
-    at = 0
-    while at < len(data):
+    offset = 0
+    while offset < len(data):
         budget.decode_into(depth)
-        key, at = _read_varint(data, at)
+        key, offset = _read_varint(data, offset)
         number, kind = key >> 3, key & 7
         if not 0 < number < 1 << 29:
-            raise DecodeError(f"invalid protobuf field number {number}", offset=at)
+            raise DecodeError(f"invalid protobuf field number {number}", offset=offset)
         value: Any
         if kind == VARINT:
-            value, at = _read_varint(data, at)
+            value, offset = _read_varint(data, offset)
         elif kind == BYTES:
-            length, at = _read_varint(data, at)
-            if length > len(data) - at:
-                raise DecodeError("protobuf field is truncated", offset=at)
-            value, at = data[at : at + length], at + length
+            length, offset = _read_varint(data, offset)
+            if length > len(data) - offset:
+                raise DecodeError("protobuf field is truncated", offset=offset)
+            value, offset = data[offset : offset + length], offset + length
         elif kind in (FIXED64, FIXED32):
             width = 8 if kind == FIXED64 else 4
-            if width > len(data) - at:
-                raise DecodeError("protobuf field is truncated", offset=at)
-            value, at = int.from_bytes(data[at : at + width], "little"), at + width
+            if width > len(data) - offset:
+                raise DecodeError("protobuf field is truncated", offset=offset)
+            value, offset = int.from_bytes(data[offset : offset + width], "little"), offset + width
         else:
-            raise DecodeError(f"unsupported protobuf wire type {kind}", offset=at)
+            raise DecodeError(f"unsupported protobuf wire type {kind}", offset=offset)
         yield number, kind, value
 
 
@@ -254,10 +254,10 @@ class Inline(Field):
         return bytes_field(self.number, b"".join(field.encode_from(source) for field in self._inner))
 
     def decode_into(self, into: dict[str, Any], value: Any, budget: ElementBudget, depth: int) -> None:
-        for number, kind, inside in _fields(value, budget, depth + 1):
+        for number, kind, inner_value in _fields(value, budget, depth + 1):
             field = self._fields_by_number.get(number)
             if field is not None and field.wire_type == kind:
-                field.decode_into(into, inside, budget, depth + 1)
+                field.decode_into(into, inner_value, budget, depth + 1)
 
 
 class MapOf(Field):
@@ -272,24 +272,24 @@ class MapOf(Field):
         self._zero_value = zero
 
     def write(self, value: Any) -> bytes:
-        out = []
+        entries = []
         for key in sorted(value or ()):
             name = bytes_field(1, key.encode("utf-8", "surrogateescape"))
             # Go always writes both fields of a map entry, even if they are empty.
             item = self._inner.write(value[key]) or bytes_field(2, b"")
-            out.append(bytes_field(self.number, name + item))
-        return b"".join(out)
+            entries.append(bytes_field(self.number, name + item))
+        return b"".join(entries)
 
     def decode_into(self, into: dict[str, Any], value: Any, budget: ElementBudget, depth: int) -> None:
         entry: dict[str, Any] = {}
-        for number, kind, inside in _fields(value, budget, depth + 1):
+        for number, kind, inner_value in _fields(value, budget, depth + 1):
             if kind == BYTES and number == 1:
-                entry["key"] = inside.decode("utf-8", "surrogateescape")
+                entry["key"] = inner_value.decode("utf-8", "surrogateescape")
             elif kind == BYTES and number == 2:
                 entry.pop(self._inner.name, None)
-                self._inner.decode_into(entry, inside, budget, depth + 1)
-        found = entry.get(self._inner.name, self._zero_value)
-        into.setdefault(self.name, {})[entry.get("key", "")] = tuple(found) if isinstance(found, list) else found
+                self._inner.decode_into(entry, inner_value, budget, depth + 1)
+        item = entry.get(self._inner.name, self._zero_value)
+        into.setdefault(self.name, {})[entry.get("key", "")] = tuple(item) if isinstance(item, list) else item
 
 
 class DurationField(Field):
@@ -297,16 +297,18 @@ class DurationField(Field):
 
     def write(self, value: Any) -> bytes:
         sign = -1 if value < 0 else 1
-        whole, rest = divmod(abs(value), NANOSECONDS_PER_SECOND)
-        parts = (number_field(1, sign * whole) if whole else b"") + (number_field(2, sign * rest) if rest else b"")
+        whole_seconds, rest = divmod(abs(value), NANOSECONDS_PER_SECOND)
+        parts = (number_field(1, sign * whole_seconds) if whole_seconds else b"") + (
+            number_field(2, sign * rest) if rest else b""
+        )
         return bytes_field(self.number, parts)
 
     def decode_into(self, into: dict[str, Any], value: Any, budget: ElementBudget, depth: int) -> None:
-        found = {1: 0, 2: 0}
-        for number, kind, inside in _fields(value, budget, depth + 1):
-            if kind == VARINT and number in found:
-                found[number] = inside - (1 << 64) if inside >= 1 << 63 else inside
-        total = found[1] * NANOSECONDS_PER_SECOND + found[2]
+        parts = {1: 0, 2: 0}
+        for number, kind, inner_value in _fields(value, budget, depth + 1):
+            if kind == VARINT and number in parts:
+                parts[number] = inner_value - (1 << 64) if inner_value >= 1 << 63 else inner_value
+        total = parts[1] * NANOSECONDS_PER_SECOND + parts[2]
         if not -(1 << 63) <= total < 1 << 63:
             raise DecodeError("duration out of range")
         into[self.name] = Duration(total)
@@ -333,16 +335,16 @@ class Message(Generic[StructT]):
 
     def read(self, data: bytes, budget: ElementBudget, depth: int) -> StructT:
         """Decode a nested message, sharing the budget of the enclosing one."""
-        found: dict[str, Any] = {}
+        values: dict[str, Any] = {}
         for number, kind, value in _fields(data, budget, depth):
             field = self._fields_by_number.get(number)
             if field is None:
                 continue
             if field.wire_type != kind:
                 raise DecodeError(f"protobuf field {number} has unexpected wire type {kind}")
-            field.decode_into(found, value, budget, depth)
+            field.decode_into(values, value, budget, depth)
         return self._struct_type(
-            **{key: tuple(item) if isinstance(item, list) else item for key, item in found.items()}
+            **{key: tuple(item) if isinstance(item, list) else item for key, item in values.items()}
         )
 
 
@@ -364,9 +366,9 @@ def _text_bytes(value: Any) -> bytes:
 
 
 def _write_struct(value: Mapping[Any, Any], depth: int) -> bytes:
-    named = sorted((_text_bytes(key), item) for key, item in value.items())
+    pairs = sorted((_text_bytes(key), item) for key, item in value.items())
     return b"".join(
-        bytes_field(1, bytes_field(1, key) + bytes_field(2, _write_value(item, depth + 1))) for key, item in named
+        bytes_field(1, bytes_field(1, key) + bytes_field(2, _write_value(item, depth + 1))) for key, item in pairs
     )
 
 
@@ -389,35 +391,39 @@ def _pack_double(value: float) -> bytes:
 
 
 def _read_struct(data: bytes, budget: ElementBudget, depth: int) -> dict[str, Any]:
-    out: dict[str, Any] = {}
+    members: dict[str, Any] = {}
     for number, kind, entry in _fields(data, budget, depth):
         if (number, kind) != (1, BYTES):
             continue
         key, item = "", None
-        for inner, inner_kind, inside in _fields(entry, budget, depth + 1):
+        for inner, inner_kind, inner_value in _fields(entry, budget, depth + 1):
             if (inner, inner_kind) == (1, BYTES):
-                key = inside.decode("utf-8", "surrogateescape")
+                key = inner_value.decode("utf-8", "surrogateescape")
             elif (inner, inner_kind) == (2, BYTES):
-                item = _read_value(inside, budget, depth + 2)
-        out[key] = item
-    return out
+                item = _read_value(inner_value, budget, depth + 2)
+        members[key] = item
+    return members
 
 
 def _read_value(data: bytes, budget: ElementBudget, depth: int) -> Any:
-    found: Any = None
+    result: Any = None
     for number, kind, value in _fields(data, budget, depth):
         match number, kind:
             case 2, 1:
-                found = struct.unpack("<d", value.to_bytes(8, "little"))[0]
+                result = struct.unpack("<d", value.to_bytes(8, "little"))[0]
             case 3, 2:
-                found = value.decode("utf-8", "surrogateescape")
+                result = value.decode("utf-8", "surrogateescape")
             case 4, 0:
-                found = value != 0
+                result = value != 0
             case 5, 2:
-                found = _read_struct(value, budget, depth + 1)
+                result = _read_struct(value, budget, depth + 1)
             case 6, 2:
                 items = _fields(value, budget, depth + 1)
-                found = [_read_value(item, budget, depth + 2) for at, how, item in items if (at, how) == (1, BYTES)]
+                result = [
+                    _read_value(item, budget, depth + 2)
+                    for item_number, item_kind, item in items
+                    if (item_number, item_kind) == (1, BYTES)
+                ]
             case _:
-                found = None
-    return found
+                result = None
+    return result

@@ -110,9 +110,9 @@ class RequestEncoder:
 
     def _encode_batch(self, entries: tuple[LogEntry, ...]) -> bytes:
         first, last = entries[0], entries[-1]
-        known = self._batches.get(first.index)
-        if known is not None and known[0] is first and known[1] is last:
-            return known[2]
+        cached_batch = self._batches.get(first.index)
+        if cached_batch is not None and cached_batch[0] is first and cached_batch[1] is last:
+            return cached_batch[2]
         data = encode_entries(entries)
         if len(data) <= BATCH_BYTES_MAX:
             self._batches.put(first.index, (first, last, data))
@@ -330,9 +330,9 @@ def encode_chunk_info(info: ChunkInfo) -> bytes:
 
 def decode_chunk_info(data: bytes) -> ChunkInfo:
     """Decode a ChunkInfo, skipping unknown fields. Raises DecodeError."""
-    found = {(number, kind): value for number, kind, value in parse_fields(data)}
-    op_num, sequence_num, num_chunks = (found.get((number, VARINT), 0) for number in (1, 2, 3))
-    next_extensions, note = (found.get((number, BYTES), b"") for number in (4, _NOTE_FIELD))
+    values = {(number, kind): value for number, kind, value in parse_fields(data)}
+    op_num, sequence_num, num_chunks = (values.get((number, VARINT), 0) for number in (1, 2, 3))
+    next_extensions, note = (values.get((number, BYTES), b"") for number in (4, _NOTE_FIELD))
     return ChunkInfo(op_num, sequence_num & 0xFFFFFFFF, num_chunks & 0xFFFFFFFF, next_extensions, note)
 
 
@@ -355,10 +355,10 @@ def decode_journal_note(data: bytes) -> tuple[str, bytes]:
     if not data.startswith(_NOTE_MAGIC):
         return "", b""
     try:
-        found = {number: value for number, kind, value in parse_fields(data[len(_NOTE_MAGIC) :]) if kind == BYTES}
+        values = {number: value for number, kind, value in parse_fields(data[len(_NOTE_MAGIC) :]) if kind == BYTES}
     except DecodeError:
         return "", b""
-    return found.get(1, b"").decode("utf-8", "surrogateescape"), found.get(2, b"")
+    return values.get(1, b"").decode("utf-8", "surrogateescape"), values.get(2, b"")
 
 
 @lru_cache(maxsize=NOTES_CACHED)

@@ -24,9 +24,9 @@ class RawMessage:
         return self
 
     def _field_values(self, number: int, wire_type: int) -> list[Any]:
-        if any(at == number and kind != wire_type for at, kind, _ in self._fields):
+        if any(field_number == number and kind != wire_type for field_number, kind, _ in self._fields):
             raise DecodeError(f"protobuf field {number} does not have wire type {wire_type}")
-        return [value for at, _, value in self._fields if at == number]
+        return [value for field_number, _, value in self._fields if field_number == number]
 
     def integer(self, number: int) -> int:
         """Return a varint field."""

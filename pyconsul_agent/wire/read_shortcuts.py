@@ -150,20 +150,20 @@ def decode_key_reply(data: bytes) -> tuple[DirEntry | int, int] | None:
         if entries is None:
             return index, last_contact
         (row,) = entries
-        locks, flags, created, value = row[b"LockIndex"], row[b"Flags"], row[b"CreateIndex"], row[b"Value"]
-        if not type(locks) is type(flags) is type(created) is int or row[b"ModifyIndex"] != index:
+        locks, flags, create_index, value = row[b"LockIndex"], row[b"Flags"], row[b"CreateIndex"], row[b"Value"]
+        if not type(locks) is type(flags) is type(create_index) is int or row[b"ModifyIndex"] != index:
             return None
         if type(row[b"Key"]) is not bytes or (value is not None and type(value) is not bytes):
             return None
-        found = DirEntry(
+        entry = DirEntry(
             lock_index=locks,
             key=row[b"Key"],
             flags=flags,
             value=value,
             session=row[b"Session"].decode(),
-            create_index=created,
+            create_index=create_index,
             modify_index=index,
         )
     except (ValueError, TypeError, KeyError, AttributeError, msgpack.UnpackException):
         return None
-    return found, last_contact
+    return entry, last_contact

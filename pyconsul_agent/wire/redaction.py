@@ -44,8 +44,8 @@ def redacted_url(url: str) -> str:
     """Redact a single URL, even if it is malformed or its password is not escaped."""
     scheme, slashes, rest = url.partition("://") if "://" in url else ("", "", url)
     authority = _URL_AUTHORITY.match(rest)
-    user, at, _ = (authority[0] if authority else rest).rpartition("@")
-    return redacted(f"{scheme}{slashes}{_redact_user(user)}{rest[len(user) :]}" if at else url)
+    user, at_sign, _ = (authority[0] if authority else rest).rpartition("@")
+    return redacted(f"{scheme}{slashes}{_redact_user(user)}{rest[len(user) :]}" if at_sign else url)
 
 
 def _redact_user(given: str) -> str:

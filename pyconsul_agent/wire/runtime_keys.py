@@ -98,8 +98,8 @@ class ProgramFinder:
         return self._program_by_directory[directory]
 
     def _is_vault(self, directory: str) -> bool:
-        own = self._count(directory, _VAULT_UNIQUE_KEYS)
-        return own > 0 and own + self._count(directory, _VAULT_OTHER_KEYS) > 1
+        unique_count = self._count(directory, _VAULT_UNIQUE_KEYS)
+        return unique_count > 0 and unique_count + self._count(directory, _VAULT_OTHER_KEYS) > 1
 
     def _is_patroni(self, directory: str) -> bool:
         # The key `initialize` holds PostgreSQL's system identifier, and is empty while the first node bootstraps.

@@ -66,7 +66,7 @@ def replay(text: str, *, rejoin_after_leave: bool) -> SnapshotState:
     """Parse a snapshot file. An incomplete last line is ignored; invalid lines are counted and skipped."""
     alive: dict[str, str] = {}
     clocks = {"clock": 0, "event-clock": 0, "query-clock": 0}
-    odd = 0
+    bad_lines = 0
     for line in text.split("\n")[:-1]:
         kind, _, rest = line.partition(": ")
         if kind == "alive":
@@ -74,18 +74,18 @@ def replay(text: str, *, rejoin_after_leave: bool) -> SnapshotState:
             if blank:
                 alive[name] = address
             else:
-                odd += 1
+                bad_lines += 1
         elif kind == "not-alive":
             alive.pop(rest, None)
         elif kind in clocks:
             if rest.isascii() and rest.isdigit() and len(rest) <= 20 and int(rest) <= SNAPSHOT_CLOCK_MAX:
                 clocks[kind] = int(rest)
             else:
-                odd += 1
+                bad_lines += 1
         elif line == "leave":
             if not rejoin_after_leave:
                 alive.clear()
                 clocks = dict.fromkeys(clocks, 0)
         elif kind != "coordinate" and not line.startswith("#"):
-            odd += 1
-    return SnapshotState(alive, clocks["clock"], clocks["event-clock"], clocks["query-clock"], odd)
+            bad_lines += 1
+    return SnapshotState(alive, clocks["clock"], clocks["event-clock"], clocks["query-clock"], bad_lines)

@@ -46,20 +46,20 @@ def build_response(data: bytes, secrets: Sequence[bytes], host: str, port: int) 
         expected = _hmac_proof(secret, QUESTION, nonce)
         for start in range(0, len(proofs), PROOF_BYTES):
             if hmac.compare_digest(expected, proofs[start : start + PROOF_BYTES]):
-                where = port.to_bytes(_PORT_BYTES, "big") + host.encode()
-                return ANSWER + nonce + _hmac_proof(secret, ANSWER, nonce + where) + where
+                address = port.to_bytes(_PORT_BYTES, "big") + host.encode()
+                return ANSWER + nonce + _hmac_proof(secret, ANSWER, nonce + address) + address
     return None
 
 
 def verify_response(data: bytes, secrets: Iterable[bytes], nonce: bytes) -> tuple[str, int]:
     """Verify a response to the query with this nonce and return the sender's address. Raises DecodeError if invalid."""
-    proof, where = data[_HEADER_BYTES : _HEADER_BYTES + PROOF_BYTES], data[_HEADER_BYTES + PROOF_BYTES :]
-    if data[:_HEADER_BYTES] != ANSWER + nonce or not _PORT_BYTES < len(where) <= _PORT_BYTES + HOST_BYTES_MAX:
+    proof, address = data[_HEADER_BYTES : _HEADER_BYTES + PROOF_BYTES], data[_HEADER_BYTES + PROOF_BYTES :]
+    if data[:_HEADER_BYTES] != ANSWER + nonce or not _PORT_BYTES < len(address) <= _PORT_BYTES + HOST_BYTES_MAX:
         raise DecodeError("packet is not a response to this agent's discovery query")
-    if not any(hmac.compare_digest(_hmac_proof(secret, ANSWER, nonce + where), proof) for secret in secrets):
+    if not any(hmac.compare_digest(_hmac_proof(secret, ANSWER, nonce + address), proof) for secret in secrets):
         raise DecodeError("discovery response failed authentication")
     try:
-        host = str(ipaddress.ip_address(where[_PORT_BYTES:].decode("ascii")))
+        host = str(ipaddress.ip_address(address[_PORT_BYTES:].decode("ascii")))
     except ValueError as error:
         raise DecodeError("discovery response has no valid address") from error
-    return host, int.from_bytes(where[:_PORT_BYTES], "big")
+    return host, int.from_bytes(address[:_PORT_BYTES], "big")

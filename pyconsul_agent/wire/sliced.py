@@ -33,10 +33,10 @@ def encode_in_steps(value: object) -> Steps[bytes]:
     if count_rows(value) <= LARGE_ROW_COUNT:
         return encode(value)
     # This buffer grows in place and returns its bytes without a copy. Copying 50 MB would take a whole slice.
-    out = BytesIO()
-    yield from _write(value, out)
+    buffer = BytesIO()
+    yield from _write(value, buffer)
     yield
-    return out.getvalue()
+    return buffer.getvalue()
 
 
 def _write(value: object, out: BytesIO) -> Steps[None]:
@@ -109,18 +109,18 @@ class _SlicedDecoder:
 
     def read(self, form: Any) -> Steps[Any]:
         unpacker = self.unpacker
-        at = unpacker.tell()
-        if at - self._last_pause_offset > SLICE_BYTES:
-            self._last_pause_offset = at
+        offset = unpacker.tell()
+        if offset - self._last_pause_offset > SLICE_BYTES:
+            self._last_pause_offset = offset
             yield
         container, inner = _slicing_plan(form)
         if (
             container is None
-            or at >= len(self._data)
-            or self._data[at] not in (_ARRAY_MARKERS if container is tuple else _MAP_MARKERS)
+            or offset >= len(self._data)
+            or self._data[offset] not in (_ARRAY_MARKERS if container is tuple else _MAP_MARKERS)
         ):
             unpacker.skip()
-            return decode(form, self._data[at : unpacker.tell()])
+            return decode(form, self._data[offset : unpacker.tell()])
         if container is tuple and _slicing_plan(inner)[0] is None:
             return (yield from self._read_rows(form))
         if container is tuple:
@@ -128,39 +128,39 @@ class _SlicedDecoder:
             for _ in range(unpacker.read_array_header()):
                 rows.append((yield from self.read(inner)))  # noqa: PERF401 - a comprehension cannot yield
             return tuple(rows)
-        found = {}
+        values = {}
         for _ in range(unpacker.read_map_header()):
             key = unpacker.unpack()
             if container is dict:
-                found[build(str, key)] = yield from self.read(inner)
+                values[build(str, key)] = yield from self.read(inner)
             elif key in inner:
                 name, hint = inner[key]
-                found[name] = yield from self.read(hint)
+                values[name] = yield from self.read(hint)
             else:
                 unpacker.skip()
-        return found if container is dict else container(**found)
+        return values if container is dict else container(**values)
 
     def _read_rows(self, form: Any) -> Steps[tuple[Any, ...]]:
         """Read an array whose rows need no slicing themselves. Each new run is decoded as an array of its own."""
-        unpacker, data, known = self.unpacker, self._data, self._known_runs.runs.get(form)
+        unpacker, data, known_runs = self.unpacker, self._data, self._known_runs.runs.get(form)
         rows: list[Any] = []
-        left = unpacker.read_array_header()
+        rows_left = unpacker.read_array_header()
         bounds = [unpacker.tell()]  # the start of the rows that are not decoded yet, and the end of each
-        while left:
+        while rows_left:
             unpacker.skip()
             start, end = bounds[-1], unpacker.tell()
-            run = known.get(data[start:end]) if known else None
-            if run is not None and len(run[1]) <= left and data.startswith(run[0], start):
+            run = known_runs.get(data[start:end]) if known_runs else None
+            if run is not None and len(run[1]) <= rows_left and data.startswith(run[0], start):
                 rows += self._decode_run(form, bounds)
                 rows += self._cache_run(form, start, end, run)
-                left -= len(run[1])
+                rows_left -= len(run[1])
                 bounds = [start + len(run[0])]
                 unpacker.read_bytes(bounds[0] - end)
                 self._last_pause_offset += len(run[0]) * 7 // 8  # reusing a run takes a fraction of the time
             else:
-                left -= 1
+                rows_left -= 1
                 bounds.append(end)
-                if left and end - bounds[0] < RUN_BYTES:
+                if rows_left and end - bounds[0] < RUN_BYTES:
                     continue
                 rows += self._decode_run(form, bounds)
                 bounds = [end]

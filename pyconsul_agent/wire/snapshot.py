@@ -199,9 +199,9 @@ def crc64(data: bytes, previous: int = 0) -> int:
 def write_archive(meta: SnapshotMeta, state: Iterable[bytes], modified_unix_s: int) -> Iterator[bytes]:
     """Yield the archive in pieces. Raises ValueError unless `state` yields exactly `meta.size` bytes."""
     deflate = zlib.compressobj(wbits=31)
-    for piece in _tar_pieces(meta, state, modified_unix_s):
-        if packed := deflate.compress(piece):
-            yield packed
+    for chunk in _tar_pieces(meta, state, modified_unix_s):
+        if gzip_data := deflate.compress(chunk):
+            yield gzip_data
     yield deflate.flush()
 
 
@@ -209,15 +209,15 @@ def _tar_pieces(meta: SnapshotMeta, state: Iterable[bytes], modified_unix_s: int
     meta_json = encode_meta(meta)
     yield _tar_header(META_NAME, len(meta_json), modified_unix_s) + meta_json + _padding(len(meta_json))
     yield _tar_header(STATE_NAME, meta.size, modified_unix_s)
-    digest, written = hashlib.sha256(), 0
-    for piece in state:
-        digest.update(piece)
-        written += len(piece)
-        yield piece
-    if written != meta.size:
-        raise ValueError(f"state has {written} bytes, but the snapshot metadata declares {meta.size}")
+    digest, written_bytes = hashlib.sha256(), 0
+    for chunk in state:
+        digest.update(chunk)
+        written_bytes += len(chunk)
+        yield chunk
+    if written_bytes != meta.size:
+        raise ValueError(f"state has {written_bytes} bytes, but the snapshot metadata declares {meta.size}")
     sums = f"{hashlib.sha256(meta_json).hexdigest()}  {META_NAME}\n{digest.hexdigest()}  {STATE_NAME}\n".encode()
-    yield _padding(written) + _tar_header(SUMS_NAME, len(sums), modified_unix_s) + sums + _padding(len(sums))
+    yield _padding(written_bytes) + _tar_header(SUMS_NAME, len(sums), modified_unix_s) + sums + _padding(len(sums))
     yield bytes(2 * TAR_BLOCK_BYTES)
 
 
@@ -280,12 +280,12 @@ class ArchiveReader:
                 raise DecodeError("failed to decompress snapshot: gzip: invalid header")
             data = bytes(self._gzip_header)
         while data and not self._decompressor.eof:
-            plain = self._decompress(data)
+            tar_data = self._decompress(data)
             data = self._decompressor.unconsumed_tail or self._decompressor.unused_data
-            self._consume(plain)
+            self._consume(tar_data)
         # Drain the data that zlib still buffers if the last output chunk was exactly full.
-        while not self._decompressor.eof and (plain := self._decompress(b"")):
-            self._consume(plain)
+        while not self._decompressor.eof and (tar_data := self._decompress(b"")):
+            self._consume(tar_data)
         if data:
             self._reject_trailing_data(data)
 
@@ -294,27 +294,27 @@ class ArchiveReader:
             return self._decompressor.decompress(data, INFLATE_BYTES_MAX)
         except zlib.error as error:
             text = str(error)
-            checked = "data check" in text or "length check" in text
-            reason = "gzip: invalid checksum" if checked else "flate: corrupt input"
-            raise DecodeError(reason if checked else self._error_prefix() + reason) from error
+            is_checksum_error = "data check" in text or "length check" in text
+            reason = "gzip: invalid checksum" if is_checksum_error else "flate: corrupt input"
+            raise DecodeError(reason if is_checksum_error else self._error_prefix() + reason) from error
 
     def _reject_trailing_data(self, data: bytes) -> None:
         """Reject data after the gzip stream. Even another valid gzip member is an error."""
         self._trailing_data += data[:GZIP_HEAD_BYTES]
         if len(self._trailing_data) >= GZIP_HEAD_BYTES:
-            good = self._trailing_data.startswith(GZIP_MAGIC)
-            raise DecodeError("unread uncompressed bytes remain" if good else "gzip: invalid header")
+            is_gzip = self._trailing_data.startswith(GZIP_MAGIC)
+            raise DecodeError("unread uncompressed bytes remain" if is_gzip else "gzip: invalid header")
 
     def _error_prefix(self) -> str:
         """Return the error message prefix for the part that is being read."""
         if self._ended:
             return ""
-        inside = {
+        member_prefixes = {
             META_NAME: "failed to read snapshot metadata: ",
             STATE_NAME: "failed to read or write snapshot data: ",
             SUMS_NAME: "failed to read snapshot hashes: ",
         }
-        return READ_FAILED + (inside[self._member] if self._bytes_left else READING_FAILED)
+        return READ_FAILED + (member_prefixes[self._member] if self._bytes_left else READING_FAILED)
 
     def finish(self) -> SnapshotMeta:
         """Verify the complete archive and return its metadata. Raises DecodeError."""
@@ -350,10 +350,10 @@ class ArchiveReader:
             buffer.clear()
             return False
         if self._bytes_left:
-            piece = bytes(memoryview(buffer)[: self._bytes_left])
-            del buffer[: len(piece)]
-            self._bytes_left -= len(piece)
-            self._store_member_bytes(piece)
+            chunk = bytes(memoryview(buffer)[: self._bytes_left])
+            del buffer[: len(chunk)]
+            self._bytes_left -= len(chunk)
+            self._store_member_bytes(chunk)
             return True
         if self._bytes_to_skip:
             count = min(self._bytes_to_skip, len(buffer))
@@ -375,8 +375,8 @@ class ArchiveReader:
             raise DecodeError(f"{READ_FAILED}{READING_FAILED}archive/tar: invalid tar header")
         name = block[:100].rstrip(b"\x00").decode("utf-8", "replace")
         limits = {META_NAME: META_BYTES_MAX, STATE_NAME: self._state_bytes_max, SUMS_NAME: SUMS_BYTES_MAX}
-        prefixed = block[257:262] == b"ustar" and any(block[345:500])
-        if name not in limits or prefixed or block[156:157] not in (b"0", b"\x00"):
+        has_prefix = block[257:262] == b"ustar" and any(block[345:500])
+        if name not in limits or has_prefix or block[156:157] not in (b"0", b"\x00"):
             raise DecodeError(f'{READ_FAILED}unexpected file "{name}" in snapshot')
         if name in self._member_sizes:
             raise DecodeError(f'{READ_FAILED}file "{name}" appears twice in snapshot')
@@ -397,7 +397,7 @@ class ArchiveReader:
 
     def _check_sums(self) -> None:
         prefix = f"{READ_FAILED}failed checking integrity of snapshot: "
-        seen = set()
+        seen_names = set()
         for line in self._small_members[SUMS_NAME].decode("utf-8", "replace").splitlines():
             parts = line.split("  ", 1)
             name = parts[1] if len(parts) == 2 else ""
@@ -406,9 +406,9 @@ class ArchiveReader:
                 raise DecodeError(f'{prefix}list missing hash for "{name}"')
             if parts[0].lower() != digest.hexdigest() or name not in self._member_sizes:
                 raise DecodeError(f'{prefix}hash check failed for "{name}"')
-            seen.add(name)
+            seen_names.add(name)
         for name in self._digests:
-            if name not in seen:
+            if name not in seen_names:
                 raise DecodeError(f'{prefix}file missing for "{name}"')
 
 

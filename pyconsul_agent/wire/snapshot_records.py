@@ -93,19 +93,19 @@ def count_records(stream: Iterable[bytes], *, key_depth: int | None = None, key_
 
     The header's size is added to the first record. Raises DecodeError.
     """
-    found = RecordStats()
+    stats = RecordStats()
     for kind, value, end in iter_records(stream):
-        size = end - found.size
-        found.size = end
-        found.types.setdefault(RECORD_TYPE_NAMES.get(kind, f"Unknown({kind})"), RecordCount()).add(size)
+        size = end - stats.size
+        stats.size = end
+        stats.types.setdefault(RECORD_TYPE_NAMES.get(kind, f"Unknown({kind})"), RecordCount()).add(size)
         if kind == CommandType.KVS and key_depth is not None and isinstance(value, dict):
             key = value.get(b"Key", b"")
             text = key.decode("utf-8", "surrogateescape") if isinstance(key, bytes) else ""
             if text.startswith(key_prefix):
                 parts = text.split("/")
-                found.keys.setdefault("/".join(parts[: min(max(key_depth, 0), len(parts))]), RecordCount()).add(size)
-                found.keys_size += size
-    return found
+                stats.keys.setdefault("/".join(parts[: min(max(key_depth, 0), len(parts))]), RecordCount()).add(size)
+                stats.keys_size += size
+    return stats
 
 
 def kv_entries_in(stream: Iterable[bytes], prefix: bytes) -> list[DirEntry]:
@@ -135,8 +135,8 @@ def _to_json_value(value: Any, name: str, binary: frozenset[str]) -> Any:
     Consul's msgpack uses one type for text, times and bytes, so the field name and content decide which it is.
     """
     if isinstance(value, dict):
-        named = ((str(_to_json_value(key, "", binary)), item) for key, item in value.items())
-        return {key: _to_json_value(item, "" if name.endswith("Meta") else key, binary) for key, item in named}
+        pairs = ((str(_to_json_value(key, "", binary)), item) for key, item in value.items())
+        return {key: _to_json_value(item, "" if name.endswith("Meta") else key, binary) for key, item in pairs}
     if isinstance(value, list):
         return [_to_json_value(item, name, binary) for item in value]
     if isinstance(value, str | int | float | None):
@@ -167,7 +167,9 @@ def iter_records(
     """
     unpacker = msgpack.Unpacker(raw=True, strict_map_key=False, max_buffer_size=RECORD_BYTES_MAX)
     kind: int | None = -1
-    for part in (piece[at : at + FEED_BYTES] for piece in stream for at in range(0, len(piece), FEED_BYTES)):
+    for part in (
+        chunk[offset : offset + FEED_BYTES] for chunk in stream for offset in range(0, len(chunk), FEED_BYTES)
+    ):
         try:
             unpacker.feed(part)
             while True:

@@ -295,8 +295,10 @@ def encode_registered(instance: CheckServiceNode) -> bytes:
 def encode_deregistered(instance: CheckServiceNode) -> bytes:
     """Encode a deregistered instance. As in Consul, it has only the node's name and no checks."""
     node = None if instance.node is None else Node(node=instance.node.node, peer_name=instance.node.peer_name)
-    gone = CheckServiceNode(node=node, service=instance.service)
-    return bytes_field(10, _HEALTH_UPDATE.encode(ServiceHealthUpdate(op=CatalogOp.DEREGISTER, check_service_node=gone)))
+    bare_instance = CheckServiceNode(node=node, service=instance.service)
+    return bytes_field(
+        10, _HEALTH_UPDATE.encode(ServiceHealthUpdate(op=CatalogOp.DEREGISTER, check_service_node=bare_instance))
+    )
 
 
 def encode_event(index: int, part: bytes) -> bytes:

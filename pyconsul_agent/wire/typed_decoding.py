@@ -107,7 +107,7 @@ def _struct_plan(kind: Any) -> _DecodePlan:
 
 def _mirror_struct_plan(kind: Any, plans: Mapping[str, _DecodePlan]) -> _DecodePlan:
     """Define a struct that has the decoded types of these fields, and generate the function that copies it."""
-    twin = msgspec.defstruct(
+    mirror_struct = msgspec.defstruct(
         kind.__name__,
         [(name, plan.decoded | None, None) for name, plan in plans.items()],
         rename={field.name: field.metadata["wire"] for field in fields(kind)},
@@ -116,9 +116,11 @@ def _mirror_struct_plan(kind: Any, plans: Mapping[str, _DecodePlan]) -> _DecodeP
     names = {"kind": kind, "zero": kind()} | {f"finish_{name}": plan.finish for name, plan in plans.items()}
     lines = []
     for name, plan in plans.items():
-        finished = f"finish_{name}(value.{name})" if plan.finish else f"value.{name}"
-        lines.append(f"    {name}=zero.{name} if value.{name} is None else {finished},")
-    return _DecodePlan(twin, compile_function(f"{kind.__name__} from its twin", ["return kind(", *lines, ")"], names))
+        expression = f"finish_{name}(value.{name})" if plan.finish else f"value.{name}"
+        lines.append(f"    {name}=zero.{name} if value.{name} is None else {expression},")
+    return _DecodePlan(
+        mirror_struct, compile_function(f"{kind.__name__} from its twin", ["return kind(", *lines, ")"], names)
+    )
 
 
 def _is_optional(hint: Any) -> bool:

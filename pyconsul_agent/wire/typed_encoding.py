@@ -40,15 +40,15 @@ class TypedEncoder:
         return _write(self._preparers[type(value)](value))
 
     def _preparer(self, kind: type) -> Callable[[Any], Any]:
-        simple: dict[type, Callable[[Any], Any]] = {
+        scalar_preparers: dict[type, Callable[[Any], Any]] = {
             str: _prepare_text,
             bytes: _prepare_raw,
             tuple: self._prepare_sequence,
             list: self._prepare_sequence,
             dict: self._prepare_mapping,
         }
-        if kind in simple:
-            return simple[kind]
+        if kind in scalar_preparers:
+            return scalar_preparers[kind]
         if kind in (int, bool, float, type(None)):
             return lambda value: value
         if has_template(kind):
@@ -83,19 +83,19 @@ class TypedEncoder:
             key, item, hint = field.metadata["wire"], f"value.{field.name}", field_types(kind)[field.name]
             default = names[f"zero_{field.name}"] = getattr(zero, field.name)
             template[key] = Raw(self._fallback_encode(default))
-            prepared = f"by_type[type({item})]({item})"
+            expression = f"by_type[type({item})]({item})"
             if hint is str:
-                prepared = (
+                expression = (
                     f"{item} if type({item}) is str and len({item}) < {SHORT_TEXT_BYTES} and "
-                    f"{item}.isascii() else {prepared}"
+                    f"{item}.isascii() else {expression}"
                 )
             elif hint in (int, bool):
-                prepared = f"{item} if type({item}) is {hint.__name__} else {prepared}"
+                expression = f"{item} if type({item}) is {hint.__name__} else {expression}"
             if condition := write_condition(field, hint, "omit_zero"):
-                lines += [f"if {condition}: result[{key!r}] = {prepared}", f"else: del result[{key!r}]"]
+                lines += [f"if {condition}: result[{key!r}] = {expression}", f"else: del result[{key!r}]"]
             else:
-                differs = "!=" if is_record(default) else "is not"
-                lines.append(f"if {item} {differs} zero_{field.name}: result[{key!r}] = {prepared}")
+                comparison = "!=" if is_record(default) else "is not"
+                lines.append(f"if {item} {comparison} zero_{field.name}: result[{key!r}] = {expression}")
         return compile_function(f"{kind.__name__} for msgspec", [*lines, "return result"], names)
 
 

@@ -38,9 +38,9 @@ def _unknown_fields(form: Any, value: Any, lost_only: bool) -> list[str]:
         kind, value = unpack_request(value)
         if (form := struct_for_kind(kind)) is None:  # an entry of an unknown kind is kept whole
             return []
-    found: set[str] = set()
-    _collect_unknown(form, value, found, lost_only)
-    return sorted(found)
+    names: set[str] = set()
+    _collect_unknown(form, value, names, lost_only)
+    return sorted(names)
 
 
 def _collect_unknown(form: Any, value: Any, found: set[str], lost_only: bool) -> None:
@@ -48,12 +48,12 @@ def _collect_unknown(form: Any, value: Any, found: set[str], lost_only: bool) ->
         for element in value:
             _collect_unknown(form, element, found, lost_only)
     elif type(value) is dict:
-        known, nested = struct_shape(form)
-        if not known.issuperset(value) and not (lost_only and issubclass(form, Open)):
+        known_keys, nested_fields = struct_shape(form)
+        if not known_keys.issuperset(value) and not (lost_only and issubclass(form, Open)):
             found.update(
-                f"{form.__name__}.{printable_name(key)}" for key in value.keys() - known if is_set(key, value[key])
+                f"{form.__name__}.{printable_name(key)}" for key in value.keys() - known_keys if is_set(key, value[key])
             )
-        for key, inner, is_map in nested:
+        for key, inner, is_map in nested_fields:
             if item := value.get(key):
                 _collect_unknown(
                     inner, list(item.values()) if is_map and type(item) is dict else item, found, lost_only

@@ -23,12 +23,12 @@ SHOWN_MAX = 100
 def parse_object(text: str) -> Document:
     """Parse a JSON object. Raises ValueError."""
     try:
-        found = json.loads(text.removeprefix("\ufeff"))
+        document = json.loads(text.removeprefix("\ufeff"))
     except (ValueError, RecursionError) as error:
         raise ValueError(f"not JSON: {error}") from None
-    if not isinstance(found, dict):
+    if not isinstance(document, dict):
         raise ValueError("not a JSON object")
-    level: list[Any] = [found]
+    level: list[Any] = [document]
     for _ in range(DEPTH_MAX):
         inner = (
             item for container in level for item in (container.values() if isinstance(container, dict) else container)
@@ -36,36 +36,36 @@ def parse_object(text: str) -> Document:
         level = [item for item in inner if isinstance(item, dict | list)]
     if level:
         raise ValueError(f"JSON is nested more than {DEPTH_MAX} levels deep")
-    return found
+    return document
 
 
 def parse(message: str, text: str) -> Document:
     """Parse one message, with or without its `@type`. Raises ValueError that names the invalid field."""
-    message, found = message.removeprefix(TYPE_PREFIX), parse_object(text)
-    if found.pop("@type", TYPE_PREFIX + message) != TYPE_PREFIX + message:
+    message, document = message.removeprefix(TYPE_PREFIX), parse_object(text)
+    if document.pop("@type", TYPE_PREFIX + message) != TYPE_PREFIX + message:
         raise ValueError(f"@type must be {TYPE_PREFIX}{message}")
-    return _parse_message(message, found, "")
+    return _parse_message(message, document, "")
 
 
 def _parse_message(message: str, given: Document, path: str) -> Document:
-    fields, found = message_fields(message), {}
+    fields, document = message_fields(message), {}
     spellings = {re.sub(r"_(.)", lambda letter: letter[1].upper(), name): name for name in fields}
     for key, value in given.items():
         name = spellings.get(key, key)
         if name not in fields:
             raise ValueError(f"unknown field {path}{key[:SHOWN_MAX]}")
         if value is not None:
-            found[name] = _parse_value(fields[name][1], value, path + name)
-    return found
+            document[name] = _parse_value(fields[name][1], value, path + name)
+    return document
 
 
 def _parse_value(kind: str, value: Any, path: str) -> Any:
     if kind[0] == "*":  # as Envoy does in its own files, one object counts as a list of one
         return [_parse_value(kind[1:], item, path) for item in (value if isinstance(value, list) else [value])]
     if kind[0] != "%" and kind not in ("any", "struct") and not is_known_message(kind):
-        if (found := _parse_scalar(kind.removeprefix("?"), value)) is None:
+        if (scalar := _parse_scalar(kind.removeprefix("?"), value)) is None:
             raise ValueError(f"invalid value for {path}")
-        return found
+        return scalar
     if not isinstance(value, dict):
         raise ValueError(f"{path} must be an object")
     if kind[0] == "%":

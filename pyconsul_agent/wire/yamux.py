@@ -301,23 +301,23 @@ class Session:
 
     def take_output(self, now: float, limit: int = OUTPUT_BYTES) -> bytes:
         """Return up to roughly `limit` bytes for the peer. Call it until it returns empty bytes."""
-        out, self._output_buffer = self._output_buffer, bytearray()
+        output, self._output_buffer = self._output_buffer, bytearray()
         while self._pings.answers:
-            out += self._pings.answers.popleft()
+            output += self._pings.answers.popleft()
         while self._control_frames:
-            out += self._control_frames.popleft()
-        while self._pending_window_updates and len(out) < limit:
+            output += self._control_frames.popleft()
+        while self._pending_window_updates and len(output) < limit:
             number = next(iter(self._pending_window_updates))
             del self._pending_window_updates[number]
-            self._emit_window_update(self._streams[number], out, now)
-        while self._ready and len(out) < limit:
+            self._emit_window_update(self._streams[number], output, now)
+        while self._ready and len(output) < limit:
             stream = self._streams[self._ready.popleft()]
             stream.scheduled = False
-            self._emit_data(stream, out)
+            self._emit_data(stream, output)
             self._schedule_send(stream)
             if stream.finish_wanted and not stream.queued:
-                self._emit_window_update(stream, out, now)
-        return bytes(out)
+                self._emit_window_update(stream, output, now)
+        return bytes(output)
 
     def next_deadline(self) -> float | None:
         """Return when `tick` must next be called, or None if the session has ended."""
@@ -391,14 +391,14 @@ class Session:
         stream.queued -= count
         stream.send_window -= count
         while count:
-            piece = stream.queue[0]
-            if len(piece) <= count:
-                out += piece
-                count -= len(piece)
+            chunk = stream.queue[0]
+            if len(chunk) <= count:
+                out += chunk
+                count -= len(chunk)
                 stream.queue.popleft()
             else:
-                out += piece[:count]
-                stream.queue[0] = piece[count:]
+                out += chunk[:count]
+                stream.queue[0] = chunk[count:]
                 count = 0
         if not stream.queued:
             self._events.append(StreamDrained(stream.id))

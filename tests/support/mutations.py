@@ -230,7 +230,7 @@ MUTANTS = (
     Mutant("leads_without_its_state", "runtime/raft/status.py", "self._raft.role is LEADING and self._disk.restored.is_set()", "self._raft.role is LEADING", "restart"),
     Mutant("installed_while_another_is_restored", "runtime/raft/disk.py", "        await self.restored.wait()\n        await applier.wait_drained(position)\n        sink =", "        await applier.wait_drained(position)\n        sink =", "restart"),
     Mutant("heartbeats_wait_for_the_state_machine", "runtime/raft/driver.py", "            self._wakeup.clear()\n            ready =", "            while not self._applier.has_room():\n                await asyncio.sleep(0.01)\n            self._wakeup.clear()\n            ready =", "restart"),
-    Mutant("stale_batch_sent_to_a_peer", "wire/raft.py", " and known[1] is last", "", "wire"),
+    Mutant("stale_batch_sent_to_a_peer", "wire/raft.py", " and cached_batch[1] is last", "", "wire"),
     Mutant("reply_given_to_the_wrong_request", "runtime/raft/peers.py", "item = self._in_flight.popleft()\n                self._answered", "item = self._in_flight.pop()\n                self._answered", "peers"),
     Mutant("entries_for_a_copy_of_the_data_directory", "server/directory.py", "(info for info in matches if rpc_address(info) == server.address), matches[0])", "iter(matches))", "server"),
     Mutant("place_for_a_copy_of_the_data_directory", "server/leader/reconcile.py", "        if holder != member.name:\n            raise ConsulError", "        if False:\n            raise ConsulError", "server"),

@@ -28,9 +28,9 @@ def field_types(form: Any) -> Mapping[str, Any]:
 
 def dict_source_lines(members: Sequence[tuple[str, str, str]]) -> list[str]:
     """Return the statements that build the dict `result` from (key, expression, condition or ""), in that order."""
-    leading = list(takewhile(lambda member: not member[2], members))  # a literal is faster than assignments
-    lines = ["result = {" + ", ".join(f"{key!r}: {item}" for key, item, _ in leading) + "}"]
-    for key, item, condition in members[len(leading) :]:
+    literal_members = list(takewhile(lambda member: not member[2], members))  # a literal is faster than assignments
+    lines = ["result = {" + ", ".join(f"{key!r}: {item}" for key, item, _ in literal_members) + "}"]
+    for key, item, condition in members[len(literal_members) :]:
         lines.append(f"if {condition}: result[{key!r}] = {item}" if condition else f"result[{key!r}] = {item}")
     return lines
 

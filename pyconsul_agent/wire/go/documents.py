@@ -63,19 +63,19 @@ def _decode_as(data: bytes, encoding: str) -> str:
 
 def _of_code_page(data: bytes, at: int, doubts: list[str] | None) -> str:
     """Decode non-UTF-8 data as `CODE_PAGE`. Raises DecodeError if it is binary or partly UTF-8."""
-    where = f"line {data.count(10, 0, at) + 1}: byte 0x{data[at]:02x} is not UTF-8"
+    problem = f"line {data.count(10, 0, at) + 1}: byte 0x{data[at]:02x} is not UTF-8"
     if not data.decode("utf-8", "ignore").isascii():
-        raise DecodeError(f"{where}; save the text as UTF-8")
+        raise DecodeError(f"{problem}; save the text as UTF-8")
     try:
         text = data.decode(CODE_PAGE)
     except UnicodeDecodeError:
-        raise DecodeError(where) from None
+        raise DecodeError(problem) from None
     if _CONTROL_CHARACTER.search(text):
-        raise DecodeError(f"{where}; this is not a text file")
+        raise DecodeError(f"{problem}; this is not a text file")
     word = quote(_word_at(text, at))
     if doubts is None:
-        raise DecodeError(f"{where}, perhaps {word} in {CODE_PAGE}; save the text as UTF-8")
-    doubts.append(f"{where}, interpreted as {word} in {CODE_PAGE}; save the file as UTF-8")
+        raise DecodeError(f"{problem}, perhaps {word} in {CODE_PAGE}; save the text as UTF-8")
+    doubts.append(f"{problem}, interpreted as {word} in {CODE_PAGE}; save the file as UTF-8")
     return text
 
 
@@ -100,37 +100,39 @@ def detect_language(text: str, name: str) -> str:
 
 def read(text: str, language: str, doubts: list[str]) -> Any:
     """Parse `json` or `hcl` text. Raises DecodeError that starts with the position, such as `At 3:7: `."""
-    repeated: list[str] = []
+    duplicate_keys: list[str] = []
     if detect_language(text, language) == "hcl":
         block = hcl.parse(text)
-        repeated += _duplicate_keys(block)
+        duplicate_keys += _duplicate_keys(block)
         value = hcl.to_plain_values(block)
     else:
-        value = _parse_json(text, repeated)
-    doubts += [f"{quote(name)} is set twice in one object; the last value is used" for name in dict.fromkeys(repeated)]
+        value = _parse_json(text, duplicate_keys)
+    doubts += [
+        f"{quote(name)} is set twice in one object; the last value is used" for name in dict.fromkeys(duplicate_keys)
+    ]
     return value
 
 
 def _duplicate_keys(block: hcl.Block) -> Iterator[str]:
     """Yield the keys that are assigned more than once. Repeated blocks do not count, since they form a list."""
-    seen: set[str] = set()
+    seen_keys: set[str] = set()
     for item in block.items:
         if isinstance(item.value, hcl.Block):
             yield from _duplicate_keys(item.value)
-        elif item.keys[0] in seen:
+        elif item.keys[0] in seen_keys:
             yield item.keys[0]
         else:
-            seen.add(item.keys[0])
+            seen_keys.add(item.keys[0])
 
 
 def _parse_json(text: str, repeated: list[str]) -> Any:
     def pairs(found: list[tuple[str, Any]]) -> dict[str, Any]:
-        made: dict[str, Any] = {}
+        members: dict[str, Any] = {}
         for name, value in found:
-            if name in made:
+            if name in members:
                 repeated.append(name)
-            made[name] = value
-        return made
+            members[name] = value
+        return members
 
     try:
         return _parse_lenient_json(text, pairs)

@@ -53,15 +53,15 @@ def encode(value: object, *, pretty: bool = False) -> bytes:
 
 def encode_chunks(value: Any, *, pretty: bool = False, each: Render | None = None) -> Iterator[bytes]:
     """Yield the output of `encode`, one slice of rows at a time. `each` converts the rows of a list first."""
-    depth, held, compact = 0, b"", _encode_pieces(value, each)
+    depth, buffer, compact = 0, b"", _encode_pieces(value, each)
     del value
-    for piece in compact:
-        held += piece
-        if len(piece) > 1 and not held.endswith((b"[", b"{")):  # `_indent_piece` looks at what follows these
-            held, depth = _indent_piece(held, depth) if pretty else (held, 0)
-            yield held
-            held = b""
-    yield _indent_piece(held, depth)[0] + b"\n" if pretty else held
+    for chunk in compact:
+        buffer += chunk
+        if len(chunk) > 1 and not buffer.endswith((b"[", b"{")):  # `_indent_piece` looks at what follows these
+            buffer, depth = _indent_piece(buffer, depth) if pretty else (buffer, 0)
+            yield buffer
+            buffer = b""
+    yield _indent_piece(buffer, depth)[0] + b"\n" if pretty else buffer
 
 
 def _encode_pieces(value: Any, each: Render | None = None) -> Iterator[bytes]:
@@ -69,10 +69,10 @@ def _encode_pieces(value: Any, each: Render | None = None) -> Iterator[bytes]:
         yield dump(render(value))
     elif isinstance(value, list | tuple):
         yield b"["
-        comma, waiting = b"", deque(batches(value))
+        comma, pending_batches = b"", deque(batches(value))
         del value  # free the rows slice by slice, because freeing 50,000 at once takes 0.1 s
-        while waiting:
-            rows = waiting.popleft() if each is None else list(map(each, waiting.popleft()))
+        while pending_batches:
+            rows = pending_batches.popleft() if each is None else list(map(each, pending_batches.popleft()))
             yield comma
             yield from _encode_pieces(rows[0]) if len(rows) == 1 else (dump(render(rows))[1:-1],)
             comma = b","
@@ -91,12 +91,12 @@ def _object_pieces(value: Any) -> Iterator[bytes]:
         )
     keys = list(value) if type(value) is Ordered else sorted(value, key=_sort_key)
     if len(keys) > LARGE_ROW_COUNT:
-        for at in range(0, len(keys), SLICE_ROWS):
-            part = {_replace_invalid_utf8(key): render(value[key]) for key in keys[at : at + SLICE_ROWS]}
-            yield (b"," if at else b"{") + dump(part)[1:-1]
+        for position in range(0, len(keys), SLICE_ROWS):
+            part = {_replace_invalid_utf8(key): render(value[key]) for key in keys[position : position + SLICE_ROWS]}
+            yield (b"," if position else b"{") + dump(part)[1:-1]
     else:
-        for at, key in enumerate(keys):
-            yield (b"," if at else b"{") + dump(_replace_invalid_utf8(key)) + b":"
+        for position, key in enumerate(keys):
+            yield (b"," if position else b"{") + dump(_replace_invalid_utf8(key)) + b":"
             yield from _encode_pieces(value[key])
     yield b"}"
 
@@ -112,7 +112,7 @@ def render(value: Any) -> Any:
 
 def _renderer(kind: Any) -> Render:
     """Return the function that `render` uses for exactly this type."""
-    simple: dict[type, Render] = {
+    scalar_renderers: dict[type, Render] = {
         str: _replace_invalid_utf8,
         bytes: _render_bytes,
         float: _plain_float,
@@ -122,8 +122,8 @@ def _renderer(kind: Any) -> Render:
         Rendered: dict,
         GoTime: format_time,
     }
-    if kind in simple:
-        return simple[kind]
+    if kind in scalar_renderers:
+        return scalar_renderers[kind]
     if kind in (bool, type(None), _Number):  # a `_Number` is part of an already rendered value
         return lambda value: value
     if is_record(kind):
@@ -204,9 +204,9 @@ def _plain_float(value: float) -> Any:
 def _plain_float32(value: float) -> Any:
     """Round a float32 to the fewest digits that identify it."""
     with contextlib.suppress(OverflowError):  # the value does not fit in a float32
-        stored = struct.pack("<f", value)
+        float_bytes = struct.pack("<f", value)
         for digits in range(1, 10):
-            if struct.pack("<f", shorter := float(f"{value:.{digits}g}")) == stored:
+            if struct.pack("<f", shorter := float(f"{value:.{digits}g}")) == float_bytes:
                 return _plain_float(shorter)
     return _plain_float(float(value))
 
@@ -289,25 +289,25 @@ def _struct_renderer(kind: Any) -> Render:
             continue
         hint, item = hints[field.name], f"value.{field.name}"
         if hint is Duration and (kind is HealthCheckDefinition or field.metadata.get("json_duration")):
-            shown = f"duration({item})"
+            expression = f"duration({item})"
         elif hint in (int, bool, Duration):
-            shown = item
+            expression = item
         elif hint is Float32:
-            shown = f"single({item})"
+            expression = f"single({item})"
         elif hint is str:
-            shown = f"{item} if {item}.isascii() else utf8({item})"
+            expression = f"{item} if {item}.isascii() else utf8({item})"
         elif hint is bytes:
-            shown = f"None if {item} is None else {item}.decode() if {item}.isascii() else as_key({item})"
+            expression = f"None if {item} is None else {item}.decode() if {item}.isascii() else as_key({item})"
         else:
-            shown = f"None if {item} is None else by_type[type({item})]({item})"
+            expression = f"None if {item} is None else by_type[type({item})]({item})"
         condition = write_condition(field, hint, "json_omit")
         if is_record(hint):
             names[f"empty_{field.name}"] = hint()
             if condition:
                 condition = f"{item} != empty_{field.name} and {condition}"
             else:  # most blocks, such as `Proxy` and `Definition`, are empty
-                shown = f"{render(hint())!r} if {item} == empty_{field.name} else {shown}"
-        members.append((field.metadata.get("json", field.metadata["wire"]), shown, condition))
+                expression = f"{render(hint())!r} if {item} == empty_{field.name} else {expression}"
+        members.append((field.metadata.get("json", field.metadata["wire"]), expression, condition))
     return compile_function(f"{kind.__name__} to JSON", [*dict_source_lines(members), "return result"], names)
 
 
@@ -327,26 +327,26 @@ def indent(compact: bytes) -> bytes:
 
 def _indent_piece(compact: bytes, depth: int) -> tuple[bytes, int]:
     """Indent a piece that starts at `depth`. Return it with the depth at its end."""
-    out: list[bytes] = []
+    parts: list[bytes] = []
     tokens = _TOKEN.findall(compact)
     position, count = 0, len(tokens)
     while position < count:
         token = tokens[position]
         if token in (b"{", b"["):
             if tokens[position + 1] in (b"}", b"]"):
-                out.append(token + tokens[position + 1])
+                parts.append(token + tokens[position + 1])
                 position += 1
             else:
                 depth += 1
-                out.append(token + b"\n" + b"    " * depth)
+                parts.append(token + b"\n" + b"    " * depth)
         elif token in (b"}", b"]"):
             depth -= 1
-            out.append(b"\n" + b"    " * depth + token)
+            parts.append(b"\n" + b"    " * depth + token)
         elif token == b",":
-            out.append(b",\n" + b"    " * depth)
+            parts.append(b",\n" + b"    " * depth)
         elif token == b":":
-            out.append(b": ")
+            parts.append(b": ")
         else:
-            out.append(token)
+            parts.append(token)
         position += 1
-    return b"".join(out), depth
+    return b"".join(parts), depth

@@ -228,10 +228,10 @@ class SyntaxErrorFinder:
             self._position += 1
 
     def _scan_literal(self, word: str) -> None:
-        for position, wanted in enumerate(word):
+        for position, expected_char in enumerate(word):
             if self._position >= len(self._text):
                 raise Truncated("unexpected EOF")
-            if self._text[self._position] != wanted:
+            if self._text[self._position] != expected_char:
                 self._raise_invalid(f"in literal {word} (expecting '{word[position]}')")
             self._position += 1
 
@@ -244,8 +244,8 @@ def decode(form: type[T], value: Any, *, lenient: bool = False, snake: bool = Tr
 
     Raises ValueError with Go's message.
     """
-    made: T = _decode_struct(form, _RULES[lenient, snake], value, "")
-    return made
+    record: T = _decode_struct(form, _RULES[lenient, snake], value, "")
+    return record
 
 
 class _DecodeRules(NamedTuple):
@@ -290,7 +290,7 @@ class _Field(NamedTuple):
 def _fields(form: Any, rules: _DecodeRules) -> dict[str, _Field]:
     """Return the struct's fields, keyed by lowercase name."""
     hints = typing.get_type_hints(form)
-    found: dict[str, _Field] = {}
+    fields_by_name: dict[str, _Field] = {}
     for field in fields(form):
         if field.metadata.get("json_hidden"):
             continue
@@ -301,9 +301,9 @@ def _fields(form: Any, rules: _DecodeRules) -> dict[str, _Field]:
             convert = partial(_decode_status_codes, convert)
         if rules.snake and field.metadata.get("snake"):
             for name in (field.name, field.metadata.get("key", field.name)):
-                found.setdefault(name, _Field(field.name, go_name, convert, is_snake=True))
-        found[go_name.lower()] = _Field(field.name, go_name, convert, is_snake=False)
-    return found
+                fields_by_name.setdefault(name, _Field(field.name, go_name, convert, is_snake=True))
+        fields_by_name[go_name.lower()] = _Field(field.name, go_name, convert, is_snake=False)
+    return fields_by_name
 
 
 def _decode_status_codes(convert: Convert, value: Any, path: str) -> Any:
@@ -320,8 +320,8 @@ def _decode_struct(form: Any, rules: _DecodeRules, value: Any, path: str) -> Any
     if not isinstance(value, dict):
         raise type_mismatch_error(value, path, f"structs.{form.__name__}")
     fields = _fields(form, rules)
-    known: dict[str, Any] = {}
-    late: dict[str, Any] = {}
+    values: dict[str, Any] = {}
+    snake_values: dict[str, Any] = {}
     for name, item in value.items():
         field = fields.get(name.lower())
         if field is None:
@@ -329,10 +329,10 @@ def _decode_struct(form: Any, rules: _DecodeRules, value: Any, path: str) -> Any
                 raise UnknownField(name)
         elif item is not None:
             attribute, go_name, convert, is_snake = field
-            (late if is_snake else known)[attribute] = convert(item, f"{path}.{go_name}" if path else go_name)
-    if late:
-        known.update({attribute: item for attribute, item in late.items() if not known.get(attribute)})
-    return form(**known)
+            (snake_values if is_snake else values)[attribute] = convert(item, f"{path}.{go_name}" if path else go_name)
+    if snake_values:
+        values.update({attribute: item for attribute, item in snake_values.items() if not values.get(attribute)})
+    return form(**values)
 
 
 class UnknownField(ValueError):
@@ -355,8 +355,8 @@ _GO_TYPES: dict[Any, str] = {str: "string", int: "int", bool: "bool", float: "fl
 
 def _converter(hint: Any, rules: _DecodeRules) -> Convert:
     """Return the converter for a type hint. Computed once per field."""
-    if (simple := _SCALAR_CONVERTERS.get(hint)) is not None:
-        return simple
+    if (scalar_converter := _SCALAR_CONVERTERS.get(hint)) is not None:
+        return scalar_converter
     if is_record(hint):
         return partial(_decode_struct, hint, rules)
     origin, arguments = typing.get_origin(hint), typing.get_args(hint)

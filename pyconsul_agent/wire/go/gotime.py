@@ -57,11 +57,11 @@ def parse_time(text: str) -> GoTime:
         if match is None:
             raise ValueError
         day, clock, fraction, sign, hours, minutes = match.groups()
-        when = datetime.datetime.fromisoformat(f"{day}T{clock}")
+        moment = datetime.datetime.fromisoformat(f"{day}T{clock}")
         if int(hours or 0) > 23 or int(minutes or 0) > 59:
             raise ValueError
     except ValueError:
         raise ValueError(f'parsing time {quote(text)} as "2006-01-02T15:04:05Z07:00": cannot parse it') from None
     offset = (int(hours or 0) * 60 + int(minutes or 0)) * (-1 if sign == "-" else 1)
     nanoseconds = int((fraction or "0")[:9].ljust(9, "0"))
-    return GoTime(int((when - _EPOCH).total_seconds()) - offset * 60, nanoseconds, offset if sign else -1)
+    return GoTime(int((moment - _EPOCH).total_seconds()) - offset * 60, nanoseconds, offset if sign else -1)

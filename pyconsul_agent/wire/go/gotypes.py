@@ -37,22 +37,22 @@ DURATION_MAX = (1 << 63) - 1
 
 def quote(text: str) -> str:
     """Quote `text` like Go's %q, to the extent that error messages need."""
-    out = []
+    parts = []
     for character in text:
         code = ord(character)
         if character in '"\\':
-            out.append("\\" + character)
+            parts.append("\\" + character)
         elif character in _QUOTE_ESCAPES:
-            out.append(_QUOTE_ESCAPES[character])
+            parts.append(_QUOTE_ESCAPES[character])
         elif code < 0x20 or code == 0x7F:
-            out.append(f"\\x{code:02x}")
+            parts.append(f"\\x{code:02x}")
         elif 0xDC80 <= code <= 0xDCFF:
-            out.append(f"\\x{code - 0xDC00:02x}")
+            parts.append(f"\\x{code - 0xDC00:02x}")
         elif not character.isprintable():
-            out.append(f"\\u{code:04x}" if code < 0x10000 else f"\\U{code:08x}")
+            parts.append(f"\\u{code:04x}" if code < 0x10000 else f"\\U{code:08x}")
         else:
-            out.append(character)
-    return '"' + "".join(out) + '"'
+            parts.append(character)
+    return '"' + "".join(parts) + '"'
 
 
 _QUOTE_ESCAPES = {"\n": "\\n", "\t": "\\t", "\r": "\\r", "\a": "\\a", "\b": "\\b", "\f": "\\f", "\v": "\\v"}
@@ -63,18 +63,18 @@ def parse_duration(text: str) -> Duration:
 
     This is the only duration parser, so input from users, peers and files means the same everywhere and in Consul.
     """
-    at = 1 if text[:1] in ("+", "-") else 0
-    if text[at:] == "0":
+    position = 1 if text[:1] in ("+", "-") else 0
+    if text[position:] == "0":
         return cast("Duration", 0)
-    if at == len(text):
+    if position == len(text):
         raise ValueError(f"time: invalid duration {quote(text)}")
     total = 0
-    while at < len(text):
-        part = _DURATION_PART.match(text, at)
+    while position < len(text):
+        part = _DURATION_PART.match(text, position)
         assert part is not None
-        whole, fraction, unit = part.group(1), part.group(2) or "", part.group(3)
-        count = _parse_digits(whole)
-        if not (whole or fraction) or count > DURATION_MAX:
+        integer_part, fraction, unit = part.group(1), part.group(2) or "", part.group(3)
+        count = _parse_digits(integer_part)
+        if not (integer_part or fraction) or count > DURATION_MAX:
             raise ValueError(f"time: invalid duration {quote(text)}")
         if not unit:
             raise ValueError(f"time: missing unit in duration {quote(text)}")
@@ -86,7 +86,7 @@ def parse_duration(text: str) -> Duration:
             total += _parse_fraction(scale, fraction)
         if total > DURATION_MAX:
             raise ValueError(f"time: invalid duration {quote(text)}")
-        at = part.end()
+        position = part.end()
     return cast("Duration", -total if text[0] == "-" else total)
 
 
@@ -129,10 +129,10 @@ def format_duration(value: int) -> str:
 
 
 def _format_fraction(value: int, scale: int) -> str:
-    whole, rest = divmod(value, scale)
+    integer_part, rest = divmod(value, scale)
     if not rest:
-        return str(whole)
-    return f"{whole}.{str(rest).rjust(len(str(scale)) - 1, '0').rstrip('0')}"
+        return str(integer_part)
+    return f"{integer_part}.{str(rest).rjust(len(str(scale)) - 1, '0').rstrip('0')}"
 
 
 def parse_uint(text: str, bits: int = 64) -> int:
@@ -172,11 +172,11 @@ def from_base64(text: str) -> bytes:
     try:
         return base64.b64decode(text.encode("ascii", "replace"), validate=True)
     except binascii.Error:
-        wrong = next(
+        bad_position = next(
             (position for position, character in enumerate(text) if character not in _BASE64_ALPHABET),
             len(text) // 4 * 4,
         )
-        raise ValueError(f"illegal base64 data at input byte {wrong}") from None
+        raise ValueError(f"illegal base64 data at input byte {bad_position}") from None
 
 
 def base64_problem(text: str) -> str | None:

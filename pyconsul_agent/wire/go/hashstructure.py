@@ -76,16 +76,16 @@ def hash_value(value: Any, bits: int = 64) -> int:
 def _hash_fields(value: Any) -> int:
     form: Any = type(value)
     name = form.__name__
-    found = {}
+    field_hashes = {}
     for attribute, field, bits, is_container in _fields(form):
         item = getattr(value, attribute)
         if item or (name, field) not in AFTER_1_16:  # other entries keep the hash that Consul 1.16 gives them
-            found[field] = 0 if item is None and is_container else hash_value(item, bits)
+            field_hashes[field] = 0 if item is None and is_container else hash_value(item, bits)
     if name in WITH_ENTERPRISE_META or name.endswith("ConfigEntry"):
-        found["EnterpriseMeta"] = hash_struct("EnterpriseMeta")
+        field_hashes["EnterpriseMeta"] = hash_struct("EnterpriseMeta")
     if name == "ProxyConfigEntry":  # Consul fills this field in after it has hashed the entry
-        found["Protocol"] = hash_value("")
-    return hash_struct(name, **found)
+        field_hashes["Protocol"] = hash_value("")
+    return hash_struct(name, **field_hashes)
 
 
 @cache

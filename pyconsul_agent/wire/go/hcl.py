@@ -128,16 +128,16 @@ class _Parser:
         """Parse items up to and including `until`, which is a brace, or empty for the end of the text."""
         if depth > DEPTH_MAX:
             raise self.fail("blocks or lists are nested too deeply")
-        found: list[Item] = []
+        items: list[Item] = []
         while (character := self.peek()) != until:
             if not character:
                 # compat: EOF is reported one column after the last character (recorded from Consul 1.10.11).
                 raise self.fail("object expected closing RBRACE got: EOF", self.at + 1)
-            found.append(self.item(depth))
+            items.append(self.item(depth))
             if self.peek() == ",":
                 self.at += 1
         self.at += len(until)
-        return tuple(found)
+        return tuple(items)
 
     def item(self, depth: int) -> Item:
         offset = self.at
@@ -149,12 +149,12 @@ class _Parser:
                     raise self.fail("nested object expected: LBRACE got: ASSIGN")
                 self.at += 1
                 self.peek()
-                at = self.at
-                return Item((keys[0],), self.value(depth), offset, at)
+                value_offset = self.at
+                return Item((keys[0],), self.value(depth), offset, value_offset)
             if character == "{":
-                at = self.at
+                value_offset = self.at
                 self.at += 1
-                return Item(tuple(keys), Block(self.items(until="}", depth=depth + 1)), offset, at)
+                return Item(tuple(keys), Block(self.items(until="}", depth=depth + 1)), offset, value_offset)
             if not character or character in "}],:;":
                 raise self.fail(f"key '{keys[-1]}' expected start of object ('{{') or assignment ('=')")
             keys.append(self.key())
@@ -192,18 +192,18 @@ class _Parser:
     def list(self, depth: int) -> list[Value]:
         if depth > DEPTH_MAX:
             raise self.fail("blocks or lists are nested too deeply")
-        found: list[Value] = []
+        values: list[Value] = []
         while self.peek() != "]":
             if not self.peek():
                 raise self.fail("error parsing list, expected comma or list end, got: EOF")
-            found.append(self.value(depth))
+            values.append(self.value(depth))
             character = self.peek()
             if character == ",":
                 self.at += 1
             elif character != "]":
                 raise self.fail("error parsing list, expected comma or list end")
         self.at += 1
-        return found
+        return values
 
     def number(self, match: re.Match[str]) -> int | float:
         start, literal = self.at, match.group()
@@ -252,9 +252,9 @@ class _Parser:
         if match is None:
             raise self.fail("illegal char escape")
         self.at = match.end()
-        simple, octal, byte, short, long = match.groups()
-        if simple is not None:
-            return _ESCAPE_VALUES[simple]
+        letter, octal, byte, short, long = match.groups()
+        if letter is not None:
+            return _ESCAPE_VALUES[letter]
         code = int(octal, 8) if octal is not None else int(byte or short or long, 16)
         if code > 0x10FFFF or 0xD800 <= code <= 0xDFFF:
             raise self.fail("illegal char escape: invalid Unicode code point", match.start())

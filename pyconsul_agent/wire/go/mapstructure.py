@@ -114,13 +114,13 @@ def _unset_values(form: type) -> dict[str, Any]:
 @cache
 def _file_fields(form: type) -> dict[str, _Field]:
     hints = typing.get_type_hints(form)
-    found = {}
+    fields_by_key = {}
     for field in fields(form):
         if key := field.metadata.get("key", field.name):
-            found[key] = _Field(field.name, key, hints[field.name])
+            fields_by_key[key] = _Field(field.name, key, hints[field.name])
             if field.metadata.get("go_key"):
-                found[field.metadata["wire"].lower()] = found[key]
-    return found
+                fields_by_key[field.metadata["wire"].lower()] = fields_by_key[key]
+    return fields_by_key
 
 
 class _DecodeRules(NamedTuple):
@@ -154,25 +154,25 @@ class _Decoder:
         value = unwrap_single(value) if path else value
         if not isinstance(value, dict):
             raise _Problems(f"'{path}' expected a map, got '{go_kind(value)}'")
-        fields, fold, known = self._rules.fields(form), self._rules.fold, dict[str, Any]()
+        fields, fold, values = self._rules.fields(form), self._rules.fold, dict[str, Any]()
         for key in sorted(value, key=lambda key: key not in fields or fields[key].shown != key):
             item = value[key]
-            found = fields.get(fold(key))
-            if found is None and (form, fold(key)) in self._rules.passed_over:
+            field = fields.get(fold(key))
+            if field is None and (form, fold(key)) in self._rules.passed_over:
                 continue
-            where = f"{path}.{found.shown if found else key}".lstrip(".")
-            if found is not None and found.attribute in known and fold(key) != fold(found.shown):
+            field_path = f"{path}.{field.shown if field else key}".lstrip(".")
+            if field is not None and field.attribute in values and fold(key) != fold(field.shown):
                 continue  # as in Consul, the older spelling is ignored if both are present
-            if found is None or found.attribute in known:
+            if field is None or field.attribute in values:
                 self._outcome.unused.append(f"{path}.{key}".lstrip("."))
             elif item is not None:
-                if form is Expectation and found.attribute == "status":
-                    item = _weak_list(item, where)  # a single status code is treated as a one-element list
+                if form is Expectation and field.attribute == "status":
+                    item = _weak_list(item, field_path)  # a single status code is treated as a one-element list
                 try:
-                    known[found.attribute] = self.convert(found.hint, item, where, depth + 1)
+                    values[field.attribute] = self.convert(field.hint, item, field_path, depth + 1)
                 except _Problems as error:
                     self._outcome.errors.append(str(error))
-        return form(**self._rules.unset(form) | known)
+        return form(**self._rules.unset(form) | values)
 
     def convert(self, hint: Any, value: Any, path: str, depth: int) -> Any:
         if depth > DEPTH_MAX:
@@ -379,8 +379,8 @@ def _decode_file_text(value: Any, path: str) -> str:
 
 def _decode_file_integer(value: Any, path: str) -> int:
     value = unwrap_single(value)
-    whole = isinstance(value, int) or (isinstance(value, float) and value.is_integer())
-    if isinstance(value, bool) or not whole:
+    is_integral = isinstance(value, int) or (isinstance(value, float) and value.is_integer())
+    if isinstance(value, bool) or not is_integral:
         raise _Problems(unconvertible_message(path, value, "int"))
     return int(value) if abs(value) <= INTEGER_MAX else cast(int, _out_of_range(path))
 

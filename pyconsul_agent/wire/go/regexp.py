@@ -73,10 +73,12 @@ class Regexp(Record):
         """Return the first match and its groups, or an empty tuple. Groups that did not participate are empty."""
         data, count = _encode_utf8(text), self.program.groups + 1
         Budget().spend(self.width * len(data) * (1 + count // 8))  # each step copies the groups' positions
-        found = self.program.search(data)
-        if found is None:
+        match = self.program.search(data)
+        if match is None:
             return ()
-        spans = ([len(data[: max(at, 0)].decode(errors="ignore")) for at in found.span(n)] for n in range(count))
+        spans = (
+            [len(data[: max(offset, 0)].decode(errors="ignore")) for offset in match.span(n)] for n in range(count)
+        )
         return tuple(text[start:end] for start, end in spans)
 
 
@@ -159,8 +161,8 @@ _GO_MESSAGES = {
 def _go_error_message(message: str, text: str) -> str:
     if message.startswith("pattern too large"):
         return _too_large_message(text)
-    problem, _, where = message.partition(": ")
-    return f"error parsing regexp: {_GO_MESSAGES.get(problem, problem)}: `{where}`"
+    problem, _, fragment = message.partition(": ")
+    return f"error parsing regexp: {_GO_MESSAGES.get(problem, problem)}: `{fragment}`"
 
 
 def _too_large_message(text: str) -> str:
@@ -189,19 +191,19 @@ def _size_and_width(text: str) -> tuple[int, int]:
     In a run of literals, the active positions cannot outnumber the occurrences of the run's first character.
     """
     size, width, first = 0, 1, ""
-    opened: list[tuple[int, int]] = []
+    open_groups: list[tuple[int, int]] = []
     before = size, width  # the totals before the element that a repeat operator would apply to
-    for piece in _SYNTAX_TOKEN.finditer(text):
-        kind, word = piece.lastgroup, piece[0]
+    for token in _SYNTAX_TOKEN.finditer(text):
+        kind, word = token.lastgroup, token[0]
         if word == r"\C":  # matches a single byte, which RE2 supports but Go does not
             raise BadRegexp(r"error parsing regexp: invalid escape sequence: `\C`")
         if kind == "open":
-            opened.append((size, width))
+            open_groups.append((size, width))
             size += 1
         elif kind == "close":
-            before = opened.pop() if opened else before
+            before = open_groups.pop() if open_groups else before
         elif kind in ("least", "most"):
-            times = int(piece["most"] or piece["least"])
+            times = int(token["most"] or token["least"])
             if 1 < times <= REPEAT_MAX and size <= SIZE_MAX:
                 size = before[0] + (size - before[0]) * times
                 width = before[1] + max(width - before[1], 1) * times
