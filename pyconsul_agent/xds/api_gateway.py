@@ -65,16 +65,16 @@ def route_upstreams(gateway: APIGateway) -> list[Upstream]:
 
     Each service has a single cluster, so the lowest limit among its routes applies.
     """
-    given: dict[str, list[UpstreamLimits]] = {}
+    limits_by_service: dict[str, list[UpstreamLimits]] = {}
     for port in group_by_port(gateway):
         if port.has_conflict:
             continue
         for service in (backend for route in port.routes for backend in route_services(route)):
-            of_service = given.setdefault(service.name, [])
+            of_service = limits_by_service.setdefault(service.name, [])
             if isinstance(service, HTTPService) and service.limits is not None:
                 of_service.append(service.limits)
     upstreams = []
-    for name, of_service in given.items():
+    for name, of_service in limits_by_service.items():
         limits = {}
         for key in LIMIT_FIELDS:
             values = [value for service in of_service if (value := getattr(service, key))]
@@ -90,7 +90,9 @@ def route_table(snapshot: ProxySnapshot, port: PortListeners, report: Callable[[
     A port without routes gets an empty table. Its listener is removed, but open connections still use the table.
     """
     routes = [route for route in port.routes if isinstance(route, HTTPRouteConfigEntry)]
-    chains = {resolved.upstream.destination_name: resolved.chain for resolved in snapshot.upstreams}
+    chains = {
+        resolved_upstream.upstream.destination_name: resolved_upstream.chain for resolved_upstream in snapshot.upstreams
+    }
     hosts = api_routes.virtual_hosts(port.listeners[0], routes, chains, report)
     # Behind a forwarded port, `Host` has a port that the gateway cannot know. A host name with a port needs it, though.
     ignores_port = not any(":" in host["name"] for host in hosts)
@@ -116,7 +118,7 @@ def listeners_and_secrets(
     chains = [{"filters": [forward], "transport_socket": _transport_socket(snapshot, port, secrets)}]
     hosts = dict.fromkeys(host for _, host, _ in listeners.gateway_addresses(snapshot.service))
     places = (elements.address(host, port.number) for host in hosts)
-    return [listeners.listener(snapshot.service, name, at, "OUTBOUND", chains) for at in places], secrets
+    return [listeners.listener(snapshot.service, name, address, "OUTBOUND", chains) for address in places], secrets
 
 
 def _require_known_fields(snapshot: ProxySnapshot, port: PortListeners) -> None:
@@ -154,29 +156,29 @@ def _tcp_filter(snapshot: ProxySnapshot, port: PortListeners) -> tuple[str, Docu
     if port.has_conflict:
         names = ", ".join(route.name for route in port.routes)
         raise ValueError(f"a TCP listener supports only one route, but this one has several: {names}")
-    wanted = [service.name for service in route_services(port.routes[0])]
-    for resolved in snapshot.upstreams:
-        if resolved.upstream.destination_name in wanted:
-            forward = outbound.tcp_filter(snapshot, resolved.upstream, resolved.chain)
-            return outbound.upstream_id(resolved.upstream), forward
+    service_names = [service.name for service in route_services(port.routes[0])]
+    for resolved_upstream in snapshot.upstreams:
+        if resolved_upstream.upstream.destination_name in service_names:
+            forward = outbound.tcp_filter(snapshot, resolved_upstream.upstream, resolved_upstream.chain)
+            return outbound.upstream_id(resolved_upstream.upstream), forward
     return "", None
 
 
 def _certificates(snapshot: ProxySnapshot, port: PortListeners) -> list[Certificate] | None:
     """Return the port's certificates, or None while one is being looked up. The port never opens without them."""
     assert snapshot.api_gateway is not None
-    known = snapshot.api_gateway.certificates
+    by_reference = snapshot.api_gateway.certificates
     references = dict.fromkeys(
         reference for listener in port.listeners for reference in listener.tls.certificates or ()
     )
     for reference in references:
-        if reference not in known and not snapshot.is_complete:
+        if reference not in by_reference and not snapshot.is_complete:
             return None
-        if reference not in known:
+        if reference not in by_reference:
             raise ValueError(f"{reference.kind} {reference.name} is not available")
-        if known[reference].private_key == HIDDEN_KEY:
+        if by_reference[reference].private_key == HIDDEN_KEY:
             raise ValueError(f"the gateway's token is not allowed to read the private key of {reference.name}")
-    return [known[reference] for reference in references]
+    return [by_reference[reference] for reference in references]
 
 
 def _secret(certificate: Certificate, review: int) -> Document:
@@ -198,8 +200,8 @@ def _secret(certificate: Certificate, review: int) -> Document:
 
 def _transport_socket(snapshot: ProxySnapshot, port: PortListeners, secrets: Sequence[Document]) -> Document | None:
     """Return the port's TLS socket. As in Consul, TLS settings without a certificate use the gateway's mesh leaf."""
-    config, *others = (_tls_config(listener) for listener in port.listeners)
-    if any(other_config != config for other_config in others):
+    config, *other_configs = (_tls_config(listener) for listener in port.listeners)
+    if any(other_config != config for other_config in other_configs):
         raise ValueError("listeners on the same port must agree on TLS use, TLS versions and cipher suites")
     if not config.enabled:
         return None
@@ -213,10 +215,12 @@ def _transport_socket(snapshot: ProxySnapshot, port: PortListeners, secrets: Seq
 
 
 def _tls_config(listener: APIGatewayListener) -> GatewayTLSConfig:
-    given = listener.tls
+    listener_tls = listener.tls
     return GatewayTLSConfig(
-        enabled=any((given.certificates, given.min_version, given.max_version, given.cipher_suites)),
-        tls_min_version=given.min_version,
-        tls_max_version=given.max_version,
-        cipher_suites=given.cipher_suites or None,
+        enabled=any(
+            (listener_tls.certificates, listener_tls.min_version, listener_tls.max_version, listener_tls.cipher_suites)
+        ),
+        tls_min_version=listener_tls.min_version,
+        tls_max_version=listener_tls.max_version,
+        cipher_suites=listener_tls.cipher_suites or None,
     )

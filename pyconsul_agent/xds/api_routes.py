@@ -88,9 +88,9 @@ def _matchers(route: HTTPRouteConfigEntry, chains: Chains) -> tuple[list[_Matche
             f"{part} cannot be honored" for part in unserved_features(replace(route, rules=(rule,))) if not unknown
         ]
         problems += [f"Rule[{position}] is closed: {cause}" for cause in causes]
-        usable = {} if unknown or causes else chains
+        usable_chains = {} if unknown or causes else chains
         matchers += [
-            _Matcher(match, _routes_for_match(rule, match, usable, problems.append))
+            _Matcher(match, _routes_for_match(rule, match, usable_chains, problems.append))
             for match in rule.matches or (ANY_REQUEST,)
             if not any(envoy_routes.match_problems(match))
         ]
@@ -133,16 +133,16 @@ def _http_routes(chain: CompiledDiscoveryChain) -> list[Document]:
 
 def _route_match(match: HTTPMatch) -> Document:
     path = match.path
-    found: Document = {"prefix": path.value or "/"}
+    path_match: Document = {"prefix": path.value or "/"}
     if path.match == "exact":
-        found = {"path": path.value}
+        path_match = {"path": path.value}
     elif path.match == "regex":
-        found = {"safe_regex": {"regex": path.value}}
+        path_match = {"safe_regex": {"regex": path.value}}
     headers = [_condition_matcher(header) for header in match.headers or ()]
     if match.method:
         headers.append({"name": ":method", "string_match": elements.string_matcher(regex=match.method)})
     return {
-        **found,
+        **path_match,
         "headers": headers,
         "query_parameters": [_condition_matcher(condition) for condition in match.query or ()],
     }
@@ -179,7 +179,7 @@ def _merge_filters(rule: HTTPRouteRule, service: HTTPService) -> ServiceRouteDes
 
 
 def _merge_header_modifiers(*lists: Iterable[HTTPHeaderFilter] | None) -> HTTPHeaderModifiers:
-    filters = [modifier for given in lists for modifier in given or ()]
+    filters = [modifier for filter_list in lists for modifier in filter_list or ()]
     return HTTPHeaderModifiers(
         add={name.lower(): value for modifier in filters for name, value in (modifier.add or {}).items()},
         set={name.lower(): value for modifier in filters for name, value in (modifier.set or {}).items()},
@@ -217,10 +217,10 @@ def _fractional_routes(shares: Sequence[tuple[int, list[Document]]]) -> list[Doc
     cumulative, and the last service takes the rest.
     """
     total = sum(weight for weight, _ in shares)
-    found: list[Document] = []
-    reached = 0
+    fractional_rows: list[Document] = []
+    cumulative_weight = 0
     for weight, rows in shares[:-1]:
-        reached += weight
-        fraction = {"default_value": {"numerator": MILLION * reached // total, "denominator": "MILLION"}}
-        found += [{**row, "match": {**row["match"], "runtime_fraction": fraction}} for row in rows]
-    return found + shares[-1][1]
+        cumulative_weight += weight
+        fraction = {"default_value": {"numerator": MILLION * cumulative_weight // total, "denominator": "MILLION"}}
+        fractional_rows += [{**row, "match": {**row["match"], "runtime_fraction": fraction}} for row in rows]
+    return fractional_rows + shares[-1][1]

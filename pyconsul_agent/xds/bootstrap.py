@@ -68,9 +68,13 @@ def build_bootstrap(given: BootstrapInputs, settings: Settings, environ: Mapping
     settings.refuse(BOOTSTRAP_TEMPLATE)
     clusters, listeners = _expose_admin_paths(given, settings)
     extra = _parse_json_objects(settings, "envoy_extra_static_clusters_json")
-    taken = [cluster.get("name") for cluster in extra if isinstance(cluster, dict)]
+    extra_names = [cluster.get("name") for cluster in extra if isinstance(cluster, dict)]
     static = {
-        "clusters": [_agent_cluster(given), *(cluster for cluster in clusters if cluster["name"] not in taken), *extra],
+        "clusters": [
+            _agent_cluster(given),
+            *(cluster for cluster in clusters if cluster["name"] not in extra_names),
+            *extra,
+        ],
         "listeners": [*listeners, *_parse_json_objects(settings, "envoy_extra_static_listeners_json")],
     }
     tags = {
@@ -173,12 +177,12 @@ def _expose_admin_paths(given: BootstrapInputs, settings: Settings) -> tuple[lis
     ):
         if not (bind := settings.text(key) or (given.ready if name == "envoy_ready" else "")):
             continue
-        at = (
+        address = (
             given.admin
             if cluster == ADMIN
             else _parse_address_setting("-prometheus-backend-port", f"{LOOPBACK}:{given.backend_port}")
         )
-        clusters[cluster] = _cluster(cluster, at)
+        clusters[cluster] = _cluster(cluster, address)
         routes = elements.route_table(name, [{"match": match, "route": {"cluster": cluster, "prefix_rewrite": path}}])
         chain: Document = {"filters": [elements.http_proxy(name, {"route_config": routes, "normalize_path": True})]}
         if given.metrics_tls is not None and name == "envoy_prometheus_metrics":

@@ -49,33 +49,33 @@ def merge_router_routes(
         path = _join_paths(match, filters.prefix_rewrite, inner["match"], inner["route"].get("prefix_rewrite") or "")
         if path is None:
             continue
-        joined = {
+        joined_match = {
             **path.match,
             "headers": [*match["headers"], *headers, *path.conditions],
             "query_parameters": [*match["query_parameters"], *inner["match"].get("query_parameters", ())],
         }
         action = {**inner["route"], **handling, "prefix_rewrite": None, **path.rewrite}
-        rows.append({"match": joined, "route": action, **header_fields(elements.header_changes(filters), inner)})
-        if joined == match:
+        rows.append({"match": joined_match, "route": action, **header_fields(elements.header_changes(filters), inner)})
+        if joined_match == match:
             return rows  # this route matches all requests
     return [*rows, {"match": match, **UNAVAILABLE}]
 
 
 def header_fields(first: Document, second: Document) -> Document:
     """Merge the header changes of two routes or clusters, as if the second were applied after the first."""
-    found: Document = {}
+    fields: Document = {}
     for side in ("request", "response"):
         add, remove = f"{side}_headers_to_add", f"{side}_headers_to_remove"
-        removed = {name.lower() for name in second.get(remove, ())}
-        removed |= {
+        removed_names = {name.lower() for name in second.get(remove, ())}
+        removed_names |= {
             header["header"]["key"].lower()
             for header in second.get(add, ())
             if header["append_action"] == "OVERWRITE_IF_EXISTS_OR_ADD"
         }
-        kept = [header for header in first.get(add, ()) if header["header"]["key"].lower() not in removed]
-        found[add] = [*kept, *second.get(add, ())]
-        found[remove] = [*first.get(remove, ()), *second.get(remove, ())]
-    return found
+        kept_headers = [header for header in first.get(add, ()) if header["header"]["key"].lower() not in removed_names]
+        fields[add] = [*kept_headers, *second.get(add, ())]
+        fields[remove] = [*first.get(remove, ()), *second.get(remove, ())]
+    return fields
 
 
 # --- headers ----------------------------------------------------------------------------------------------------
@@ -88,18 +88,18 @@ def _header_conditions(conditions: Sequence[Document], changes: HTTPHeaderModifi
     route by sending a header that the gateway removes.
     """
     changes = changes or HTTPHeaderModifiers()
-    added, removed = changes.add or {}, changes.remove or ()
-    fixed: dict[str, str | None] = {name: added.get(name) for name in removed}
-    fixed |= changes.set or {}
+    added_headers, removed_names = changes.add or {}, changes.remove or ()
+    fixed_values: dict[str, str | None] = {name: added_headers.get(name) for name in removed_names}
+    fixed_values |= changes.set or {}
     remaining = []
     for condition in conditions:
         name = condition["name"].lower()
-        if name in fixed:
-            if not _header_matches(condition, fixed[name]):
+        if name in fixed_values:
+            if not _header_matches(condition, fixed_values[name]):
                 return None
-        elif name in added and _header_matches(condition, added[name]):
+        elif name in added_headers and _header_matches(condition, added_headers[name]):
             continue
-        elif name in added and condition.get("invert_match"):
+        elif name in added_headers and condition.get("invert_match"):
             return None
         else:
             remaining.append(condition)
@@ -128,28 +128,32 @@ def _string_matches(matcher: Document, text: str) -> bool:
 
 def _join_paths(outer: Document, outer_rewrite: str, inner: Document, inner_rewrite: str) -> _JoinedPath | None:
     """Combine the gateway's path match with the router's. Return None if no request can match both."""
-    own = {name: outer[name] for name in PATH_FIELDS if name in outer}
+    outer_match = {name: outer[name] for name in PATH_FIELDS if name in outer}
     if "prefix" in outer:
         return _join_below_prefix(outer["prefix"], outer_rewrite, inner, inner_rewrite)
     if "path" in outer or outer_rewrite:
         # The router always sees the same path, because a rewrite replaces all that the gateway has matched.
-        seen = outer_rewrite or outer["path"]
-        if not _matches_path(inner, seen):
+        rewritten_path = outer_rewrite or outer["path"]
+        if not _matches_path(inner, rewritten_path):
             return None
-        return _JoinedPath(own, _rewrite_fields(_apply_rewrite(inner, inner_rewrite, seen) or outer_rewrite))
-    return _join_within_regex(own, inner, inner_rewrite)
+        return _JoinedPath(
+            outer_match, _rewrite_fields(_apply_rewrite(inner, inner_rewrite, rewritten_path) or outer_rewrite)
+        )
+    return _join_within_regex(outer_match, inner, inner_rewrite)
 
 
 def _join_below_prefix(prefix: str, rewrite: str, inner: Document, inner_rewrite: str) -> _JoinedPath | None:
-    seen = rewrite or prefix
+    rewritten_prefix = rewrite or prefix
     if "safe_regex" in inner:
-        return _regex_below_prefix(prefix, seen, inner["safe_regex"]["regex"])
-    if "prefix" in inner and _matches_path(inner, seen):
-        return _JoinedPath({"prefix": prefix}, _rewrite_fields(_apply_rewrite(inner, inner_rewrite, seen) or rewrite))
+        return _regex_below_prefix(prefix, rewritten_prefix, inner["safe_regex"]["regex"])
+    if "prefix" in inner and _matches_path(inner, rewritten_prefix):
+        return _JoinedPath(
+            {"prefix": prefix}, _rewrite_fields(_apply_rewrite(inner, inner_rewrite, rewritten_prefix) or rewrite)
+        )
     field = "prefix" if "prefix" in inner else "path"
-    if not _fold_case(inner, inner[field]).startswith(_fold_case(inner, seen)):
+    if not _fold_case(inner, inner[field]).startswith(_fold_case(inner, rewritten_prefix)):
         return None
-    rest = inner[field][len(seen) :]
+    rest = inner[field][len(rewritten_prefix) :]
     action = _rewrite_fields(inner_rewrite or (rewrite and rewrite + rest))
     if inner.get("case_sensitive") is False:
         if rewrite and not inner_rewrite:  # the rest must keep the client's letter case
@@ -165,8 +169,8 @@ def _regex_below_prefix(prefix: str, seen: str, regex: str) -> _JoinedPath | Non
         return _JoinedPath({"safe_regex": {"regex": regex}}, {}, [_path_header_matcher({"prefix": prefix})])
     literal, rest = elements.split_literal_prefix(regex)
     if literal.startswith(seen):
-        translated = re.escape(prefix + literal[len(seen) :]) + rest
-        return _JoinedPath({"safe_regex": {"regex": translated}}, _prefix_replacement(re.escape(prefix), seen))
+        outer_regex = re.escape(prefix + literal[len(seen) :]) + rest
+        return _JoinedPath({"safe_regex": {"regex": outer_regex}}, _prefix_replacement(re.escape(prefix), seen))
     if not seen.startswith(literal):
         return None
     raise ValueError(f"the service router's PathRegex {regex} cannot follow a URLRewrite, unless it starts with {seen}")
@@ -179,10 +183,10 @@ def _join_within_regex(own: Document, inner: Document, inner_rewrite: str) -> _J
         regex = inner["safe_regex"]["regex"].removesuffix("$")
         return _JoinedPath(own, {}, [_path_header_matcher({"safe_regex": {"regex": rf"(?:{regex})(?:\?.*)?"}})])
     if "path" in inner:
-        exact = _path_header_matcher(
+        exact_matcher = _path_header_matcher(
             {"safe_regex": {"regex": rf"{_literal_regex(inner['path'], ignores_case)}(?:\?.*)?"}}
         )
-        return _JoinedPath(own, _rewrite_fields(inner_rewrite), [exact])
+        return _JoinedPath(own, _rewrite_fields(inner_rewrite), [exact_matcher])
     action = _prefix_replacement(_literal_regex(inner["prefix"], ignores_case), inner_rewrite) if inner_rewrite else {}
     if inner["prefix"] == "/":
         return _JoinedPath(own, action)

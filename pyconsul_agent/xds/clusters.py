@@ -88,27 +88,27 @@ def resolver_resources(
     roots, while gateways route by server name and each peer has its own roots. In those cases, each target gets its own
     cluster, and an aggregate cluster orders them. Consul 1.16 always does so, which shows in the names of metrics.
     """
-    name, targets, here = (
+    name, targets, local_datacenter = (
         cluster_name(resolved.chain, node),
         _resolver_targets(resolved.chain, node),
         snapshot.datacenter,
     )
     groups = {name: targets}
-    is_separate = snapshot.metrics_of_1_16 or any(_is_behind_gateways(target, here) for target in targets)
+    is_separate = snapshot.metrics_of_1_16 or any(_is_behind_gateways(target, local_datacenter) for target in targets)
     if len(targets) > 1 and is_separate:
         groups = {f"failover-target~{position}~{name}": [target] for position, target in enumerate(targets)}
-    endpoints = {target.id: _target_endpoints(resolved, target, here, report) for target in targets}
+    endpoints = {target.id: _target_endpoints(resolved, target, local_datacenter, report) for target in targets}
     parts = []
     for member, group in groups.items():
-        built = {
+        member_cluster = {
             "name": member,
             **_shared_cluster_fields(snapshot, resolved, node),
-            "outlier_detection": _outlier_detection(resolved, group[0], endpoints, here),
+            "outlier_detection": _outlier_detection(resolved, group[0], endpoints, local_datacenter),
             "transport_socket": _transport_socket(snapshot, resolved, group) if has_tls else None,
         }
         rows = [{"priority": priority, "lb_endpoints": endpoints[target.id]} for priority, target in enumerate(group)]
         policy = {"overprovisioning_factor": OVERPROVISIONING} if len(targets) > 1 else None
-        parts += with_endpoints(built, {"cluster_name": member, "endpoints": rows, "policy": policy})
+        parts += with_endpoints(member_cluster, {"cluster_name": member, "endpoints": rows, "policy": policy})
     if name not in groups:
         message = "envoy.extensions.clusters.aggregate.v3.ClusterConfig"
         aggregate = {
@@ -181,15 +181,15 @@ def _shared_cluster_fields(snapshot: ProxySnapshot, resolved: ResolvedUpstream, 
 
 def load_balancing_fields(balancer: LoadBalancer) -> Document:
     """Return the cluster fields that configure load balancing."""
-    found: Document = {"lb_policy": LB_POLICIES.get(balancer.policy)}
+    fields: Document = {"lb_policy": LB_POLICIES.get(balancer.policy)}
     if (ring := balancer.ring_hash_config) is not None:
-        found["ring_hash_lb_config"] = {
+        fields["ring_hash_lb_config"] = {
             "minimum_ring_size": ring.minimum_ring_size or None,
             "maximum_ring_size": ring.maximum_ring_size or None,
         }
-    if (least := balancer.least_request_config) is not None:
-        found["least_request_lb_config"] = {"choice_count": least.choice_count or None}
-    return found
+    if (least_request := balancer.least_request_config) is not None:
+        fields["least_request_lb_config"] = {"choice_count": least_request.choice_count or None}
+    return fields
 
 
 def is_ready(resolved: ResolvedUpstream, here: str) -> bool:
@@ -220,7 +220,7 @@ def _target_endpoints(
     instances, via = resolved.instances.get(target.id, ()), gateway_datacenter(target, here)
     if target.peer and peers.imported_meta(instances, resolved.trusts.get(target.peer.lower())) is None:
         return []
-    own = lb_endpoints(
+    instance_rows = lb_endpoints(
         instances,
         report,
         only_passing=target.subset.only_passing,
@@ -228,12 +228,12 @@ def _target_endpoints(
         by_name=bool(target.peer or via),
     )
     if not via:
-        return list(own)
+        return list(instance_rows)
     if resolved.gateways.get(target.id) == ():
         report(f"target {target.id}: datacenter {via} has no mesh gateway that the proxy's token can read")
     gateways = resolved.gateways.get(target.id, ())
     rows = list(lb_endpoints(gateways, report, only_passing=False, is_remote=via != here, by_name=True))
-    return rows if _is_any_healthy(own) else [{**row, "health_status": "UNHEALTHY"} for row in rows]
+    return rows if _is_any_healthy(instance_rows) else [{**row, "health_status": "UNHEALTHY"} for row in rows]
 
 
 def lb_endpoints(
@@ -251,7 +251,7 @@ def lb_endpoints(
             continue
         host, port = best_address(instance, wan=is_remote)
         try:
-            at = elements.address(host, port, by_name=by_name)
+            address = elements.address(host, port, by_name=by_name)
         except ValueError as error:
             report(f"instance {service.id} on {node.node}: {error}")
             continue
@@ -260,7 +260,7 @@ def lb_endpoints(
         weight = weights.warning if "warning" in states else weights.passing
         is_out = "critical" in states or weight < 1 or (only_passing and "warning" in states)
         yield {
-            "endpoint": {"address": at},
+            "endpoint": {"address": address},
             "health_status": "UNHEALTHY" if is_out else "HEALTHY",
             "load_balancing_weight": min(max(weight, 1), WEIGHT_MAX),
         }

@@ -68,17 +68,17 @@ class Delta:
         self._wanted_resources, self._is_complete = resources, is_complete
         for kind, subscription in self._subscriptions.items():
             if subscription.errors:
-                offered = {resource.version for resource in resources.get(kind, {}).values()}
-                subscription.errors = {key: text for key, text in subscription.errors.items() if key in offered}
+                versions = {resource.version for resource in resources.get(kind, {}).values()}
+                subscription.errors = {key: text for key, text in subscription.errors.items() if key in versions}
 
     def rejections(self) -> dict[str, str]:
         """Return Envoy's error for each resource that it rejects in its current form, even if it took the fallback."""
         return {
-            name: subscription.errors[offered.version]
+            name: subscription.errors[resource.version]
             for kind, subscription in self._subscriptions.items()
             if self._wanted_resources is not None and subscription.errors
-            for name, offered in self._wanted_resources.get(kind, {}).items()
-            if offered.version in subscription.errors and (subscription.names is None or name in subscription.names)
+            for name, resource in self._wanted_resources.get(kind, {}).items()
+            if resource.version in subscription.errors and (subscription.names is None or name in subscription.names)
         }
 
     def retry(self) -> None:
@@ -89,8 +89,8 @@ class Delta:
     def answered_by(self, request: DeltaRequest) -> list[str]:
         """Return the names of the resources that a request accepts or rejects. Call this before `receive`."""
         subscription = self._subscriptions.get(request.type_url)
-        sent = subscription.unacknowledged if subscription else None
-        return list(sent.resources) if sent is not None and sent.nonce == request.nonce else []
+        in_flight = subscription.unacknowledged if subscription else None
+        return list(in_flight.resources) if in_flight is not None and in_flight.nonce == request.nonce else []
 
     def receive(self, request: DeltaRequest) -> None:
         """Process a request from Envoy. Unsupported resource types get no response. Raises DecodeError."""
@@ -98,25 +98,27 @@ class Delta:
         if kind not in (CLUSTERS, ENDPOINTS, LISTENERS, FILTERS, ROUTES, SECRETS):
             return
         if kind not in self._subscriptions:
-            held = dict.fromkeys(request.initial_versions or (), UNKNOWN_VERSION)
-            self._subscriptions[kind] = _Subscription(None if kind in (CLUSTERS, LISTENERS) else set(), held)
+            initial_versions = dict.fromkeys(request.initial_versions or (), UNKNOWN_VERSION)
+            self._subscriptions[kind] = _Subscription(
+                None if kind in (CLUSTERS, LISTENERS) else set(), initial_versions
+            )
         subscription = self._subscriptions[kind]
-        sent = subscription.unacknowledged
-        if sent is not None and sent.nonce == request.nonce:
+        in_flight = subscription.unacknowledged
+        if in_flight is not None and in_flight.nonce == request.nonce:
             subscription.unacknowledged = None
             if request.error is None:
-                subscription.suspects -= sent.resources.keys()
-                for resource in sent.resources.values():
+                subscription.suspects -= in_flight.resources.keys()
+                for resource in in_flight.resources.values():
                     subscription.errors.pop(resource.version, None)
                 if kind == LISTENERS:
-                    subscription.rules |= {name: resource.rules for name, resource in sent.resources.items()}
+                    subscription.rules |= {name: resource.rules for name, resource in in_flight.resources.items()}
             else:
-                subscription.suspects |= sent.resources.keys()
-                subscription.versions |= dict.fromkeys(sent.resources, UNKNOWN_VERSION)
-                if len(sent.resources) == 1:
-                    (only,) = sent.resources.values()
-                    subscription.rejected.add(only.version)
-                    subscription.errors[only.version] = request.error
+                subscription.suspects |= in_flight.resources.keys()
+                subscription.versions |= dict.fromkeys(in_flight.resources, UNKNOWN_VERSION)
+                if len(in_flight.resources) == 1:
+                    (sole_resource,) = in_flight.resources.values()
+                    subscription.rejected.add(sole_resource.version)
+                    subscription.errors[sole_resource.version] = request.error
         if subscription.names is not None:
             subscription.names = subscription.names.difference(request.unsubscribe).union(request.subscribe)
             for name in (*request.subscribe, *request.unsubscribe):
@@ -126,14 +128,14 @@ class Delta:
 
     def take_responses(self) -> list[DeltaResponse]:
         """Return the responses that are ready to send, in order."""
-        due = self._respond(CLUSTERS) + self._respond(ENDPOINTS) + self._respond(SECRETS)
+        responses = self._respond(CLUSTERS) + self._respond(ENDPOINTS) + self._respond(SECRETS)
         if self._is_idle(CLUSTERS, ENDPOINTS, SECRETS):
-            due += self._respond(LISTENERS, removing=True) + self._respond(FILTERS) + self._respond(ROUTES)
+            responses += self._respond(LISTENERS, removing=True) + self._respond(FILTERS) + self._respond(ROUTES)
         if LISTENERS in self._subscriptions and self._is_idle(*self._subscriptions):
             # A rejected resource stays active in its old form, which may need the old clusters.
             is_current = not any(self._has_suspects(kind) for kind in (LISTENERS, ROUTES))
-            due += self._respond(CLUSTERS, removing=is_current)
-        return due
+            responses += self._respond(CLUSTERS, removing=is_current)
+        return responses
 
     def _is_idle(self, *kinds: str) -> bool:
         return all(
@@ -147,22 +149,24 @@ class Delta:
         subscription = self._subscriptions.get(kind)
         if self._wanted_resources is None or subscription is None or subscription.unacknowledged is not None:
             return []
-        wanted = self._wanted_resources.get(kind, {})
-        subscription.suspects &= wanted.keys()
-        changed = _resources_to_send(subscription, wanted)
-        removed = sorted(subscription.versions.keys() - wanted.keys()) if removing and self._is_complete else []
-        if not changed:  # send the removal alone, so that no other resource can get it rejected
-            removed += _with_outdated_intentions(subscription, wanted)
-        if not changed and not removed and (subscription.is_answered or subscription.names is not None):
+        desired_resources = self._wanted_resources.get(kind, {})
+        subscription.suspects &= desired_resources.keys()
+        updates = _resources_to_send(subscription, desired_resources)
+        removed_names = (
+            sorted(subscription.versions.keys() - desired_resources.keys()) if removing and self._is_complete else []
+        )
+        if not updates:  # send the removal alone, so that no other resource can get it rejected
+            removed_names += _with_outdated_intentions(subscription, desired_resources)
+        if not updates and not removed_names and (subscription.is_answered or subscription.names is not None):
             return []
-        for name in removed:
+        for name in removed_names:
             del subscription.versions[name]
             subscription.rules.pop(name, None)
-        subscription.versions |= {name: resource.version for name, resource in changed.items()}
-        self._resend_dependents(kind, changed)
+        subscription.versions |= {name: resource.version for name, resource in updates.items()}
+        self._resend_dependents(kind, updates)
         self._nonce += 1
         subscription.is_answered = True
-        subscription.unacknowledged = DeltaResponse(kind, f"{self._nonce:08x}", changed, tuple(removed))
+        subscription.unacknowledged = DeltaResponse(kind, f"{self._nonce:08x}", updates, tuple(removed_names))
         return [subscription.unacknowledged]
 
     def _resend_dependents(self, kind: str, changed: Mapping[str, Resource]) -> None:
@@ -178,16 +182,16 @@ class Delta:
 
 def _resources_to_send(subscription: _Subscription, wanted: Mapping[str, Resource]) -> dict[str, Resource]:
     """Return the resources to send next: one that was in a rejected response or is sent alone, or else all changes."""
-    changed = {}
-    for name, offered in wanted.items():
-        resource = (offered.fallback or offered) if offered.version in subscription.rejected else offered
+    updates = {}
+    for name, candidate in wanted.items():
+        resource = (candidate.fallback or candidate) if candidate.version in subscription.rejected else candidate
         if resource.version in subscription.rejected or resource.version == subscription.versions.get(name):
             continue
         if subscription.names is None or name in subscription.names:
             if name in subscription.suspects or resource.is_sent_alone:
                 return {name: resource}
-            changed[name] = resource
-    return changed
+            updates[name] = resource
+    return updates
 
 
 def _with_outdated_intentions(subscription: _Subscription, wanted: Mapping[str, Resource]) -> list[str]:
@@ -195,6 +199,6 @@ def _with_outdated_intentions(subscription: _Subscription, wanted: Mapping[str, 
     return [
         name
         for name in sorted(subscription.suspects & subscription.versions.keys())
-        if (offered := wanted[name]).rules != subscription.rules.get(name, "")
-        and {offered.version, (offered.fallback or offered).version} <= subscription.rejected
+        if (resource := wanted[name]).rules != subscription.rules.get(name, "")
+        and {resource.version, (resource.fallback or resource).version} <= subscription.rejected
     ]

@@ -28,14 +28,14 @@ def addresses(
 
     If two addresses map to the same name, such as a.b-c and a-b.c, the first is kept.
     """
-    found: dict[str, str] = {}
+    by_server_name: dict[str, str] = {}
     for address in config.addresses or ():
-        first = found.setdefault(server_name(snapshot, service, address.lower()), address.lower())
+        first = by_server_name.setdefault(server_name(snapshot, service, address.lower()), address.lower())
         if first != address.lower():
             report(
                 f"destination {service}: {address} has the same server name as {first}: give it a service of its own"
             )
-    return found
+    return by_server_name
 
 
 def cluster(snapshot: ProxySnapshot, egress: Egress, name: str) -> Document:

@@ -79,7 +79,7 @@ def split_literal_prefix(regex: str) -> tuple[str, str]:
 
 def header_matchers(match: ServiceRouteHTTPMatch | IntentionHTTPPermission) -> list[Document]:
     """Return the matchers for a match's headers and methods."""
-    found: list[Document] = []
+    matchers: list[Document] = []
     for header in match.header or ():
         text = string_matcher(exact=header.exact, prefix=header.prefix, suffix=header.suffix, regex=header.regex)
         if isinstance(header, IntentionHTTPHeaderPermission):
@@ -87,12 +87,12 @@ def header_matchers(match: ServiceRouteHTTPMatch | IntentionHTTPPermission) -> l
                 text = {"contains": header.contains}
             if text and header.ignore_case:
                 text["ignore_case"] = True
-        how: Document = {"string_match": text} if text else {"present_match": True}
-        found.append({"name": header.name, **how, "invert_match": header.invert})
+        condition: Document = {"string_match": text} if text else {"present_match": True}
+        matchers.append({"name": header.name, **condition, "invert_match": header.invert})
     if match.methods:
         methods = "|".join(map(re.escape, match.methods))
-        found.append({"name": ":method", "string_match": string_matcher(regex=methods)})
-    return found
+        matchers.append({"name": ":method", "string_match": string_matcher(regex=methods)})
+    return matchers
 
 
 def _escape_header_value(value: str) -> str:
@@ -105,19 +105,19 @@ def _escape_header_value(value: str) -> str:
 
 def header_changes(rule: IngressService | ServiceRouteDestination | ServiceSplit) -> Document:
     """Return the header-modifying fields of a virtual host, a route or a weighted cluster."""
-    found: Document = {}
+    fields: Document = {}
     for side, changes in (("request", rule.request_headers), ("response", rule.response_headers)):
         if changes is not None:
-            found[f"{side}_headers_to_remove"] = list(changes.remove or ())
-            found[f"{side}_headers_to_add"] = [
+            fields[f"{side}_headers_to_remove"] = list(changes.remove or ())
+            fields[f"{side}_headers_to_add"] = [
                 {"header": {"key": name, "value": _escape_header_value(value)}, "append_action": action}
-                for given, action in (
+                for headers, action in (
                     (changes.add, "APPEND_IF_EXISTS_OR_ADD"),
                     (changes.set, "OVERWRITE_IF_EXISTS_OR_ADD"),
                 )
-                for name, value in sorted((given or {}).items())
+                for name, value in sorted((headers or {}).items())
             ]
-    return found
+    return fields
 
 
 def client_tls(context: Document, sni: str = "") -> Document:

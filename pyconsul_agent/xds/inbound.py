@@ -38,8 +38,8 @@ def filter_chain(
         if destination.peers is not None or _forwards_client_cert(snapshot, destination):
             config |= FORWARD_CLIENT_CERT
         tokens = jwt.filter_reference(destination.name, elements.ads_config_source(Settings(service.proxy.config)))
-        nobody = _http_rbac_filter(rbac.rules((), default_allow=False, is_http=True))
-        filters = [listeners.http_filter(service, stat_prefix, destination.protocol, config, [tokens, nobody])]
+        deny_all = _http_rbac_filter(rbac.rules((), default_allow=False, is_http=True))
+        filters = [listeners.http_filter(service, stat_prefix, destination.protocol, config, [tokens, deny_all])]
     else:
         filters = [_tcp_rbac_filter(destination), listeners.tcp_filter(service, stat_prefix, cluster)]
     return {"filters": filters, "transport_socket": tls.inbound_socket(snapshot, destination)}
@@ -47,15 +47,15 @@ def filter_chain(
 
 def normalization_fields(snapshot: ProxySnapshot) -> Document:
     """Return the fields of an HTTP filter that normalize requests, as the `mesh` entry sets them."""
-    given = (snapshot.mesh.http or MeshHTTPConfig()).normalization
-    if problem := given.problem():
+    normalization = (snapshot.mesh.http or MeshHTTPConfig()).normalization
+    if problem := normalization.problem():
         raise ValueError(problem)
-    config: Document = {"normalize_path": not given.insecure_disable_path_normalization}
-    if given.merge_slashes:
+    config: Document = {"normalize_path": not normalization.insecure_disable_path_normalization}
+    if normalization.merge_slashes:
         config["merge_slashes"] = True
-    if action := given.path_with_escaped_slashes_action:
+    if action := normalization.path_with_escaped_slashes_action:
         config["path_with_escaped_slashes_action"] = action
-    if action := given.headers_with_underscores_action:
+    if action := normalization.headers_with_underscores_action:
         config["common_http_protocol_options"] = {"headers_with_underscores_action": action}
     return config
 
@@ -81,7 +81,7 @@ def routes_with_intentions(snapshot: ProxySnapshot, destination: Destination, na
 
 def intention_filters(listener: Document) -> list[Document]:
     """Return a listener's filters that enforce intentions, each with its chain's match criteria."""
-    found = []
+    filters = []
     for chain in (*listener.get("filter_chains", ()), listener.get("default_filter_chain") or {}):
         outer = chain.get("filters", ())
         inner = (
@@ -90,12 +90,12 @@ def intention_filters(listener: Document) -> list[Document]:
             for http_filter in network_filter.get("typed_config", {}).get("http_filters", ())
         )
         match = chain.get("filter_chain_match")
-        found += [
+        filters += [
             {**envoy_filter, "match": match}
             for envoy_filter in (*outer, *inner)
             if envoy_filter.get("name") in INTENTION_FILTER_NAMES
         ]
-    return found
+    return filters
 
 
 def jwt_verifiers(destination: Destination) -> tuple[jwt.Verifiers, list[str]]:
@@ -137,12 +137,12 @@ def local_cluster(proxy: ConnectProxyConfig) -> Document:
     if (custom := settings.resource("envoy_local_cluster_json", CLUSTERS)) is not None:
         return custom
     if proxy.local_service_socket_path:
-        at = {"pipe": {"path": proxy.local_service_socket_path}}
+        address = {"pipe": {"path": proxy.local_service_socket_path}}
     else:
-        at = elements.address(proxy.local_service_address or LOOPBACK, proxy.local_service_port)
-    cluster = _static_cluster(LOCAL_APP, at, settings.protocol(), settings)
-    if most := settings.number("max_inbound_connections"):
-        cluster["circuit_breakers"] = {"thresholds": [{"max_connections": most}]}
+        address = elements.address(proxy.local_service_address or LOOPBACK, proxy.local_service_port)
+    cluster = _static_cluster(LOCAL_APP, address, settings.protocol(), settings)
+    if max_connections := settings.number("max_inbound_connections"):
+        cluster["circuit_breakers"] = {"thresholds": [{"max_connections": max_connections}]}
     return cluster
 
 
@@ -155,13 +155,13 @@ def public_listener(snapshot: ProxySnapshot, destination: Destination, cluster: 
                 _secure_chain(snapshot, destination, custom_chain)
         return custom
     chain = filter_chain(snapshot, destination, PUBLIC, cluster=cluster, routes=PUBLIC_ROUTES)
-    if most := settings.number("max_inbound_connections"):
+    if max_connections := settings.number("max_inbound_connections"):
         message = "envoy.extensions.filters.network.connection_limit.v3.ConnectionLimit"
-        limit = {"stat_prefix": "inbound_connection_limit", "max_connections": most}
+        limit = {"stat_prefix": "inbound_connection_limit", "max_connections": max_connections}
         chain["filters"].insert(0, elements.extension("envoy.filters.network.connection_limit", message, limit))
-    at = _bind_address(service, settings.number("bind_port") or service.port)
+    address = _bind_address(service, settings.number("bind_port") or service.port)
     balance = settings.text("balance_inbound_connections")
-    return listeners.listener(service, PUBLIC, at, "INBOUND", [chain], balance=balance)
+    return listeners.listener(service, PUBLIC, address, "INBOUND", [chain], balance=balance)
 
 
 def _secure_chain(snapshot: ProxySnapshot, destination: Destination, chain: Document) -> None:
@@ -207,7 +207,7 @@ def exposed_path_resources(snapshot: ProxySnapshot, path: ExposePath) -> tuple[D
         raise ValueError("listener_port and local_path_port must be set")
     service, protocol = snapshot.service, path.protocol.lower() or "http"
     cluster = f"exposed_cluster_{path.local_path_port}" + ("" if protocol == "http" else f"_{protocol}")
-    at = elements.address(service.proxy.local_service_address or LOOPBACK, path.local_path_port)
+    address = elements.address(service.proxy.local_service_address or LOOPBACK, path.local_path_port)
     letters = re.sub(r"[^a-zA-Z0-9]", "", path.path)
     name = f"exposed_path_filter_{letters}_{path.listener_port}"
     routes = elements.route_table(name, [{"match": {"path": path.path}, "route": {"cluster": cluster}}])
@@ -220,7 +220,7 @@ def exposed_path_resources(snapshot: ProxySnapshot, path: ExposePath) -> tuple[D
         ranges = [{"address_prefix": host, "prefix_len": bits} for host, bits in dict.fromkeys(sources)]
         chain["filter_chain_match"] = {"source_prefix_ranges": ranges}
     listener = listeners.listener(service, f"exposed_path_{letters}", bound, "INBOUND", [chain])
-    return _static_cluster(cluster, at, protocol, Settings(service.proxy.config)), listener
+    return _static_cluster(cluster, address, protocol, Settings(service.proxy.config)), listener
 
 
 def _bind_address(service: NodeService, port: int) -> Document:

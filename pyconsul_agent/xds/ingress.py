@@ -33,8 +33,8 @@ PASSIVE_CHECK_FIELDS = (
 
 def upstream_of(entry: IngressGatewayConfigEntry, link: GatewayService) -> Upstream | None:
     """Return a listener's service as an upstream, or None while the entry and the gateway's services disagree."""
-    given = next((listener for listener in entry.listeners or () if listener.port == link.port), None)
-    if given is None or (service := _service(given, link.service.name)) is None:
+    port_listener = next((listener for listener in entry.listeners or () if listener.port == link.port), None)
+    if port_listener is None or (service := _service(port_listener, link.service.name)) is None:
         return None
     sources = (entry.defaults or IngressServiceConfig(), service)
     checks = [source.passive_health_check for source in sources if source.passive_health_check]
@@ -55,15 +55,19 @@ def _service(given: IngressListener, name: str) -> IngressService | None:
 
 def dns_names(entry: IngressGatewayConfigEntry, datacenter: str, domains: Sequence[str]) -> tuple[str, ...]:
     """Return the DNS names for the gateway's leaf certificate, or none if no listener presents it."""
-    given = entry.listeners or ()
+    entry_listeners = entry.listeners or ()
     if not any(
         tls_config is not None and tls_config.enabled
-        for tls_config in (entry.tls, *(listener.tls for listener in given))
+        for tls_config in (entry.tls, *(listener.tls for listener in entry_listeners))
     ):
         return ()
-    own = [f"*.ingress.{infix}{domain.rstrip('.')}" for domain in domains for infix in ("", f"{datacenter}.")]
-    hosts = (host for listener in given for service in listener.services or () for host in service.hosts or ())
-    return tuple(dict.fromkeys([*own, *(host.partition(":")[0] for host in hosts if host != WILDCARD)]))
+    wildcard_names = [
+        f"*.ingress.{infix}{domain.rstrip('.')}" for domain in domains for infix in ("", f"{datacenter}.")
+    ]
+    hosts = (
+        host for listener in entry_listeners for service in listener.services or () for host in service.hosts or ()
+    )
+    return tuple(dict.fromkeys([*wildcard_names, *(host.partition(":")[0] for host in hosts if host != WILDCARD)]))
 
 
 def listener_and_routes(
@@ -78,29 +82,29 @@ def listener_and_routes(
         chains = [{"filters": [forward], "transport_socket": _listener_tls(snapshot, given)}]
     hosts = dict.fromkeys(host for _, host, _ in listeners.gateway_addresses(snapshot.service))
     places = (elements.address(host, given.port) for host in hosts)
-    return [listeners.listener(snapshot.service, name, at, "OUTBOUND", chains) for at in places], tables
+    return [listeners.listener(snapshot.service, name, address, "OUTBOUND", chains) for address in places], tables
 
 
 def _http(
     snapshot: ProxySnapshot, given: IngressListener, upstreams: Sequence[ResolvedUpstream]
 ) -> tuple[list[Document], list[Document]]:
     """Build the HTTP filter chains and routes. Services share them, except those with their own certificate."""
-    chains, tables, shared = [], [], []
+    chains, tables, shared_hosts = [], [], []
     domains = _service_domains(upstreams)
     server_names: set[str] = set()
-    for resolved in upstreams:
-        name = resolved.upstream.destination_name
+    for resolved_upstream in upstreams:
+        name = resolved_upstream.upstream.destination_name
         if not domains[name]:
             continue
         service = _service(given, name) or IngressService()
         host = {
             "name": name,
             "domains": domains[name],
-            "routes": outbound.chain_routes(resolved.chain),
+            "routes": outbound.chain_routes(resolved_upstream.chain),
             **elements.header_changes(service),
         }
         if service.tls is None or service.tls.sds is None or not service.tls.sds.cert_resource:
-            shared.append(host)
+            shared_hosts.append(host)
             continue
         if not service.hosts:
             raise ValueError(f"service {name} has a certificate but no hosts")
@@ -110,8 +114,8 @@ def _http(
         tables.append({"name": f"{given.port}_{name}", "virtual_hosts": [host]})
         socket = _listener_tls(snapshot, given, service.tls.sds)
         chains.append({**_http_chain(snapshot, given, f"{given.port}_{name}", socket), "filter_chain_match": match})
-    if shared:
-        tables.append({"name": str(given.port), "virtual_hosts": shared})
+    if shared_hosts:
+        tables.append({"name": str(given.port), "virtual_hosts": shared_hosts})
         chains.append(_http_chain(snapshot, given, str(given.port), _listener_tls(snapshot, given)))
     return chains, tables
 
@@ -128,24 +132,27 @@ def _service_domains(upstreams: Sequence[ResolvedUpstream]) -> dict[str, list[st
     Envoy rejects a table with a duplicate domain, so an explicit host takes precedence over a derived one. Clients
     include a nondefault port in the host. `*:port` is omitted because it would override other wildcards.
     """
-    seen: set[str] = set()
-    every = [resolved.upstream for resolved in upstreams]
-    found = {upstream.destination_name: _claim_new_hosts(upstream.ingress_hosts or (), seen) for upstream in every}
-    for upstream in every:
+    seen_hosts: set[str] = set()
+    definitions = [resolved_upstream.upstream for resolved_upstream in upstreams]
+    domains = {
+        upstream.destination_name: _claim_new_hosts(upstream.ingress_hosts or (), seen_hosts)
+        for upstream in definitions
+    }
+    for upstream in definitions:
         hosts = upstream.ingress_hosts or (f"{upstream.destination_name}.ingress.*",)
         with_port = (f"{host}:{upstream.local_bind_port}" for host in hosts if ":" not in host and host != WILDCARD)
-        found[upstream.destination_name] += _claim_new_hosts([*hosts, *with_port], seen)
-    return found
+        domains[upstream.destination_name] += _claim_new_hosts([*hosts, *with_port], seen_hosts)
+    return domains
 
 
 def _claim_new_hosts(hosts: Iterable[str], seen: set[str]) -> list[str]:
     """Return the hosts that are not in `seen`, ignoring case, and add them to it."""
-    fresh = []
+    new_hosts = []
     for host in hosts:
         if host.lower() not in seen:
             seen.add(host.lower())
-            fresh.append(host)
-    return fresh
+            new_hosts.append(host)
+    return new_hosts
 
 
 def _listener_tls(

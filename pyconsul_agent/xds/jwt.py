@@ -54,18 +54,18 @@ def verifiers(
     names = sorted(required_providers(intentions))
     if names and not is_http:
         return {}, [Unsupported.JWT_WITHOUT_HTTP.refusal()]
-    usable, problems = {}, []
+    by_name, problems = {}, []
     for name in names:
         try:
             if name not in entries:
                 raise ValueError("the provider does not exist, or the proxy's token cannot read it")
-            usable[name] = _build_verifier(name, entries[name])
+            by_name[name] = _build_verifier(name, entries[name])
         except ValueError as error:
             problems.append(f"jwt-provider {name} rejects all tokens: {error}")
             continue
         if _is_key_server_unverified(entries[name]):
             problems.append(f"jwt-provider {name}: {Unsupported.JWT_STRICTER.refusal()}")
-    return usable, problems
+    return by_name, problems
 
 
 def resource_name(service: str) -> str:
@@ -265,13 +265,13 @@ def _jwks_cluster(name: str, remote: RemoteJWKS) -> Document:
         raise ValueError(f"{Unsupported.JWT_KEY_SERVER.refusal(f'DiscoveryType {discovery}')}; use STRICT_DNS")
     if discovery == "STATIC" and not elements.is_ip(url.hostname):
         raise ValueError("DiscoveryType STATIC needs an IP address in the URI")
-    at = elements.address(url.hostname, url.port or DEFAULT_PORTS[url.scheme], by_name=True)
+    address = elements.address(url.hostname, url.port or DEFAULT_PORTS[url.scheme], by_name=True)
     return {
         "name": name,
         "type": "STATIC" if elements.is_ip(url.hostname) else discovery,
         "dns_lookup_family": "V4_PREFERRED",
         "connect_timeout": _duration_ns("ConnectTimeout", options.connect_timeout) or elements.CONNECT_TIMEOUT_NS,
-        "load_assignment": elements.one_endpoint(name, at),
+        "load_assignment": elements.one_endpoint(name, address),
         "transport_socket": _tls(url.hostname, options) if url.scheme == "https" else None,
     }
 

@@ -33,10 +33,10 @@ def listener(
     service: NodeService, name: str, at: Document, direction: str, chains: list[Document], *, balance: str = ""
 ) -> Document:
     """Build a listener, appending its address to `name`. If a chain matches server names, add the TLS inspector."""
-    place = at["pipe"]["path"] if "pipe" in at else "{address}:{port_value}".format(**at["socket_address"])
+    address_text = at["pipe"]["path"] if "pipe" in at else "{address}:{port_value}".format(**at["socket_address"])
     by_name = any("server_names" in chain.get("filter_chain_match", ()) for chain in chains)
     return {
-        "name": f"{name}:{place}",
+        "name": f"{name}:{address_text}",
         "address": at,
         "traffic_direction": direction,
         "filter_chains": chains,
@@ -81,15 +81,17 @@ def routes_by_ads(service: NodeService, name: str) -> Document:
 def gateway_addresses(service: NodeService) -> list[tuple[str, str, int]]:
     """Return the name, host and port of each address that a gateway listens on. Older key names are also accepted."""
     config = service.proxy.config or {}
-    earlier = {key.replace("envoy_mesh_gateway_", "envoy_gateway_"): item for key, item in config.items()}
-    settings, named = Settings({**earlier, **config}), []
+    legacy_config = {key.replace("envoy_mesh_gateway_", "envoy_gateway_"): item for key, item in config.items()}
+    settings, addresses = Settings({**legacy_config, **config}), []
     if not settings.flag("envoy_gateway_no_default_bind"):
-        named.append(("default", service.address or ANY_ADDRESS, service.port))
+        addresses.append(("default", service.address or ANY_ADDRESS, service.port))
     if settings.flag("envoy_gateway_bind_tagged_addresses"):
-        named += [(name, address.address, address.port) for name, address in (service.tagged_addresses or {}).items()]
+        addresses += [
+            (name, address.address, address.port) for name, address in (service.tagged_addresses or {}).items()
+        ]
     for name, block in settings.blocks("envoy_gateway_bind_addresses").items():
-        named.append((name, block.text("address"), block.number("port") or 0))
-    if not named:
+        addresses.append((name, block.text("address"), block.number("port") or 0))
+    if not addresses:
         raise ValueError("envoy_gateway_no_default_bind leaves the gateway without an address")
-    first = {(host, port): name for name, host, port in sorted(named, reverse=True)}
+    first = {(host, port): name for name, host, port in sorted(addresses, reverse=True)}
     return sorted((name, host, port) for (host, port), name in first.items())

@@ -39,11 +39,11 @@ def exported_chain(chain: CompiledDiscoveryChain) -> CompiledDiscoveryChain:
         name: replace(node, resolver=replace(node.resolver, failover=None)) if node.resolver else node
         for name, node in (chain.nodes or {}).items()
     }
-    used = {node.resolver.target for node in nodes.values() if node.resolver}
+    used_targets = {node.resolver.target for node in nodes.values() if node.resolver}
     targets = {
         key: replace(target, name=EXPORTED_PREFIX + target.name)
         for key, target in (chain.targets or {}).items()
-        if key in used
+        if key in used_targets
     }
     if any(target.peer or target.datacenter != chain.datacenter for target in targets.values()):
         raise ValueError("the service's discovery chain has a target outside this datacenter")
@@ -119,13 +119,19 @@ class MeshGateway:
             resolver = service.resolver
             for subset in service.instances:
                 name = ".".join(filter(None, (subset, service.name, "default", suffix))).lower()
-                chosen = subset or (resolver.default_subset if resolver.default_subset in service.instances else "")
-                rule = (resolver.subsets or {}).get(chosen)
+                subset_name = subset or (
+                    resolver.default_subset if resolver.default_subset in service.instances else ""
+                )
+                rule = (resolver.subsets or {}).get(subset_name)
                 only_passing = rule is not None and rule.only_passing
-                rows = clusters.lb_endpoints(service.instances[chosen], self._report_problem, only_passing=only_passing)
-                more: Document = {"connect_timeout": resolver.connect_timeout} if resolver.connect_timeout else {}
-                more |= clusters.load_balancing_fields(_tcp_policy(resolver.load_balancer))
-                yield from self._cluster(name, list(rows), is_remote=False, more=more)
+                rows = clusters.lb_endpoints(
+                    service.instances[subset_name], self._report_problem, only_passing=only_passing
+                )
+                extra_fields: Document = (
+                    {"connect_timeout": resolver.connect_timeout} if resolver.connect_timeout else {}
+                )
+                extra_fields |= clusters.load_balancing_fields(_tcp_policy(resolver.load_balancer))
+                yield from self._cluster(name, list(rows), is_remote=False, more=extra_fields)
 
     def _cluster(
         self, name: str, rows: list[Document], *, is_remote: bool, more: Document | None = None
@@ -181,12 +187,12 @@ class MeshGateway:
 
     def listener(self, place: tuple[str, str, int]) -> Document:
         """Return the listener at one address. It closes a connection that asks for an unknown name."""
-        passed = {
+        passthrough_chains = {
             name: self._passthrough_chain(name, forward, place[0]) for name, forward in self._passthroughs.items()
         }
         chains = [
             {**chain, "filter_chain_match": {"server_names": [name]}}
-            for name, chain in sorted((passed | self._exported_chains).items())
+            for name, chain in sorted((passthrough_chains | self._exported_chains).items())
             if "*" not in name.removeprefix("*.")  # Envoy would reject the whole listener
         ]
         return {**terminating.listener(self._snapshot, place, chains), "traffic_direction": None}

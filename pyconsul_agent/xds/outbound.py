@@ -64,14 +64,14 @@ def listener(snapshot: ProxySnapshot, upstream: Upstream, chain: CompiledDiscove
     name = upstream_id(upstream)
     forward = network_filter(snapshot, upstream, chain)
     if upstream.local_bind_port:
-        at = elements.address(upstream.local_bind_address or LOOPBACK, upstream.local_bind_port)
+        address = elements.address(upstream.local_bind_address or LOOPBACK, upstream.local_bind_port)
     else:
         mode = upstream.local_bind_socket_mode or "0"
         if not re.fullmatch(r"0?[0-7]{1,3}", mode):
             raise ValueError("local_bind_socket_mode must be octal, such as 0600")
-        at = {"pipe": {"path": upstream.local_bind_socket_path, "mode": int(mode, 8)}}
+        address = {"pipe": {"path": upstream.local_bind_socket_path, "mode": int(mode, 8)}}
     balance = Settings(upstream.config).text("balance_outbound_connections")
-    return listeners.listener(snapshot.service, name, at, "OUTBOUND", [{"filters": [forward]}], balance=balance)
+    return listeners.listener(snapshot.service, name, address, "OUTBOUND", [{"filters": [forward]}], balance=balance)
 
 
 def network_filter(snapshot: ProxySnapshot, upstream: Upstream, chain: CompiledDiscoveryChain) -> Document:
@@ -106,11 +106,11 @@ def chain_routes(chain: CompiledDiscoveryChain) -> list[Document]:
             continue
         rule, node = route.definition or ServiceRoute(), nodes[route.next_node]
         match = (rule.match.http if rule.match else None) or ServiceRouteHTTPMatch()
-        to = rule.destination or ServiceRouteDestination()
-        if node.resolver is not None and not to.request_timeout:
-            to = replace(to, request_timeout=node.resolver.request_timeout)
-        action = _forwarding_action(chain, node) | route_action_fields(to)
-        rows.append({"match": _route_match(match), "route": action, **elements.header_changes(to)})
+        destination = rule.destination or ServiceRouteDestination()
+        if node.resolver is not None and not destination.request_timeout:
+            destination = replace(destination, request_timeout=node.resolver.request_timeout)
+        action = _forwarding_action(chain, node) | route_action_fields(destination)
+        rows.append({"match": _route_match(match), "route": action, **elements.header_changes(destination)})
     return rows
 
 
@@ -136,16 +136,16 @@ def hash_policies(balancer: LoadBalancer | None) -> list[Document]:
 
 
 def _forwarding_action(chain: CompiledDiscoveryChain, node: DiscoveryGraphNode) -> Document:
-    hashed = hash_policies(node.load_balancer)
+    hash_policy = hash_policies(node.load_balancer)
     if not node.splits:
-        return {"cluster": cluster_name(chain, node), "hash_policy": hashed}
+        return {"cluster": cluster_name(chain, node), "hash_policy": hash_policy}
     shares = [
         {"name": cluster_name(chain, (chain.nodes or {})[split.next_node]), "weight": weight}
         | elements.header_changes(split.definition or ServiceSplit())
         for split in node.splits
         if (weight := round(split.weight * 100))
     ]
-    return {"weighted_clusters": {"clusters": shares}, "hash_policy": hashed}
+    return {"weighted_clusters": {"clusters": shares}, "hash_policy": hash_policy}
 
 
 def _hash_source(policy: HashPolicy) -> Document | None:

@@ -42,5 +42,5 @@ def for_gateways(passive: Settings, gateways: Sequence[Document], *, can_fail_ov
 
 def _all_but_one_percent(gateways: Sequence[Document]) -> int:
     """Return the share that leaves one healthy gateway. Envoy counts unhealthy endpoints in the total."""
-    spare = sum(gateway["health_status"] == "HEALTHY" for gateway in gateways) - 1
-    return math.ceil(100 * spare / len(gateways)) if spare > 0 else 0
+    spare_count = sum(gateway["health_status"] == "HEALTHY" for gateway in gateways) - 1
+    return math.ceil(100 * spare_count / len(gateways)) if spare_count > 0 else 0

@@ -39,33 +39,37 @@ def rules(destination: Destination, *, is_http: bool, verifiers: jwt.Verifiers) 
     def policies(
         intentions: Sequence[Intention], principal_of: rbac.PrincipalOf = rbac.certificate_principal
     ) -> Document:
-        built = rbac.rules(
+        rbac_rules = rbac.rules(
             intentions,
             default_allow=destination.default_allow,
             is_http=is_http,
             verifiers=verifiers,
             principal_of=principal_of,
         )
-        return dict(built["policies"])
+        return dict(rbac_rules["policies"])
 
-    found, callers = policies(destination.intentions), destination.peers
+    all_policies, callers = policies(destination.intentions), destination.peers
     if is_http:
         # This applies even without peers: a gateway's connection outlives the listener that accepted it, and gets the
         # new routes.
-        found = _restrict_policies(found, [IS_SERVICE])
+        all_policies = _restrict_policies(all_policies, [IS_SERVICE])
     elif callers is not None:
-        found = _restrict_policies(found, _origin_conditions(callers.own, callers))
+        all_policies = _restrict_policies(all_policies, _origin_conditions(callers.own, callers))
     for trust in callers.trusts if callers is not None else ():
         assert callers is not None
         # Peers that share a trust domain are indistinguishable, so a denial for any of them takes precedence.
-        own = [intention for intention in callers.intentions if intention.source_peer.lower() in trust.peers]
-        own.sort(key=lambda each: each.action != "deny")
+        peer_intentions = [
+            intention for intention in callers.intentions if intention.source_peer.lower() in trust.peers
+        ]
+        peer_intentions.sort(key=lambda each: each.action != "deny")
         if is_http:
-            of_peer = _restrict_policies(policies(own, _match_forwarded), _gateway_conditions(trust, callers))
+            of_peer = _restrict_policies(
+                policies(peer_intentions, _match_forwarded), _gateway_conditions(trust, callers)
+            )
         else:
-            of_peer = _restrict_policies(policies(own), _origin_conditions(trust, callers))
-        found |= {f"{name}-peer-{trust.peers[0]}": policy for name, policy in of_peer.items()}
-    return {"action": "ALLOW", "policies": found}
+            of_peer = _restrict_policies(policies(peer_intentions), _origin_conditions(trust, callers))
+        all_policies |= {f"{name}-peer-{trust.peers[0]}": policy for name, policy in of_peer.items()}
+    return {"action": "ALLOW", "policies": all_policies}
 
 
 def _restrict_policies(policies: Document, conditions: list[Document]) -> Document:
@@ -76,10 +80,10 @@ def _restrict_policies(policies: Document, conditions: list[Document]) -> Docume
 
 
 def _origin_conditions(origin: PeerTrust, callers: PeerCallers) -> list[Document]:
-    others = [
+    other_principals = [
         _match_principal("prefix", trust.prefix) for trust in (callers.own, *callers.trusts) if trust is not origin
     ]
-    return [_match_principal("prefix", origin.service_prefix), {"not_id": {"or_ids": {"ids": others}}}]
+    return [_match_principal("prefix", origin.service_prefix), {"not_id": {"or_ids": {"ids": other_principals}}}]
 
 
 def _gateway_conditions(origin: PeerTrust, callers: PeerCallers) -> list[Document]:

@@ -34,8 +34,8 @@ def peer_trusts(bundles: Iterable[TrustBundle], own_domain: str) -> tuple[dict[s
     by_domain: dict[str, list[TrustBundle]] = {}
     for bundle in bundles:
         by_domain.setdefault(bundle.trust_domain.lower(), []).append(bundle)
-    usable: dict[str, PeerTrust] = {}
-    refused: dict[str, str] = {}
+    trusts: dict[str, PeerTrust] = {}
+    refusals: dict[str, str] = {}
     for domain, group in by_domain.items():
         names = tuple(sorted(trust.peer_name.lower() for trust in group))
         roots = set.intersection(*({pem.strip() for pem in trust.root_pems or ()} for trust in group))
@@ -47,10 +47,10 @@ def peer_trusts(bundles: Iterable[TrustBundle], own_domain: str) -> tuple[dict[s
         elif not roots:
             cause = f"the peers {', '.join(names)} share a trust domain but have no root certificate in common"
         else:
-            usable |= dict.fromkeys(names, PeerTrust(names, domain, tuple(sorted(roots)), partition))
+            trusts |= dict.fromkeys(names, PeerTrust(names, domain, tuple(sorted(roots)), partition))
             continue
-        refused |= dict.fromkeys(names, f"{cause}, so mesh traffic is denied")
-    return usable, refused
+        refusals |= dict.fromkeys(names, f"{cause}, so mesh traffic is denied")
+    return trusts, refusals
 
 
 def imported_meta(instances: Sequence[CheckServiceNode], trust: PeerTrust | None) -> PeeringServiceMeta | None:
@@ -58,8 +58,8 @@ def imported_meta(instances: Sequence[CheckServiceNode], trust: PeerTrust | None
 
     These values come from the peer, so names outside its trust domain are dropped.
     """
-    given = (instance.service.connect.peer_meta for instance in instances if instance.service is not None)
-    meta = next((peer_meta for peer_meta in given if peer_meta is not None), None)
+    peer_metas = (instance.service.connect.peer_meta for instance in instances if instance.service is not None)
+    meta = next((peer_meta for peer_meta in peer_metas if peer_meta is not None), None)
     if meta is None or trust is None or not meta.sni:
         return None
     name = meta.sni[0].lower()

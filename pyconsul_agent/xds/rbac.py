@@ -51,25 +51,25 @@ def rules(
     """
     default = Intention(source_name=WILDCARD, action="allow" if default_allow else "deny")
     policies: Document = {}
-    allowed: list[Document] = []
-    decided: dict[str, Document] = {}
+    allowed_principals: list[Document] = []
+    decided_sources: dict[str, Document] = {}
     for intention in (*_sort_by_precedence(intentions, default_allow), default):
         source = intention.source_name
-        if source in decided:
+        if source in decided_sources:
             continue
         if source != WILDCARD:
-            principal = decided[source] = principal_of(source)
+            principal = decided_sources[source] = principal_of(source)
         else:
-            principal = {"not_id": {"or_ids": {"ids": list(decided.values())}}} if decided else ANY
+            principal = {"not_id": {"or_ids": {"ids": list(decided_sources.values())}}} if decided_sources else ANY
         if not intention.permissions and not needs_jwt(intention):
-            allowed += [principal] if intention.action == "allow" else []
-        elif is_http and (permitted := _granted_permissions(intention, default_allow, verifiers or {})):
+            allowed_principals += [principal] if intention.action == "allow" else []
+        elif is_http and (permissions := _granted_permissions(intention, default_allow, verifiers or {})):
             name = f"consul-intentions-layer7-{len(policies)}"
-            policies[name] = {"principals": [principal], "permissions": permitted}
+            policies[name] = {"principals": [principal], "permissions": permissions}
         if source == WILDCARD:
             break
-    if allowed:
-        policies["consul-intentions-layer4"] = {"principals": allowed, "permissions": [ANY]}
+    if allowed_principals:
+        policies["consul-intentions-layer4"] = {"principals": allowed_principals, "permissions": [ANY]}
     return {"action": "ALLOW", "policies": policies}
 
 
@@ -94,15 +94,15 @@ def _granted_permissions(intention: Intention, default_allow: bool, verifiers: j
     The intention's JWT requirement applies to all of them.
     """
     if intention.permissions:
-        permitted = _permission_rules(list(sanitize_permissions(intention.permissions)), default_allow, verifiers)
+        permissions = _permission_rules(list(sanitize_permissions(intention.permissions)), default_allow, verifiers)
     else:
-        permitted = [ANY] if intention.action == "allow" else []
+        permissions = [ANY] if intention.action == "allow" else []
     if intention.jwt is None or not needs_jwt(intention):
-        return permitted
+        return permissions
     token = jwt.has_token_permission(intention.jwt, verifiers)
-    if token is None or not permitted:
+    if token is None or not permissions:
         return []
-    return [{"and_rules": {"rules": [token, {"or_rules": {"rules": permitted}}]}}]
+    return [{"and_rules": {"rules": [token, {"or_rules": {"rules": permissions}}]}}]
 
 
 def _permission_rules(
@@ -113,17 +113,17 @@ def _permission_rules(
     A request that matches a permission but lacks its JWT never reaches the later permissions. Otherwise "allow /admin
     with a token, then allow /" would open /admin to everyone.
     """
-    permitted: list[Document] = []
+    grants: list[Document] = []
     not_decided: list[Document] = []
     for permission in (*permissions, IntentionPermission(action="allow" if default_allow else "deny")):
         conditions = _http_conditions(permission, is_exact=True)
         if permission.action == "allow" and not needs_jwt(permission):
-            permitted.append({"and_rules": {"rules": conditions + not_decided}})
+            grants.append({"and_rules": {"rules": conditions + not_decided}})
             continue
         if (token := _allowing_jwt_condition(permission, default_allow, verifiers)) is not None:
-            permitted.append({"and_rules": {"rules": [*conditions, token, *not_decided]}})
+            grants.append({"and_rules": {"rules": [*conditions, token, *not_decided]}})
         not_decided.append({"not_rule": {"and_rules": {"rules": _http_conditions(permission, is_exact=False)}}})
-    return permitted
+    return grants
 
 
 def _allowing_jwt_condition(
@@ -140,8 +140,8 @@ def _allowing_jwt_condition(
 def _http_conditions(permission: IntentionPermission, *, is_exact: bool) -> list[Document]:
     """Return the HTTP conditions. Unless `is_exact`, they also match paths that may be equivalent to the given path."""
     http = permission.http or IntentionHTTPPermission()
-    found: list[Document] = [{"header": matcher} for matcher in header_matchers(http)]
+    conditions: list[Document] = [{"header": matcher} for matcher in header_matchers(http)]
     if path := string_matcher(exact=http.path_exact, prefix=http.path_prefix, regex=http.path_regex):
         paths = [path] if is_exact else [path, *AMBIGUOUS_PATHS]
-        found.append({"or_rules": {"rules": [{"url_path": {"path": path}} for path in paths]}})
-    return found or [ANY]
+        conditions.append({"or_rules": {"rules": [{"url_path": {"path": path}} for path in paths]}})
+    return conditions or [ANY]

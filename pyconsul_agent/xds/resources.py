@@ -62,10 +62,15 @@ class ProxyResources:
             effect = "it is required, so all traffic is denied" if extension.required else "the extension is ignored"
             self.problems.append(f"{Unsupported.EXTENSION.refusal(extension.name)}: {effect}")
         if any(extension.required for extension in snapshot.service.proxy.envoy_extensions or ()):
-            closed = [_deny_all(destination) for destination in snapshot.destinations]
+            closed_destinations = [_deny_all(destination) for destination in snapshot.destinations]
             strict = replace(snapshot.service, proxy=replace(snapshot.service.proxy, mutual_tls_mode=""))
             self._snapshot = replace(
-                snapshot, service=strict, transparent=None, destinations=closed, upstreams=(), mesh_routes=MeshRoutes()
+                snapshot,
+                service=strict,
+                transparent=None,
+                destinations=closed_destinations,
+                upstreams=(),
+                mesh_routes=MeshRoutes(),
             )
         kinds = {
             MESH_GATEWAY_KIND: self._add_mesh_gateway,
@@ -117,9 +122,9 @@ class ProxyResources:
         if snapshot.transparent is not None:
             with self._collect_problems("outbound listener"):
                 self._add_transparent(snapshot.transparent)
-        for resolved in snapshot.upstreams:
-            with self._collect_problems(f"upstream {outbound.upstream_id(resolved.upstream)}"):
-                self._add_upstream(resolved)
+        for upstream in snapshot.upstreams:
+            with self._collect_problems(f"upstream {outbound.upstream_id(upstream.upstream)}"):
+                self._add_upstream(upstream)
 
     def _make_permissive(self, destination: Destination, cluster: str) -> None:
         """Replace the public listener with its permissive form. Its fallback still denies all traffic."""
@@ -129,13 +134,13 @@ class ProxyResources:
             self._add(LISTENERS, permissive, self.resources[LISTENERS][strict["name"]].fallback)
 
     def _add_transparent(self, found: TransparentTargets) -> None:
-        snapshot, forwarded = self._snapshot, []
-        for inferred in found.upstreams:
-            with self._collect_problems(f"upstream {outbound.upstream_id(inferred.resolved.upstream)}"):
-                if (forward := self._add_upstream(inferred.resolved)) is not None:
-                    forwarded.append((inferred, forward))
+        snapshot, forwards = self._snapshot, []
+        for upstream in found.upstreams:
+            with self._collect_problems(f"upstream {outbound.upstream_id(upstream.resolved.upstream)}"):
+                if (forward := self._add_upstream(upstream.resolved)) is not None:
+                    forwards.append((upstream, forward))
         builder = transparent.OutboundListener(snapshot, self._add, self.problems.append)
-        builder.add_upstreams(forwarded)
+        builder.add_upstreams(forwards)
         builder.add_direct()
         for egress in found.egresses:
             with self._collect_problems(f"destination {egress.name}"):
@@ -192,64 +197,66 @@ class ProxyResources:
         gateway = mesh_gateway.MeshGateway(snapshot, self.problems.append)
         for kind, document in gateway.parts():
             self._add(kind, document)
-        for exported in snapshot.mesh_routes.exports:
-            with self._collect_problems(f"exported service {exported.resolved.chain.service_name}"):
-                self.problems += invalid_rules.router_problems(exported.resolved.chain)
-                for kind, document in gateway.export(exported):
+        for export in snapshot.mesh_routes.exports:
+            with self._collect_problems(f"exported service {export.resolved.chain.service_name}"):
+                self.problems += invalid_rules.router_problems(export.resolved.chain)
+                for kind, document in gateway.export(export):
                     self._add(kind, document)
-        for place in listeners.gateway_addresses(snapshot.service):
-            with self._collect_problems(f"listener {place[0]}"):
-                self._add(LISTENERS, gateway.listener(place))
+        for bind_address in listeners.gateway_addresses(snapshot.service):
+            with self._collect_problems(f"listener {bind_address[0]}"):
+                self._add(LISTENERS, gateway.listener(bind_address))
 
     def _add_ingress(self) -> None:
         snapshot = self._snapshot
-        for given in (snapshot.ingress.listeners if snapshot.ingress else None) or ():
-            upstreams = [resolved for resolved in snapshot.upstreams if resolved.upstream.local_bind_port == given.port]
+        for listener in (snapshot.ingress.listeners if snapshot.ingress else None) or ():
+            upstreams = [
+                upstream for upstream in snapshot.upstreams if upstream.upstream.local_bind_port == listener.port
+            ]
             if not upstreams:
                 continue
-            with self._collect_problems(f"listener on port {given.port}"):
-                opened, tables = ingress.listener_and_routes(snapshot, given, upstreams)
-                for resolved in upstreams:
-                    self._add_clusters(resolved)
-                    if not any(resolved.instances.values()):
-                        self.absent.add(resolved.upstream.destination_name)
-                for kind, documents in ((ROUTES, tables), (LISTENERS, opened)):
+            with self._collect_problems(f"listener on port {listener.port}"):
+                envoy_listeners, tables = ingress.listener_and_routes(snapshot, listener, upstreams)
+                for upstream in upstreams:
+                    self._add_clusters(upstream)
+                    if not any(upstream.instances.values()):
+                        self.absent.add(upstream.upstream.destination_name)
+                for kind, documents in ((ROUTES, tables), (LISTENERS, envoy_listeners)):
                     for document in documents:
                         self._add(kind, document)
 
     def _add_api_gateway(self) -> None:
         snapshot = self._snapshot
         assert snapshot.api_gateway is not None
-        for resolved in snapshot.upstreams:
-            with self._collect_problems(f"service {resolved.upstream.destination_name}"):
-                self._add_clusters(resolved)
-            if not any(resolved.instances.values()):
-                self.absent.add(resolved.upstream.destination_name)
+        for upstream in snapshot.upstreams:
+            with self._collect_problems(f"service {upstream.upstream.destination_name}"):
+                self._add_clusters(upstream)
+            if not any(upstream.instances.values()):
+                self.absent.add(upstream.upstream.destination_name)
         for port in api_gateway.group_by_port(snapshot.api_gateway):
             with self._collect_problems(f"listener on port {port.number}"):
                 if port.protocol in HTTP_PROTOCOLS:
                     self._add(ROUTES, api_gateway.route_table(snapshot, port, self.problems.append))
-                opened, secrets = api_gateway.listeners_and_secrets(snapshot, port, self._file_reload_count)
+                envoy_listeners, secrets = api_gateway.listeners_and_secrets(snapshot, port, self._file_reload_count)
                 for secret in secrets:
                     self._add(SECRETS, secret)
-                for listener in opened:
+                for listener in envoy_listeners:
                     self._add(LISTENERS, listener)
 
     def _add_terminating(self) -> None:
-        snapshot, chains, closed = self._snapshot, [], []
+        snapshot, chains, deny_chains = self._snapshot, [], []
         for destination in snapshot.destinations:
             assert destination.external is not None
             if not destination.external.instances[""] and not destination.external.configured.addresses:
                 self.absent.add(destination.name)
-            for way in terminating.gateway_targets(snapshot, destination, self.problems.append):
+            for target in terminating.gateway_targets(snapshot, destination, self.problems.append):
                 with self._collect_problems(f"service {destination.name}"):
-                    self._add_external_service(destination, way)
-                    chains.append(terminating.filter_chain(snapshot, destination, way))
-                    closed.append(terminating.filter_chain(snapshot, _deny_all(destination), way))
-        for place in listeners.gateway_addresses(snapshot.service):
-            with self._collect_problems(f"listener {place[0]}"):
-                fallback = _build_resource(LISTENERS, terminating.listener(snapshot, place, closed))
-                self._add(LISTENERS, terminating.listener(snapshot, place, chains), fallback)
+                    self._add_external_service(destination, target)
+                    chains.append(terminating.filter_chain(snapshot, destination, target))
+                    deny_chains.append(terminating.filter_chain(snapshot, _deny_all(destination), target))
+        for bind_address in listeners.gateway_addresses(snapshot.service):
+            with self._collect_problems(f"listener {bind_address[0]}"):
+                fallback = _build_resource(LISTENERS, terminating.listener(snapshot, bind_address, deny_chains))
+                self._add(LISTENERS, terminating.listener(snapshot, bind_address, chains), fallback)
 
     def _add_external_service(self, destination: Destination, way: terminating.GatewayTarget) -> None:
         cluster, endpoints = terminating.cluster_and_endpoints(self._snapshot, destination, way, self.problems.append)

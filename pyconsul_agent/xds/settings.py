@@ -24,46 +24,46 @@ class Settings:
 
     def text(self, key: str) -> str:
         """Return a string, or "" if it is not set."""
-        found = self._values.get(_fold_key(key)) or ""
-        if not isinstance(found, str):
+        value = self._values.get(_fold_key(key)) or ""
+        if not isinstance(value, str):
             raise ValueError(f"{key} must be a string")
-        return found
+        return value
 
     def texts(self, key: str) -> list[str]:
         """Return a list of strings. A single string counts as a list of one."""
-        found = self._values.get(_fold_key(key))
-        return [str(item) for item in found] if isinstance(found, list | tuple) else [self.text(key)] if found else []
+        value = self._values.get(_fold_key(key))
+        return [str(item) for item in value] if isinstance(value, list | tuple) else [self.text(key)] if value else []
 
     def number(self, key: str, most: int = NUMBER_MAX) -> int | None:
         """Return an integer, which may be given as a string, or None if it is not set."""
-        found = self._values.get(_fold_key(key))
-        if isinstance(found, str) and found.isdecimal():
-            found = int(found)
-        if found is not None and not (isinstance(found, int | float) and 0 <= found <= most):
+        value = self._values.get(_fold_key(key))
+        if isinstance(value, str) and value.isdecimal():
+            value = int(value)
+        if value is not None and not (isinstance(value, int | float) and 0 <= value <= most):
             raise ValueError(f"{key} must be a number from 0 to {most}")
-        return None if found is None else int(found)
+        return None if value is None else int(value)
 
     def ms_as_ns(self, key: str) -> int | None:
         """Read a number of milliseconds, and return it in nanoseconds."""
-        found = self.number(key)
-        return None if found is None else found * 1_000_000
+        milliseconds = self.number(key)
+        return None if milliseconds is None else milliseconds * 1_000_000
 
     def duration_ns(self, key: str) -> int | None:
         """Return a duration in nanoseconds, given as a number of nanoseconds or a string such as `10s`."""
-        found = self._values.get(_fold_key(key))
-        if not isinstance(found, str):
+        value = self._values.get(_fold_key(key))
+        if not isinstance(value, str):
             return self.number(key, 2**63 - 1)
         try:
-            return parse_duration(found)
+            return parse_duration(value)
         except ValueError as error:
             raise ValueError(f"{key}: {error}") from None
 
     def flag(self, key: str) -> bool:
         """Return a boolean, which may be given as a number or a string."""
-        found = str(self._values.get(_fold_key(key)) or False).lower()
-        if found not in ("true", "t", "1", "1.0", "false", "f", "0"):
+        text = str(self._values.get(_fold_key(key)) or False).lower()
+        if text not in ("true", "t", "1", "1.0", "false", "f", "0"):
             raise ValueError(f"{key} must be true or false")
-        return found[0] in "t1"
+        return text[0] in "t1"
 
     def block(self, key: str) -> Settings:
         """Return a nested map."""
@@ -71,8 +71,8 @@ class Settings:
 
     def blocks(self, key: str) -> dict[str, Settings]:
         """Return nested maps by name."""
-        named = _as_merged_map(key, self._values.get(_fold_key(key)))
-        return {name: Settings(_as_merged_map(key, block)) for name, block in named.items()}
+        blocks = _as_merged_map(key, self._values.get(_fold_key(key)))
+        return {name: Settings(_as_merged_map(key, block)) for name, block in blocks.items()}
 
     def message(self, key: str, message: str) -> Document | None:
         """Parse a setting's JSON as an Envoy message."""
@@ -83,10 +83,10 @@ class Settings:
 
     def resource(self, key: str, type_url: str) -> Document | None:
         """Parse a setting's JSON as a named listener or cluster."""
-        found = self.message(key, type_url)
-        if found is not None and not found.get("name"):
+        document = self.message(key, type_url)
+        if document is not None and not document.get("name"):
             raise ValueError(f"{key}: name must be set")
-        return found
+        return document
 
     def protocol(self) -> str:
         """Return the protocol in lowercase, or "" if it is not set."""

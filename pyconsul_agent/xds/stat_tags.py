@@ -50,8 +50,8 @@ def _cluster_pattern(part: str, *, of_1_16: bool) -> str:
     if of_1_16 and part in ("partition", "datacenter"):
         routing = "internal[^.]*"  # in the name of a peer's service, this label is the peer
     target = rf"(?:{custom_hash}~)?(?:{subset}\.)?{service}\.{namespace}\.{partition}{datacenter}"
-    full = r"{}\.{}\.{}".format(f"({target})" if part == "target" else target, routing, domain)
-    return r"({}\.consul\.)".format(f"({full})" if part == "full_target" else full)
+    full_target = r"{}\.{}\.{}".format(f"({target})" if part == "target" else target, routing, domain)
+    return r"({}\.consul\.)".format(f"({full_target})" if part == "full_target" else full_target)
 
 
 def _label_patterns(captured: str, *parts: str) -> list[str]:

@@ -31,10 +31,10 @@ def gateway_targets(
     external = destination.external
     assert external is not None
     addresses = egress.addresses(snapshot, destination.name, external.configured, report)
-    found = [GatewayTarget(name, address=address) for name, address in addresses.items()]
+    targets = [GatewayTarget(name, address=address) for name, address in addresses.items()]
     if external.instances[""] or not addresses:
-        found += [GatewayTarget(server_name(snapshot, destination, subset), subset) for subset in external.instances]
-    return found
+        targets += [GatewayTarget(server_name(snapshot, destination, subset), subset) for subset in external.instances]
+    return targets
 
 
 def server_name(snapshot: ProxySnapshot, destination: Destination, subset: str) -> str:
@@ -94,10 +94,10 @@ def cluster_and_endpoints(
         **clusters.load_balancing_fields(resolver.load_balancer or LoadBalancer()),
     }
     if way.address:
-        at = elements.address(way.address, external.configured.port, by_name=True)
+        address = elements.address(way.address, external.configured.port, by_name=True)
         if elements.is_ip(way.address):
-            return {**cluster, "type": "STATIC", "load_assignment": elements.one_endpoint(name, at)}, None
-        row = {"endpoint": {"address": at}, "health_status": "HEALTHY"}
+            return {**cluster, "type": "STATIC", "load_assignment": elements.one_endpoint(name, address)}, None
+        row = {"endpoint": {"address": address}, "health_status": "HEALTHY"}
         return {**cluster, **_dns_cluster_fields(name, [row], settings, report)}, None
     rows = _endpoints(external, way.subset, report)
     if all(elements.is_ip(_host(row)) for row in rows):

@@ -27,10 +27,10 @@ OWN_LEAF, OWN_ROOTS = "leaf", "roots"
 
 def parameters(*configs: MeshDirectionalTLSConfig | GatewayTLSConfig | None) -> Document:
     """Return the TLS parameters, each from the first config that sets it. The minimum version defaults to 1.2."""
-    given = [config for config in configs if config is not None]
-    lowest = next((config.tls_min_version for config in given if config.tls_min_version), "")
-    highest = next((config.tls_max_version for config in given if config.tls_max_version), "")
-    ciphers = next((config.cipher_suites for config in given if config.cipher_suites), ())
+    present_configs = [config for config in configs if config is not None]
+    lowest = next((config.tls_min_version for config in present_configs if config.tls_min_version), "")
+    highest = next((config.tls_max_version for config in present_configs if config.tls_max_version), "")
+    ciphers = next((config.cipher_suites for config in present_configs if config.cipher_suites), ())
     if unknown := {lowest, highest}.difference(VERSIONS, [""]) | set(ciphers).difference(CIPHER_SUITES):
         raise ValueError(f"unknown TLS version or cipher suite {min(unknown)}")
     return {
@@ -48,20 +48,26 @@ def application_protocols(protocol: str) -> list[str]:
 
 def secrets(snapshot: ProxySnapshot) -> Iterator[Document]:
     """Yield every secret that the proxy's transport sockets may refer to. Envoy receives only those that it uses."""
-    own = _local_trust(snapshot)
-    yield {"name": OWN_ROOTS, "validation_context": {"trusted_ca": _inline_pem(*own.roots)}}
+    local_trust = _local_trust(snapshot)
+    yield {"name": OWN_ROOTS, "validation_context": {"trusted_ca": _inline_pem(*local_trust.roots)}}
     if snapshot.leaf is not None:
         yield _leaf_secret(OWN_LEAF, snapshot.leaf)
     for destination in snapshot.destinations:
         if destination.external is not None:
             yield _leaf_secret(_leaf_secret_name(destination), destination.leaf)
         if destination.peers is not None:
-            yield _trust_domains_secret([own, *destination.peers.trusts])
-    inferred = [upstream.resolved for upstream in snapshot.transparent.upstreams] if snapshot.transparent else []
-    for trust in {trust for resolved in (*snapshot.upstreams, *inferred) for trust in resolved.trusts.values()}:
+            yield _trust_domains_secret([local_trust, *destination.peers.trusts])
+    inferred_upstreams = (
+        [upstream.resolved for upstream in snapshot.transparent.upstreams] if snapshot.transparent else []
+    )
+    for trust in {
+        trust
+        for resolved_upstream in (*snapshot.upstreams, *inferred_upstreams)
+        for trust in resolved_upstream.trusts.values()
+    }:
         yield {"name": _peer_roots_name(trust), "validation_context": {"trusted_ca": _inline_pem(*trust.roots)}}
     exports = snapshot.mesh_routes.exports if snapshot.mesh_routes else ()
-    for trust in {trust for exported in exports for trust in exported.peers.values()}:
+    for trust in {trust for export in exports for trust in export.peers.values()}:
         yield _trust_domains_secret([trust])
 
 
@@ -76,14 +82,14 @@ def inbound_socket(snapshot: ProxySnapshot, destination: Destination) -> Documen
     Over TCP, a peer's services present their own certificates. Over HTTP, they connect through the local mesh gateway,
     which presents its certificate.
     """
-    own, callers = _local_trust(snapshot), destination.peers
-    services = [{"prefix": own.service_prefix}]
+    local_trust, callers = _local_trust(snapshot), destination.peers
+    services = [{"prefix": local_trust.service_prefix}]
     if callers is None:
         validation = _validation_context(snapshot, OWN_ROOTS, services)
     elif destination.protocol in HTTP_PROTOCOLS:
         validation = _validation_context(snapshot, OWN_ROOTS, [*services, {"exact": callers.gateway}])
     else:
-        validation = _by_trust_domain(snapshot, [own, *callers.trusts])
+        validation = _by_trust_domain(snapshot, [local_trust, *callers.trusts])
     return _server_socket(snapshot, _leaf_secret_name(destination), validation, destination.protocol)
 
 

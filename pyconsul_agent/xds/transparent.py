@@ -61,14 +61,14 @@ class OutboundListener:
         Addresses from the servers' table come first, because any registration can have any tagged address.
         """
         names = [outbound.upstream_id(upstream.resolved.upstream) for upstream, _ in upstreams]
-        assigned = [
+        assigned_ips = [
             self._claim_ips(name, _assigned_ips(upstream)) for name, (upstream, _) in zip(names, upstreams, strict=True)
         ]
-        for name, own, (inferred, forward) in zip(names, assigned, upstreams, strict=True):
-            tagged = _tagged_ips(inferred)
-            if addresses := own | self._claim_ips(name, tagged):
+        for name, own_ips, (inferred_upstream, forward) in zip(names, assigned_ips, upstreams, strict=True):
+            tagged_ips = _tagged_ips(inferred_upstream)
+            if addresses := own_ips | self._claim_ips(name, tagged_ips):
                 self._address_chains.append(_chain_for_addresses(addresses, [forward]))
-            elif not tagged and _needs_virtual_ip(inferred):
+            elif not tagged_ips and _needs_virtual_ip(inferred_upstream):
                 self._report_problem(
                     f"upstream {name} has no virtual IP: all servers must support them, "
                     "and present_version must not be 1.10.11"
@@ -86,9 +86,9 @@ class OutboundListener:
         by_service: dict[str, list[str]] = {}
         for address, (_, target) in newest.items():
             by_service.setdefault(target.service, []).append(address)
-        for service, own in sorted(by_service.items()):
-            if addresses := self._claim_ips(service, own):
-                cluster = self._direct_cluster(newest[own[0]][1])
+        for service, ips in sorted(by_service.items()):
+            if addresses := self._claim_ips(service, ips):
+                cluster = self._direct_cluster(newest[ips[0]][1])
                 self._add(CLUSTERS, cluster)
                 prefix = stat_names.service_prefix(self._snapshot, service, self._snapshot.datacenter)
                 forward = listeners.tcp_filter(self._service, prefix, cluster["name"])
@@ -202,11 +202,11 @@ def _inspector_fields(chains: Iterable[Document]) -> Document:
     if not ports:
         return {"listener_filters": [ORIGINAL_DESTINATION]}
     rules = [{"destination_port_range": {"start": port, "end": port + 1}} for port in ports]
-    needed = rules[0] if len(rules) == 1 else {"or_match": {"rules": rules}}
+    any_rule = rules[0] if len(rules) == 1 else {"or_match": {"rules": rules}}
     return {
         "listener_filters": [
             ORIGINAL_DESTINATION,
-            {**listeners.TLS_INSPECTOR, "filter_disabled": {"not_match": needed}},
+            {**listeners.TLS_INSPECTOR, "filter_disabled": {"not_match": any_rule}},
         ],
         "listener_filters_timeout": HELLO_TIMEOUT_NS,
         "continue_on_listener_filters_timeout": True,
@@ -223,14 +223,14 @@ def _tagged_ips(inferred: InferredUpstream) -> set[str]:
 
     A `consul-virtual` address can be outdated, so the discovery chain's address replaces it.
     """
-    found = set()
+    ips = set()
     for service in (row.service for row in inferred.instances if row.service is not None):
         is_gateway = service.kind == TERMINATING_GATEWAY
         tags = [] if is_gateway else [PLATFORM_TAG]
         if not inferred.resolved.chain.auto_virtual_ips:
             tags.append(f"{VIRTUAL_TAG}:{inferred.resolved.upstream.destination_name}" if is_gateway else VIRTUAL_TAG)
-        found |= {address.address for tag, address in (service.tagged_addresses or {}).items() if tag in tags}
-    return found
+        ips |= {address.address for tag, address in (service.tagged_addresses or {}).items() if tag in tags}
+    return ips
 
 
 def _needs_virtual_ip(inferred: InferredUpstream) -> bool:
@@ -249,17 +249,17 @@ def _local_targets(snapshot: ProxySnapshot) -> Iterator[tuple[DiscoveryTarget, S
     An inferred upstream also counts as a target itself, because its chain may lead to another service or to a subset.
     """
     assert snapshot.transparent is not None
-    inferred = snapshot.transparent.upstreams
-    listed = [
-        resolved
-        for resolved in snapshot.upstreams
-        if resolved.upstream.destination_name in snapshot.transparent.allowed
+    inferred_upstreams = snapshot.transparent.upstreams
+    explicit_upstreams = [
+        resolved_upstream
+        for resolved_upstream in snapshot.upstreams
+        if resolved_upstream.upstream.destination_name in snapshot.transparent.allowed
     ]
-    for resolved in (*(upstream.resolved for upstream in inferred), *listed):
-        for target in (resolved.chain.targets or {}).values():
+    for resolved_upstream in (*(upstream.resolved for upstream in inferred_upstreams), *explicit_upstreams):
+        for target in (resolved_upstream.chain.targets or {}).values():
             if not (target.peer or target.external) and target.datacenter == snapshot.datacenter:
-                yield target, resolved.instances.get(target.id, ())
-    for upstream in inferred:
+                yield target, resolved_upstream.instances.get(target.id, ())
+    for upstream in inferred_upstreams:
         if not upstream.resolved.upstream.destination_peer:
             yield DiscoveryTarget(service=upstream.resolved.upstream.destination_name), upstream.instances
 
@@ -292,10 +292,10 @@ def with_plain_chain(service: NodeService, listener: Document, cluster: str) -> 
     if port == listener["address"]["socket_address"]["port_value"]:
         raise ValueError(f"the service and its proxy both have port {port}, so only mutual TLS is accepted")
     forward = listeners.tcp_filter(service, PERMISSIVE_LISTENER_NAME, cluster)
-    plain = {"filter_chain_match": {"destination_port": port}, "filters": [forward]}
+    plain_chain = {"filter_chain_match": {"destination_port": port}, "filters": [forward]}
     return {
         **listener,
-        "filter_chains": [*listener["filter_chains"], plain],
+        "filter_chains": [*listener["filter_chains"], plain_chain],
         "listener_filters": [ORIGINAL_DESTINATION],
     }
 
