@@ -153,12 +153,12 @@ _PATTERN_SOURCES = {
     ErrorCode.TLS_UNVERIFIED: "tls: failed to verify certificate: ",
     ErrorCode.INVALID_HEADER_NAME: "header token",
 }
-_PATTERNS = {code: pattern(source) for code, source in _PATTERN_SOURCES.items()}
+_PATTERN_BY_CODE = {code: pattern(source) for code, source in _PATTERN_SOURCES.items()}
 
 
 def find_code(message: str, code: ErrorCode) -> re.Match[str] | None:
     """Return the part of a message that indicates this cause, or None. Prefer `has_code` if there is an exception."""
-    return _PATTERNS[code].search(message)
+    return _PATTERN_BY_CODE[code].search(message)
 
 
 def has_code(error: BaseException, code: ErrorCode) -> bool:

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
     from pyconsul_agent import sync
 
-OPTIONS: dict[str, dict[str, Any]] = {
+COMMAND_LINE_OPTIONS: dict[str, dict[str, Any]] = {
     "url": {"metavar": "URL", "help": "run the tests against this Consul agent, using $CONSUL_HTTP_TOKEN"},
     "seed": {"metavar": "N", "type": int, "help": "the seed for all agents, as printed by a failed test"},
     "version": {
@@ -39,13 +39,13 @@ OPTIONS: dict[str, dict[str, Any]] = {
 
 Each is available as `--pyconsul-NAME`, and as `--consul-NAME` unless the project uses that name.
 """
-URL = "pyconsul_url"
-SEED = "pyconsul_seed"
-VERSION = "pyconsul_version"
+URL_OPTION = "pyconsul_url"
+SEED_OPTION = "pyconsul_seed"
+VERSION_OPTION = "pyconsul_version"
 """The name of the version option, which is also a key in pytest's ini file."""
-FIXTURES = ("consul", "consul_cluster", "consul_session")
+FIXTURE_NAMES = ("consul", "consul_cluster", "consul_session")
 LOG_LINES = 40
-REQUESTS = 20
+REPORTED_REQUESTS_MAX = 20
 _RUNNING_IDS: set[int] = set()
 """The `id()` of each agent and cluster that the fixtures are currently running."""
 
@@ -55,11 +55,11 @@ _RUNNING_IDS: set[int] = set()
 
 def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginManager) -> None:
     """Register the plugin's command-line and ini options."""
-    for name, details in OPTIONS.items():
+    for name, details in COMMAND_LINE_OPTIONS.items():
         parser.getgroup("pyconsul").addoption(f"--pyconsul-{name}", dest=f"pyconsul_{name}", default=None, **details)
     if any(name.endswith("conftest.py") for name, _ in pluginmanager.list_name_plugin()):  # by `pytest_plugins`
         _add_aliases(parser)
-    parser.addini(VERSION, OPTIONS["version"]["help"])
+    parser.addini(VERSION_OPTION, COMMAND_LINE_OPTIONS["version"]["help"])
     _skip_assertion_rewriting(pluginmanager)
 
 
@@ -80,7 +80,7 @@ def pytest_load_initial_conftests(
     paths = early_config.known_args_namespace.file_or_dir
     for word, value in pairwise(args):
         # Pytest mistakes an unknown option's value for a path.
-        if word in map("--consul-{}".format, OPTIONS) and value in paths:
+        if word in map("--consul-{}".format, COMMAND_LINE_OPTIONS) and value in paths:
             paths.remove(value)
     yield
     _add_aliases(parser)
@@ -89,7 +89,7 @@ def pytest_load_initial_conftests(
 def _add_aliases(parser: pytest.Parser) -> None:
     groups = [parser._anonymous, *parser._groups]  # pytest has no public list of its options
     used_names = {name for group in groups for option in group.options for name in option.names()}
-    for name, details in OPTIONS.items():
+    for name, details in COMMAND_LINE_OPTIONS.items():
         if f"--consul-{name}" not in used_names:
             parser.getgroup("pyconsul").addoption(f"--consul-{name}", dest=f"pyconsul_{name}", default=None, **details)
 
@@ -114,7 +114,7 @@ def pytest_sessionstart(session: pytest.Session) -> None:
 
 def pytest_collection_finish(session: pytest.Session) -> None:
     """Let `getoption("consul_url")` work for tests, now that no conftest.py can claim the name any more."""
-    for name in OPTIONS:
+    for name in COMMAND_LINE_OPTIONS:
         vars(session.config.option).setdefault(f"consul_{name}", session.config.getoption(f"pyconsul_{name}"))
 
 
@@ -130,8 +130,10 @@ def pytest_configure(config: pytest.Config) -> None:
     )
     version = _consul_version(config)
     if version and version not in PRESENTABLE_VERSIONS:
-        raise pytest.UsageError(f"{VERSION} cannot be {version!r}. Must be one of {', '.join(PRESENTABLE_VERSIONS)}")
-    if config.getoption(VERSION) and config.getoption(URL):
+        raise pytest.UsageError(
+            f"{VERSION_OPTION} cannot be {version!r}. Must be one of {', '.join(PRESENTABLE_VERSIONS)}"
+        )
+    if config.getoption(VERSION_OPTION) and config.getoption(URL_OPTION):
         raise pytest.UsageError(
             f"{_option_flag(config, 'version')} cannot be combined with {_option_flag(config, 'url')}"
         )
@@ -147,7 +149,7 @@ def _configures_pytest(path: Path) -> bool:
 
 def pytest_report_header(config: pytest.Config) -> str:
     """Report which Consul version the tests run against, since results can differ between versions."""
-    if config.getoption(URL):
+    if config.getoption(URL_OPTION):
         return f"pyconsul: the fixtures use the running Consul at {_option_flag(config, 'url')}"
     if version := _consul_version(config):
         return f"pyconsul: the fixtures present Consul {version}"
@@ -157,13 +159,13 @@ def pytest_report_header(config: pytest.Config) -> str:
 
 def _consul_version(config: pytest.Config) -> str:
     """Return the Consul version that the agents should emulate, or "" for the default."""
-    return str(config.getoption(VERSION) or config.getini(VERSION))
+    return str(config.getoption(VERSION_OPTION) or config.getini(VERSION_OPTION))
 
 
 def _default_arguments(config: pytest.Config) -> dict[str, Any]:
     """Return the default arguments for all agents and clusters in this test run. Markers override them."""
     version = _consul_version(config)
-    return {"seed": config.getoption(SEED), **({"present_version": version} if version else {})}
+    return {"seed": config.getoption(SEED_OPTION), **({"present_version": version} if version else {})}
 
 
 # --- fixtures ---------------------------------------------------------------------------------------------------------
@@ -186,7 +188,7 @@ def consul_cluster(request: pytest.FixtureRequest) -> Iterator[sync.Cluster]:
     """Start a fresh cluster for this test, with three servers by default."""
     from pyconsul_agent.sync import Cluster
 
-    if request.config.getoption(URL):
+    if request.config.getoption(URL_OPTION):
         pytest.skip(f"{_option_flag(request.config, 'url')}: this test needs its own cluster")
     yield from _run_for_fixture(
         Cluster(**{**_default_arguments(request.config), **_marker_arguments(request, "consul_cluster")})
@@ -197,12 +199,12 @@ def consul_cluster(request: pytest.FixtureRequest) -> Iterator[sync.Cluster]:
 def consul_env(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """Point the CONSUL_HTTP_* environment variables at this test's agent, bypassing proxies if it is embedded."""
     consul = _agent_of_the_test(request)
-    if not request.config.getoption(URL):
+    if not request.config.getoption(URL_OPTION):
         for name in [name for name in os.environ if name.startswith("CONSUL_HTTP_")]:
             monkeypatch.delenv(name)
     for name, value in consul.env.items():
         monkeypatch.setenv(name, value)
-    if not request.config.getoption(URL) and hasattr(consul, "http"):  # a running Consul may be behind the proxy
+    if not request.config.getoption(URL_OPTION) and hasattr(consul, "http"):  # a running Consul may be behind the proxy
         for name, other in (("no_proxy", "NO_PROXY"), ("NO_PROXY", "no_proxy")):
             hosts = os.environ.get(name) or os.environ.get(other) or ""
             if hosts != "*" and consul.http.host not in hosts.split(","):
@@ -212,7 +214,7 @@ def consul_env(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) 
 
 def _agent_of_the_test(request: pytest.FixtureRequest) -> Any:
     """Return the test's agent. In a cluster, choose a client or else a follower, in case the test kills the leader."""
-    name = next((name for name in FIXTURES if name in request.fixturenames), "consul")
+    name = next((name for name in FIXTURE_NAMES if name in request.fixturenames), "consul")
     fixture_value = request.node.funcargs[name] = request.getfixturevalue(name)  # stored for the failure report
     if name == "consul":
         return fixture_value
@@ -237,7 +239,7 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 def _agent(config: pytest.Config, keys: dict[str, Any]) -> Iterator[sync.Agent]:
     from pyconsul_agent.sync import Agent
 
-    url = config.getoption(URL)
+    url = config.getoption(URL_OPTION)
     if url and keys:
         pytest.skip(f"{_option_flag(config, 'url')}: this test needs an agent with a custom configuration")
     if url:
@@ -277,7 +279,7 @@ def _plugin_fixtures(arguments: dict[str, Any]) -> dict[str, Any]:
     """Return the arguments that are agents or clusters from this plugin's fixtures."""
     module = sys.modules.get("pyconsul_agent.embed.blocking")
     kinds = (module.Agent, module.Cluster) if module else ()
-    return {name: arguments[name] for name in FIXTURES if isinstance(arguments.get(name), kinds)}
+    return {name: arguments[name] for name in FIXTURE_NAMES if isinstance(arguments.get(name), kinds)}
 
 
 def _async_arguments(arguments: dict[str, Any], function: Any) -> dict[str, Any]:
@@ -285,7 +287,9 @@ def _async_arguments(arguments: dict[str, Any], function: Any) -> dict[str, Any]
 
     Objects passed on by a project's own fixtures are included only if the function awaits them.
     """
-    passed_on = {name: value for name, value in arguments.items() if id(value) in _RUNNING_IDS and name not in FIXTURES}
+    passed_on = {
+        name: value for name, value in arguments.items() if id(value) in _RUNNING_IDS and name not in FIXTURE_NAMES
+    }
     if passed_on:
         passed_on = {name: passed_on[name] for name in passed_on.keys() & _names_awaited_in(function)}
     return {name: value.awaited for name, value in {**passed_on, **_plugin_fixtures(arguments)}.items()}
@@ -322,7 +326,7 @@ def _names_awaited_in(function: Any) -> set[str]:
 def pytest_fixture_setup(fixturedef: pytest.FixtureDef[Any], request: pytest.FixtureRequest) -> Iterator[None]:
     """Pass the async versions of agents and clusters to an async fixture."""
     function = fixturedef.func
-    if not _is_async(function) or not set(FIXTURES).intersection([*fixturedef.argnames, *request.fixturenames]):
+    if not _is_async(function) or not set(FIXTURE_NAMES).intersection([*fixturedef.argnames, *request.fixturenames]):
         yield
         return
     with pytest.MonkeyPatch.context() as patch:
@@ -408,7 +412,10 @@ def _report_sections(fixture: str, started: sync.Agent | sync.Cluster, seed_opti
         if agent.log:
             yield f"{fixture}: last log lines of {agent.name}", "\n".join(agent.log[-LOG_LINES:])
         if is_embedded and agent.requests:
-            yield f"{fixture}: last requests to {agent.name}", "\n".join(map(str, agent.requests[-REQUESTS:]))
+            yield (
+                f"{fixture}: last requests to {agent.name}",
+                "\n".join(map(str, agent.requests[-REPORTED_REQUESTS_MAX:])),
+            )
     if is_embedded:
         yield f"{fixture}: seed and faults", "\n".join([f"{seed_option}={started.seed}", *agents[0].faults])
     source_agent = max(agents, key=lambda agent: (is_embedded and agent.is_leader, agent.is_running))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from math import inf
 
-ROUNDING = 1e-9
+ROUNDING_TOLERANCE = 1e-9
 """A caller that has waited exactly `wait_s` may find this much less than a whole token."""
 
 
@@ -37,7 +37,7 @@ class TokenBucket:
         if not 0 <= self._rate < inf:
             return True
         self._refill(now)
-        if self._tokens < 1.0 - ROUNDING:
+        if self._tokens < 1.0 - ROUNDING_TOLERANCE:
             return False
         self._tokens = max(0.0, self._tokens - 1.0)
         return True

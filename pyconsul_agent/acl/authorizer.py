@@ -22,7 +22,7 @@ NameT = TypeVar("NameT", str, bytes)
 WILDCARD = "*"
 """The wildcard that matches all services in an intention."""
 
-_PRECEDENCE = {"deny": 4, "write": 3, "list": 2, "read": 1}
+_PRECEDENCE_BY_LEVEL = {"deny": 4, "write": 3, "list": 2, "read": 1}
 """The precedence of levels when rules are merged.
 
 As in Consul, only lowercase levels are recognized; see `merge_policies`.
@@ -105,7 +105,9 @@ class CaselessRules(NameRules[str]):
     def __init__(self, exact: Mapping[str, int], prefixes: Mapping[str, int], default: int) -> None:
         super().__init__(exact, prefixes, default)
         is_folded = all(name == name.casefold() for name in (*exact, *prefixes))
-        self._casefolded_rules = None if is_folded else NameRules(_casefolded(exact), _casefolded(prefixes), default)
+        self._casefolded_rules = (
+            None if is_folded else NameRules(_merge_casefolded_rules(exact), _merge_casefolded_rules(prefixes), default)
+        )
 
     def level(self, name: str) -> int:
         access_level = self._exact.get(name)
@@ -117,7 +119,7 @@ class CaselessRules(NameRules[str]):
         return access_level if folded_name == name else min(access_level, NameRules.level(self, folded_name))
 
 
-def _casefolded(levels: Mapping[str, int]) -> dict[str, int]:
+def _merge_casefolded_rules(levels: Mapping[str, int]) -> dict[str, int]:
     """Merge rules whose names differ only in case, in the same way as rules from different policies."""
     folded_levels: dict[str, int] = {}
     for name, level in levels.items():
@@ -341,7 +343,7 @@ def merge_policies(policies: Iterable[Rules]) -> Rules:
                 before = rules_by_name.get(rule.name)
                 rules_by_name[rule.name] = rule if before is None else _merge_rules(before, rule)
         for kind, level in policy.unnamed.items():
-            if _PRECEDENCE.get(level, 0) > _PRECEDENCE.get(unnamed_levels.get(kind, ""), 0):
+            if _PRECEDENCE_BY_LEVEL.get(level, 0) > _PRECEDENCE_BY_LEVEL.get(unnamed_levels.get(kind, ""), 0):
                 unnamed_levels[kind] = level
     return Rules({kind: tuple(rules.values()) for kind, rules in named_rules.items()}, unnamed_levels)
 
@@ -352,7 +354,7 @@ def _merge_rules(one: Rule, other: Rule) -> Rule:
 
 
 def _stronger_level(one: str, other: str) -> str:
-    return other if _PRECEDENCE.get(other, 0) > _PRECEDENCE.get(one, 0) else one
+    return other if _PRECEDENCE_BY_LEVEL.get(other, 0) > _PRECEDENCE_BY_LEVEL.get(one, 0) else one
 
 
 def _name_rules(

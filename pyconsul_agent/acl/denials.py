@@ -12,7 +12,7 @@ from pyconsul_agent.wire.go.gotypes import quote
 
 ErrorT = TypeVar("ErrorT", bound=Exception)
 
-IMPLICIT = ". The anonymous token is used implicitly when a request does not specify a token."
+ANONYMOUS_HINT = ". The anonymous token is used implicitly when a request does not specify a token."
 
 
 def require_allowed(is_allowed: bool, permission: str = "", on: str | bytes = "") -> None:
@@ -28,7 +28,7 @@ def explain_denial(error: ErrorT, caller: ResolvedToken | None) -> ErrorT | Perm
     name = error.on if isinstance(error.on, str) else error.on.decode("utf-8", "surrogateescape")
     reason = f"lacks permission '{error.lacks}'" + (f" on {quote(name)}" if name else "")
     if caller.is_anonymous:
-        return PermissionDenied(f"Permission denied: anonymous token {reason}{IMPLICIT}")
+        return PermissionDenied(f"Permission denied: anonymous token {reason}{ANONYMOUS_HINT}")
     return PermissionDenied(f"Permission denied: token with AccessorID '{caller.accessor_id or caller.alias}' {reason}")
 
 

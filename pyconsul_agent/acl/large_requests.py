@@ -50,20 +50,22 @@ def is_large_json(body: bytes) -> bool:
 def may_send_json(access: Access, authorizer: Authorizer, body: bytes) -> bool:
     """Return whether this large body may be decoded for the caller."""
     is_moderate = len(body) <= CALL_BYTES_READ and estimate_json_values(body) <= JSON_VALUES_READ
-    return _has_any_permission(authorizer, _permissions(access), reads_count=is_moderate)
+    return _has_any_permission(authorizer, _required_permissions(access), reads_count=is_moderate)
 
 
 def may_send_call(access: Access, authorizer: Authorizer, size: int) -> bool:
     """Return whether a large RPC of this size may be decoded for the caller."""
-    return _has_any_permission(authorizer, _permissions(access), reads_count=size <= CALL_BYTES_READ)
+    return _has_any_permission(authorizer, _required_permissions(access), reads_count=size <= CALL_BYTES_READ)
 
 
-def _permissions(access: Access) -> Sequence[str]:
-    return access.large_request_access or _declared_permissions(f"{access.permission_text} {access.endpoint_check}")
+def _required_permissions(access: Access) -> Sequence[str]:
+    return access.large_request_access or _parse_declared_permissions(
+        f"{access.permission_text} {access.endpoint_check}"
+    )
 
 
 @cache
-def _declared_permissions(declared: str) -> Sequence[str]:
+def _parse_declared_permissions(declared: str) -> Sequence[str]:
     """Extract the write permissions from a declaration, or its read permissions if it has none.
 
     If it has neither, return all read permissions.

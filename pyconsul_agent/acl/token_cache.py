@@ -8,13 +8,13 @@ from pyconsul_agent.bounded import BoundedCache
 
 ValueT = TypeVar("ValueT")
 
-ENTRIES_MAX = 8192
+CACHE_ENTRIES_MAX = 8192
 
 
 class RowCache(Generic[ValueT]):
     """An LRU cache of rows by key. Missing rows are never cached."""
 
-    def __init__(self, ttl_s: float, entries_max: int = ENTRIES_MAX) -> None:
+    def __init__(self, ttl_s: float, entries_max: int = CACHE_ENTRIES_MAX) -> None:
         self._ttl_s = ttl_s
         self._entries = BoundedCache[str, tuple[ValueT, float]](entries_max)
 

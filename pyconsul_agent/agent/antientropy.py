@@ -225,7 +225,7 @@ class AntiEntropy:
                 delay = RETRY_S + self._stagger(RETRY_S)
                 continue
             try:
-                with self._syncing():
+                with self._track_sync():
                     await self._sync_full()
             except ConsulError as error:
                 if not self._is_joining(error):
@@ -236,7 +236,7 @@ class AntiEntropy:
                 delay, failures = INTERVAL_S + self._stagger(INTERVAL_S), 0
 
     @contextmanager
-    def _syncing(self) -> Iterator[None]:
+    def _track_sync(self) -> Iterator[None]:
         """Wrap one sync. On exit, wake the callers that wait for changes made before it began."""
         sync_done, self._next_sync_done = self._next_sync_done, asyncio.Event()
         try:
@@ -270,7 +270,7 @@ class AntiEntropy:
     async def _sync_changes(self) -> bool:
         """Write the known differences, and return whether the sync succeeded."""
         try:
-            with self._syncing():
+            with self._track_sync():
                 await (self._sync_full() if self._state.must_compare else self._write())
         except ConsulError as error:
             if not self._is_joining(error):

@@ -22,9 +22,9 @@ from pyconsul_agent.structs.requests import QueryOptions
 from pyconsul_agent.wire.msgpack import encode
 
 LAST_GET_TTL_S = 72 * 3600.0
-ENTRIES_MAX = 2048
+CACHE_ENTRIES_MAX = 2048
 """The maximum number of entries. Each refreshed entry also holds a blocking query open on a server."""
-BYTES_MAX = 48 * 1024 * 1024
+CACHE_BYTES_MAX = 48 * 1024 * 1024
 BYTES_PER_ENTRY = 14 * 1024
 """The measured overhead of an entry, excluding its value: its key, its task and its pending RPC."""
 BYTES_PER_ENCODED_BYTE = 4
@@ -40,8 +40,8 @@ class CacheLimits(Record):
 
     entry_fetch_rate: float = float("inf")
     entry_fetch_max_burst: int = 2
-    entries_max: int = ENTRIES_MAX
-    bytes_max: int = BYTES_MAX
+    entries_max: int = CACHE_ENTRIES_MAX
+    bytes_max: int = CACHE_BYTES_MAX
 
 
 DEFAULT_LIMITS = CacheLimits()

@@ -35,11 +35,11 @@ LEAVES_MAX = 4096
 RENEW_FROM, RENEW_UNTIL = 0.6, 0.9
 RENEWAL_SPREAD_S = 30.0
 """The period over which renewals are spread after a rotation or a failure."""
-RETRY_S = 1.0
+RETRY_DELAY_S = 1.0
 KEEP_MARGIN_S = 180.0
 """The remaining lifetime, by the CA's clock, that an old leaf needs to be preferred over a not-yet-valid leaf."""
 RATE_ATTEMPTS_MAX = 10
-WAIT_MIN_S = 0.001
+ROOTS_WAIT_MIN_S = 0.001
 ROOTS_WAIT_S = 30.0
 """The longest single wait, and thus the longest time before a clock jump or an evicted entry is noticed."""
 
@@ -104,7 +104,7 @@ class LeafCertificates:
                 # As in Consul, only a blocking query that did not have to wait counts as a hit.
                 hit = leaf is cached_leaf and asked.min_query_index not in (0, leaf.modify_index)
                 return CacheResult(leaf, hit, age_s=self._clock.monotonic() - entry.fetched_at)
-            wait_s = max(WAIT_MIN_S, min(left_s, ROOTS_WAIT_S, entry.renew_at - self._now()))
+            wait_s = max(ROOTS_WAIT_MIN_S, min(left_s, ROOTS_WAIT_S, entry.renew_at - self._now()))
             for_news = replace(for_roots, min_query_index=roots.index, max_query_time=duration(wait_s))
             await run_until_first_done(
                 self._wait_for_roots(for_news), entry.renewals.after(seen_version)
@@ -117,7 +117,7 @@ class LeafCertificates:
         try:
             await self._cache.get(CA_ROOTS, for_roots)
         except ConsulError:  # the cache has logged the error, and the leaf stays valid without servers
-            await sleep(min(RETRY_S, seconds(for_roots.max_query_time)))
+            await sleep(min(RETRY_DELAY_S, seconds(for_roots.max_query_time)))
 
     async def _current_leaf(
         self, entry: _Entry, service: str, asked: DCSpecificRequest, roots: IndexedCARoots
@@ -130,7 +130,7 @@ class LeafCertificates:
             entry.outdated = True
             # Every peer rejects a leaf whose root is gone.
             is_trusted = any(root.id == entry.root_id for root in roots.roots or ())
-            spread_s = RENEWAL_SPREAD_S if is_trusted else RETRY_S
+            spread_s = RENEWAL_SPREAD_S if is_trusted else RETRY_DELAY_S
             entry.renew_at = min(entry.renew_at, self._now() + self._random.uniform(0, spread_s))
         entry.roots_index = roots.index
         entry.renew_at = min(entry.renew_at, self._renewal_deadline(entry))  # the clock may have been set back
@@ -147,7 +147,7 @@ class LeafCertificates:
                 raise
             self._failure_log.emit((service, str(error)), service=service, error=str(error))
             entry.renew_at = min(
-                self._now() + self._random.uniform(RETRY_S, RENEWAL_SPREAD_S), old.valid_before.unix_seconds
+                self._now() + self._random.uniform(RETRY_DELAY_S, RENEWAL_SPREAD_S), old.valid_before.unix_seconds
             )
             return old
 
@@ -205,7 +205,7 @@ class LeafCertificates:
             except RPCError as error:
                 if not isinstance(error, SigningRateLimited):
                     raise
-            await sleep(self._random.uniform(0, 2 * RETRY_S))
+            await sleep(self._random.uniform(0, 2 * RETRY_DELAY_S))
         return await self._caller.call(CONNECT_CA_SIGN, request)
 
     def _now(self) -> float:

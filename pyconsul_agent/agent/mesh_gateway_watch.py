@@ -39,7 +39,7 @@ from pyconsul_agent.xds.snapshot import (
 
 SERVICE_LIST = CacheType("catalog-service-list", methods.CATALOG_SERVICE_LIST)
 ENTRY_LIST = CacheType("config-entries", methods.CONFIG_ENTRY_LIST)
-EXPORTS = CacheType("exported-peered-services", methods.INTERNAL_EXPORTED_PEERED_SERVICES)
+EXPORTS_CACHE_TYPE = CacheType("exported-peered-services", methods.INTERNAL_EXPORTED_PEERED_SERVICES)
 REMOTE_WAIT_S = 5.0
 """How long the first configuration waits for the gateways of a datacenter that does not respond."""
 PROXY_FILTER = 'Service.Kind == "connect-proxy"'
@@ -73,16 +73,16 @@ class MeshGatewayWatch:
         """
         if (base.service.meta or {}).get(WAN_FEDERATION_KEY) == "1":
             self._report_problem(Unsupported.WAN_FEDERATION.refusal())
-        services, peer_trusts = self._services(), self._remote_reads.trusts()
+        services, peer_trusts = self._read_routed_services(), self._remote_reads.trusts()
         usable_trusts, refusals = peer_trusts or ({}, {})
         routes = MeshRoutes(
             services=services or (),
             datacenters=self._datacenter_gateways(),
             peer_domains=sorted({trust.trust_domain for trust in usable_trusts.values()}),
-            imports=self._imports(usable_trusts),
+            imports=self._read_imported_instances(usable_trusts),
             peering_servers=self._peering_servers(base),
         )
-        exports = [] if peer_trusts is None else self._exports(usable_trusts, refusals)
+        exports = [] if peer_trusts is None else self._read_exported_services(usable_trusts, refusals)
         leaf = None
         if needing_leaf := [export for export in exports if export.resolved.chain.protocol in HTTP_PROTOCOLS]:
             answer = self._leaf()
@@ -116,7 +116,7 @@ class MeshGatewayWatch:
         reply = self._reads.cached(f"instances of {name}", HEALTH_NODES, request).value
         return tuple(reply.nodes or ()) if reply is not None else ()
 
-    def _services(self) -> list[RoutedService] | None:
+    def _read_routed_services(self) -> list[RoutedService] | None:
         request = ConfigEntryQuery(
             datacenter=self._base_request.datacenter, token=self._base_request.token, kind=SERVICE_RESOLVER
         )
@@ -129,7 +129,7 @@ class MeshGatewayWatch:
             if isinstance(entry, ServiceResolverConfigEntry)
         }
         services = []
-        for name in self._destinations(names):
+        for name in self._mesh_service_names(names):
             if not (all_instances := self._instances(name)):
                 continue
             resolver = resolvers.get(name.lower(), ServiceResolverConfigEntry())
@@ -137,7 +137,7 @@ class MeshGatewayWatch:
             services.append(RoutedService(name, resolver, {"": all_instances, **subsets}))
         return services
 
-    def _destinations(self, names: list[str]) -> list[str]:
+    def _mesh_service_names(self, names: list[str]) -> list[str]:
         """Return the services that may be in the mesh. Some have only a proxy, and so no name in the catalog."""
         destinations = set(names)
         for name in names:
@@ -155,7 +155,7 @@ class MeshGatewayWatch:
         remote_datacenters = (name for name in names if name != self._base_request.datacenter)
         return {name: self._remote_reads.gateways(name, is_needed=is_waiting) or () for name in remote_datacenters}
 
-    def _imports(self, trusts: Mapping[str, PeerTrust]) -> Instances:
+    def _read_imported_instances(self, trusts: Mapping[str, PeerTrust]) -> Instances:
         instances_by_sni = {}
         for peer, trust in trusts.items():
             for name in self._service_names(peer) or ():
@@ -165,8 +165,10 @@ class MeshGatewayWatch:
                         instances_by_sni[meta.sni[0]] = instances
         return instances_by_sni
 
-    def _exports(self, usable: Mapping[str, PeerTrust], refused: Mapping[str, str]) -> list[ExportedService]:
-        reply = self._reads.cached("exported services", EXPORTS, self._base_request).value
+    def _read_exported_services(
+        self, usable: Mapping[str, PeerTrust], refused: Mapping[str, str]
+    ) -> list[ExportedService]:
+        reply = self._reads.cached("exported services", EXPORTS_CACHE_TYPE, self._base_request).value
         by_service: dict[str, dict[str, PeerTrust]] = {}
         for peer, names in sorted(((reply.services if reply else None) or {}).items()):
             if peer.lower() not in usable:

@@ -26,7 +26,7 @@ from pyconsul_agent.structs.health import HealthCheck
 from pyconsul_agent.wire import msgpack
 from pyconsul_agent.wire.go import gojson
 
-_UUID = patterns.pattern(r"^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$")
+_UUID_PATTERN = patterns.pattern(r"^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$")
 FILES_MAX = 65_536
 FILE_BYTES_MAX = 4 * 1024 * 1024
 CORRUPT_SUFFIX = ".corrupt"
@@ -69,7 +69,7 @@ def host_node_id(files: Files) -> str:
             continue  # the file is missing, or readable only by root
         if re.fullmatch(r"[0-9a-f]{32}", text):
             text = f"{text[:8]}-{text[8:12]}-{text[12:16]}-{text[16:20]}-{text[20:]}"
-        if _UUID.match(text):
+        if _UUID_PATTERN.match(text):
             digits = hashlib.sha512(text.encode()).hexdigest()
             return f"{digits[:8]}-{digits[8:12]}-{digits[12:16]}-{digits[16:20]}-{digits[20:32]}"
     return ""
@@ -100,7 +100,7 @@ def validate_node_id(text: str) -> str:
     """Return `text` if it is a UUID. Otherwise, raise ConfigError with Consul's error message."""
     if len(text) != 36:
         raise ConfigError("failed to setup node ID: specified NodeID is invalid: uuid string is wrong length")
-    if not _UUID.match(text):
+    if not _UUID_PATTERN.match(text):
         raise ConfigError("failed to setup node ID: specified NodeID is invalid: uuid is improperly formatted")
     return text
 

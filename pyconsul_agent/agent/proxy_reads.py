@@ -38,7 +38,7 @@ PAUSE_MIN_S, PAUSE_MAX_S = 0.1, 10.0
 SMALL_ROUND_READS = 50
 """The maximum number of reads in a small round. After a larger round, changes are batched before being reported."""
 REST_PER_READ_S, REST_MAX_S = 0.0015, 2.0
-FAILURES_MAX = 3
+PENDING_FAILURES_MAX = 3
 """How many times the first read may fail before the snapshot is built without it."""
 OUTAGE_ERRORS = (NoServers, NotLeader, Retryable, Unsent, Disconnected, NetError)
 """The errors that say nothing about the requested data, only that no server could respond."""
@@ -67,7 +67,7 @@ class LatestResult(MutableRecord, Generic[T]):
         # Suppose that the agent restarts during an election. All reads fail, and each backs off on its own. When a
         # leader exists again, the leaf may arrive seconds before the trust bundles. A snapshot without them would
         # change the listener, and Envoy would close its connections. So an outage never ends the wait.
-        return self.value is None and (self.failures < FAILURES_MAX or self.is_in_outage)
+        return self.value is None and (self.failures < PENDING_FAILURES_MAX or self.is_in_outage)
 
 
 class _MemoizedResult(Record):
@@ -246,7 +246,7 @@ class ProxyReads:
                 answer.error = cause
                 answer.is_denied |= isinstance(error, Forbidden)
                 answer.is_in_outage = is_local and isinstance(error, OUTAGE_ERRORS)
-                if cause != logged_cause or answer.failures == FAILURES_MAX:
+                if cause != logged_cause or answer.failures == PENDING_FAILURES_MAX:
                     self._on_change()
                 logged_cause = cause
             else:

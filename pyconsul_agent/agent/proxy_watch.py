@@ -48,12 +48,12 @@ from pyconsul_agent.xds.snapshot import (
     TransparentTargets,
 )
 
-INTENTIONS = CacheType("intention-match", methods.INTENTION_MATCH)
-CHAINS = CacheType("compiled-discovery-chain", methods.DISCOVERY_CHAIN_GET)
-ENTRIES = CacheType("config-entry", methods.CONFIG_ENTRY_GET)
+INTENTIONS_CACHE_TYPE = CacheType("intention-match", methods.INTENTION_MATCH)
+CHAIN_CACHE_TYPE = CacheType("compiled-discovery-chain", methods.DISCOVERY_CHAIN_GET)
+CONFIG_ENTRY_CACHE_TYPE = CacheType("config-entry", methods.CONFIG_ENTRY_GET)
 MESH_ENTRY = CacheType("mesh-config-entry", methods.CONFIG_ENTRY_GET, public=True)
 GATEWAY_SERVICES = CacheType("gateway-services", methods.CATALOG_GATEWAY_SERVICES)
-DEFAULTS = CacheType("resolved-service-config", methods.CONFIG_ENTRY_RESOLVE_SERVICE_CONFIG)
+SERVICE_CONFIG_CACHE_TYPE = CacheType("resolved-service-config", methods.CONFIG_ENTRY_RESOLVE_SERVICE_CONFIG)
 
 
 class ProxySources(Record, kw_only=True):
@@ -218,7 +218,10 @@ class ProxyWatch:
         target = IntentionMatchEntry(partition="default", namespace="default", name=name, knows_header_fields=True)
         match = IntentionQueryMatch(type="destination", entries=(target,))
         request = IntentionQueryRequest(datacenter=self._datacenter, token=self._token, match=match)
-        leaf, intentions = self._leaf(name).value, self._reads.cached(f"intentions of {name}", INTENTIONS, request)
+        leaf, intentions = (
+            self._leaf(name).value,
+            self._reads.cached(f"intentions of {name}", INTENTIONS_CACHE_TYPE, request),
+        )
         if leaf is not None and intentions.is_denied:  # a proxy that cannot read its intentions denies all connections
             return Destination(name, protocol, leaf, (), default_allow=False)
         matches = intentions.value.matches if intentions.value else None
@@ -248,7 +251,7 @@ class ProxyWatch:
         """Return the destination for a terminating gateway's service, or None if data is missing. Raises ValueError."""
         name = link.service.name
         request = ServiceConfigRequest(datacenter=self._datacenter, token=self._token, name=name)
-        defaults = self._reads.cached(f"defaults of {name}", DEFAULTS, request).value
+        defaults = self._reads.cached(f"defaults of {name}", SERVICE_CONFIG_CACHE_TYPE, request).value
         reply = self._config_entry(kinds.SERVICE_RESOLVER, name).value
         entry = reply.entry if reply else None
         resolver = entry if isinstance(entry, ServiceResolverConfigEntry) else ServiceResolverConfigEntry()
@@ -280,7 +283,7 @@ class ProxyWatch:
 
     def _config_entry(self, kind: str, name: str) -> LatestResult[ConfigEntryResponse]:
         request = ConfigEntryQuery(datacenter=self._datacenter, token=self._token, kind=kind, name=name)
-        return self._reads.cached(f"{kind} {name}", ENTRIES, request)
+        return self._reads.cached(f"{kind} {name}", CONFIG_ENTRY_CACHE_TYPE, request)
 
     def _mesh_entry(self) -> LatestResult[ConfigEntryResponse]:
         request = ConfigEntryQuery(datacenter=self._datacenter, kind=kinds.MESH, name=kinds.MESH)
@@ -374,7 +377,7 @@ class ProxyWatch:
             override_protocol=settings.protocol(),
             override_connect_timeout=Duration(settings.ms_as_ns("connect_timeout_ms") or 0),
         )
-        reply = self._reads.cached(f"discovery chain of {request.name}", CHAINS, request).value
+        reply = self._reads.cached(f"discovery chain of {request.name}", CHAIN_CACHE_TYPE, request).value
         return None if reply is None else reply.chain
 
     def _instances_request(self, target: DiscoveryTarget) -> ServiceSpecificRequest:

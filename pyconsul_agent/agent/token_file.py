@@ -18,7 +18,7 @@ from pyconsul_agent.errors import ConfigError
 FILE_NAME = "acl-tokens.json"
 RECOVERY_FILE_NAME = "recovery.token"
 RECOVERY_TOKEN_PATTERN = patterns.pattern(r"[0-9a-f-]{36}")
-BYTES_MAX = 64 * 1024
+FILE_BYTES_MAX = 64 * 1024
 STORED_NAMES = {
     "replication": "replication",
     "recovery": "agent_master",
@@ -36,7 +36,7 @@ def load_tokens(files: Files, data_dir: str) -> dict[str, str]:
     if not data_dir or not files.exists(path):
         return {}
     try:
-        body = json.loads(files.read(path, bytes_max=BYTES_MAX).strip() or b"{}")
+        body = json.loads(files.read(path, bytes_max=FILE_BYTES_MAX).strip() or b"{}")
         if not isinstance(body, dict) or not all(isinstance(secret, str) for secret in body.values()):
             raise ValueError("expected a JSON object with string values")
     except (OSError, ValueError, RecursionError) as error:
@@ -53,7 +53,7 @@ def recovery_token(files: Files, data_dir: str, uuid: Callable[[], str]) -> str:
     The secret survives restarts so that it is available when the disk is full.
     """
     path = f"{data_dir}/{RECOVERY_FILE_NAME}"
-    secret = files.read(path, bytes_max=BYTES_MAX).decode("ascii", "replace").strip() if files.exists(path) else ""
+    secret = files.read(path, bytes_max=FILE_BYTES_MAX).decode("ascii", "replace").strip() if files.exists(path) else ""
     if not RECOVERY_TOKEN_PATTERN.fullmatch(secret):
         secret = uuid()
         files.write_atomic(path, f"{secret}\n".encode(), mode=0o600)

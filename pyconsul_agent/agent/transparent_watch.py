@@ -20,7 +20,7 @@ from pyconsul_agent.xds.snapshot import Egress, InferredUpstream, ResolvedUpstre
 ALLOWED_SERVICES = CacheType("intention-upstreams", methods.INTERNAL_INTENTION_UPSTREAMS)
 ALLOWED_DESTINATIONS = CacheType("intention-upstreams-destination", methods.INTERNAL_INTENTION_UPSTREAMS_DESTINATION)
 IMPORTED_SERVICES = CacheType("peered-upstreams", methods.INTERNAL_PEERED_UPSTREAMS)
-GATEWAYS = CacheType("service-gateways", methods.INTERNAL_SERVICE_GATEWAYS)
+GATEWAYS_CACHE_TYPE = CacheType("service-gateways", methods.INTERNAL_SERVICE_GATEWAYS)
 DEFAULTS_ENTRY = CacheType("config-entry", methods.CONFIG_ENTRY_GET)
 
 
@@ -52,7 +52,8 @@ class TransparentWatch:
             for upstream in resolve(inferred_upstreams(proxy, [*local, *imported_names]))
         ]
         egresses = [
-            self._egress(name) for name in self._allowed_services("destinations", ALLOWED_DESTINATIONS, service_name)
+            self._read_egress(name)
+            for name in self._allowed_services("destinations", ALLOWED_DESTINATIONS, service_name)
         ]
         return TransparentTargets(
             upstreams, [egress for egress in egresses if egress is not None], passes_through, frozenset(allowed_names)
@@ -81,11 +82,11 @@ class TransparentWatch:
         reply = self._reads.cached(f"instances of {request.service_name}", HEALTH_NODES, request).value
         return tuple(reply.nodes or ()) if reply else ()
 
-    def _egress(self, name: str) -> Egress | None:
+    def _read_egress(self, name: str) -> Egress | None:
         query = ConfigEntryQuery(datacenter=self._datacenter, token=self._token, kind=kinds.SERVICE_DEFAULTS, name=name)
         defaults = self._reads.cached(f"{kinds.SERVICE_DEFAULTS} {name}", DEFAULTS_ENTRY, query).value
         request = replace(self._service_request(name), service_kind=kinds.TERMINATING_GATEWAY)
-        gateways = self._reads.cached(f"terminating gateways of {name}", GATEWAYS, request).value
+        gateways = self._reads.cached(f"terminating gateways of {name}", GATEWAYS_CACHE_TYPE, request).value
         entry = defaults.entry if defaults else None
         if not isinstance(entry, ServiceConfigEntry) or entry.destination is None:
             return None

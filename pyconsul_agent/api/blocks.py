@@ -17,7 +17,7 @@ from contextlib import ExitStack
 from types import CodeType, FrameType
 from typing import Any
 
-CODES_MAX = 64
+CACHED_CODE_OBJECTS_MAX = 64
 _ENTER_METHODS = {"__enter__", "enter_context", "__aenter__", "enter_async_context"}
 _SUSPENDABLE_FLAGS = inspect.CO_GENERATOR | inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR
 _ASYNC_GEN_AWAITABLES = {"async_generator_asend", "async_generator_athrow", "anext_awaitable"}
@@ -67,7 +67,7 @@ def task_in(generator: FrameType) -> asyncio.Task[Any] | None:
         while awaitable is not None:
             if getattr(awaitable, "ag_frame", None) is generator:
                 return task
-            awaitable = _awaited_by(awaitable)
+            awaitable = _inner_awaitable(awaitable)
     return None
 
 
@@ -102,7 +102,7 @@ def may_skip_a_handler(frame: FrameType) -> bool:
     return bool(unsafe) and (frame.f_lasti in unsafe or not is_at_checkpoint(frame))
 
 
-@functools.lru_cache(CODES_MAX)
+@functools.lru_cache(CACHED_CODE_OBJECTS_MAX)
 def _unsafe_jumps(code: CodeType) -> frozenset[int]:
     """Return the offsets of the backward jumps that `may_skip_a_handler` describes."""
     bytecode = dis.Bytecode(code)
@@ -128,7 +128,7 @@ def _is_context_manager(frame: FrameType) -> bool:
     return bool(is_generator) and parent is not None and parent.f_code.co_name in ("__enter__", "__aenter__")
 
 
-def _awaited_by(awaiting: object) -> object:
+def _inner_awaitable(awaiting: object) -> object:
     if type(awaiting).__name__ in _ASYNC_GEN_AWAITABLES:
         inner = gc.get_referents(awaiting)
         return next(

@@ -13,8 +13,8 @@ from pyconsul_agent.api.health import Node, ServiceInfo, Status, node_query_para
 from pyconsul_agent.api.operations import Group, M, operation
 from pyconsul_agent.api.rows import Document, json_key, list_parser, mapping_parser, parse_documents, parser_for
 
-CATALOG = "/v1/catalog"
-THRESHOLDS = ("SuccessBeforePassing", "FailuresBeforeWarning", "FailuresBeforeCritical")
+CATALOG_PATH = "/v1/catalog"
+THRESHOLD_FIELDS = ("SuccessBeforePassing", "FailuresBeforeWarning", "FailuresBeforeCritical")
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,7 +53,7 @@ class Catalog(Group[M]):
     @operation
     def datacenters(self, **options: Unpack[ReadOptions]) -> Call[list[str]]:
         """List the known datacenters, nearest first."""
-        return read_call(f"{CATALOG}/datacenters", list_parser(str), options)
+        return read_call(f"{CATALOG_PATH}/datacenters", list_parser(str), options)
 
     @operation
     def nodes(
@@ -61,20 +61,24 @@ class Catalog(Group[M]):
     ) -> Call[list[Node]]:
         """List all nodes."""
         return read_call(
-            f"{CATALOG}/nodes", list_parser(Node), options, node_query_params(near, node_meta), filters=True
+            f"{CATALOG_PATH}/nodes", list_parser(Node), options, node_query_params(near, node_meta), filters=True
         )
 
     @operation
     def node(self, name: str, **options: Unpack[ReadOptions]) -> Call[NodeServices | None]:
         """Return a node and its services, or None if the node does not exist. `filter` applies to the services."""
-        return read_call(f"{CATALOG}/node-services/{quote_name(name)}", _parse_node_services, options, filters=True)
+        return read_call(
+            f"{CATALOG_PATH}/node-services/{quote_name(name)}", _parse_node_services, options, filters=True
+        )
 
     @operation
     def services(
         self, *, node_meta: Mapping[str, str] | None = None, **options: Unpack[ReadOptions]
     ) -> Call[Mapping[str, tuple[str, ...]]]:
         """Return a mapping from each service name to the tags of its instances."""
-        return read_call(f"{CATALOG}/services", _tags_by_name, options, node_query_params("", node_meta), filters=True)
+        return read_call(
+            f"{CATALOG_PATH}/services", _tags_by_name, options, node_query_params("", node_meta), filters=True
+        )
 
     @operation
     def service(
@@ -91,7 +95,7 @@ class Catalog(Group[M]):
 
         With `connect`, list the instances that accept mutual TLS connections for the service.
         """
-        path = f"{CATALOG}/{'connect' if connect else 'service'}/{quote_name(name)}"
+        path = f"{CATALOG_PATH}/{'connect' if connect else 'service'}/{quote_name(name)}"
         return read_call(
             path, list_parser(CatalogService), options, {"tag": tag, **node_query_params(near, node_meta)}, filters=True
         )
@@ -99,7 +103,7 @@ class Catalog(Group[M]):
     @operation
     def gateway_services(self, gateway: str, **options: Unpack[ReadOptions]) -> Call[list[Document]]:
         """List the services associated with an ingress or terminating gateway."""
-        return read_call(f"{CATALOG}/gateway-services/{quote_name(gateway)}", parse_documents, options)
+        return read_call(f"{CATALOG_PATH}/gateway-services/{quote_name(gateway)}", parse_documents, options)
 
     @operation
     def register(
@@ -138,7 +142,7 @@ class Catalog(Group[M]):
             body["Checks"] = [
                 _external_check(check, number, service_id or service) for number, check in enumerate(checks, 1)
             ]
-        return command("PUT", f"{CATALOG}/register", options, {**body, **(extra or {})})
+        return command("PUT", f"{CATALOG_PATH}/register", options, {**body, **(extra or {})})
 
     @operation
     def deregister(
@@ -148,7 +152,7 @@ class Catalog(Group[M]):
         if "" in (service_id, check_id):
             raise ValueError("an empty service_id or check_id would remove the whole node")
         body = {"Node": node, **omit_empty(ServiceID=service_id, CheckID=check_id)}
-        return command("PUT", f"{CATALOG}/deregister", options, body)
+        return command("PUT", f"{CATALOG_PATH}/deregister", options, body)
 
 
 def _external_check(check: Check, number: int, service_id: str) -> Document:
@@ -158,7 +162,7 @@ def _external_check(check: Check, number: int, service_id: str) -> Document:
         raise ValueError("a node without an agent supports only HTTP, TCP, UDP, gRPC and H2PING checks")
     if definition.get("H2PING"):
         definition.setdefault("H2PingUseTLS", True)  # an agent's default, but not the catalog's
-    if threshold_names := [name for name in THRESHOLDS if name in definition]:
+    if threshold_names := [name for name in THRESHOLD_FIELDS if name in definition]:
         raise ValueError(f"checks on a node without an agent do not support {', '.join(threshold_names)}")
     row: dict[str, Any] = {
         name: definition.pop(name) for name in ("CheckID", "Name", "Notes", "Status") if name in definition

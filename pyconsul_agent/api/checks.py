@@ -11,7 +11,7 @@ from pyconsul_agent.api.durations import Duration, duration_text, to_seconds
 from pyconsul_agent.api.health import Status, validate_status
 from pyconsul_agent.api.rows import Document, frozen
 
-INTERVAL = "10s"
+DEFAULT_INTERVAL = "10s"
 
 
 class CheckOptions(TypedDict, total=False):
@@ -185,7 +185,11 @@ class Check:
     @classmethod
     def _periodic_check(cls, options: ProbeOptions, **fields: Any) -> Self:
         return cls(
-            {**omit_empty(**fields), "Interval": INTERVAL, **_common_fields(options, ProbeOptions.__optional_keys__)}
+            {
+                **omit_empty(**fields),
+                "Interval": DEFAULT_INTERVAL,
+                **_common_fields(options, ProbeOptions.__optional_keys__),
+            }
         )
 
 

@@ -12,7 +12,7 @@ import random
 
 GROWTH_FACTOR = 8
 DELAY_S_MAX = 1.0
-LOSSES_MAX = 4
+LOST_RACES_MAX = 4
 
 
 class ContentionBackoff:
@@ -25,7 +25,7 @@ class ContentionBackoff:
 
     def note_lost_race(self, took_s: float) -> None:
         """Choose a new random delay. `took_s`, the failed attempt's duration, estimates the collision window."""
-        self._losses = min(self._losses + 1, LOSSES_MAX)
+        self._losses = min(self._losses + 1, LOST_RACES_MAX)
         self._backoff_left_s = random.uniform(0, min(took_s * GROWTH_FACTOR**self._losses, DELAY_S_MAX))  # noqa: S311
         self._free_since = None
 

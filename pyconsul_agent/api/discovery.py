@@ -23,7 +23,7 @@ NAME_PATTERN = patterns.pattern(
 PEER_NAME_PATTERN = patterns.pattern(
     r"(?:(?P<tag>.+)\.)?(?P<service>[^.]+)\.service\.(?P<peer>[^.]+)\.peer\.consul\.?", re.IGNORECASE
 )
-PLACED = patterns.pattern(
+LOCALITY_HOST_PATTERN = patterns.pattern(
     r"(?!.*\.(?:service|connect|ingress|node|query|addr|virtual)\.)"  # then the last word would be a datacenter
     r"(?:(?P<tag>.+)\.)?(?P<service>[^.]+)\.(?:(?P<place>local|nearest)|tagged(?:\.(?P<dc>[^.]+))?)\.consul\.?",
     re.IGNORECASE,
@@ -79,7 +79,7 @@ def service_name(host: str) -> ServiceName | None:
         return ServiceName(match["service"], (match["tag"],) if match["tag"] else (), "", "", match["peer"])
     if match := NAME_PATTERN.fullmatch(host):
         return ServiceName(match["service"], (match["tag"],) if match["tag"] else (), match["dc"] or "", "")
-    if match := PLACED.fullmatch(host):
+    if match := LOCALITY_HOST_PATTERN.fullmatch(host):
         tags = () if not match["tag"] else (match["tag"],) if match["place"] else tuple(match["tag"].split("."))
         return ServiceName(match["service"], tags, match["dc"] or "", (match["place"] or "").lower())
     return None

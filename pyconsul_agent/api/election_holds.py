@@ -37,7 +37,7 @@ from pyconsul_agent.api.kv_calls import TXN, Entry, write_key
 from pyconsul_agent.api.shielding import perform_idempotent
 from pyconsul_agent.error_codes import ErrorCode, find_code
 
-MARK = 0x1E1
+ELECTION_FLAGS_MARK = 0x1E1
 """The top bits of the flags that mark a key as held by an election.
 
 They are followed by 8 bits for the delay in seconds and 32 random bits. The whole value fits in a double.
@@ -56,7 +56,7 @@ class ElectionHold(LockHold):
         """`previous` is the same candidate's last lock, under which it has stopped working."""
         super().__init__(caller, key, value, terms)
         delay_s = math.ceil(super()._lock_delay_s())
-        self.flags = MARK << 40 | delay_s << 32 | int.from_bytes(os.urandom(4))
+        self.flags = ELECTION_FLAGS_MARK << 40 | delay_s << 32 | int.from_bytes(os.urandom(4))
         self._abandoned_mark = (0, math.inf)
         """The key's index and the time when the key was first seen with a mark but no session."""
         self._marked_entry: Entry | None = None
@@ -156,7 +156,7 @@ class ElectionHold(LockHold):
 
 def _marked_lock_delay_s(entry: Entry) -> int:
     """Return the lock delay encoded in the key's flags, or 0 if they contain no election mark."""
-    return entry.flags >> 32 & 0xFF if entry.flags >> 40 == MARK else 0
+    return entry.flags >> 32 & 0xFF if entry.flags >> 40 == ELECTION_FLAGS_MARK else 0
 
 
 def _transaction_errors(response: Any) -> str:

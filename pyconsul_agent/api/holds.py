@@ -46,7 +46,7 @@ LOCK_FLAGS = 0x2DDCCBC058A50C18
 TTL_S_MIN = 10.0
 LOCK_DELAY_S_MIN, LOCK_DELAY_S_MAX = 15.0, 60.0
 """Consul's default and maximum lock delay."""
-RENEWALS = 3
+RENEWALS_PER_LEASE = 3
 """How many times the session is renewed during the period for which one renewal is valid."""
 REQUEST_TIMEOUT_S = 10.0
 """The request timeout while acquiring. Consul waits 7 s for a leader before it reports that there is none."""
@@ -266,7 +266,7 @@ class Hold(ABC):
         return True
 
     def _record_renewal(self, sent: float) -> None:
-        self._renewed_at, self._renew_at = sent, sent + self._valid_s / RENEWALS
+        self._renewed_at, self._renew_at = sent, sent + self._valid_s / RENEWALS_PER_LEASE
 
     async def _read_keys(self, caller: Caller, wait_s: float, late_s: float) -> list[Entry]:
         """Read the lock's keys, blocking for up to `wait_s` if they have not changed since the last read."""

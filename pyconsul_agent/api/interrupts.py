@@ -32,7 +32,7 @@ CANCEL_AGAIN_S = 5.0
 
 This is shorter than the minimum lock delay.
 """
-SOON_S = 0.002
+QUICK_RETRY_S = 0.002
 DEFERRED_POLLS_MAX = 100
 """How many times to postpone an interrupt while the thread is in code that an asynchronous exception could corrupt."""
 UNINTERRUPTIBLE_MODULES = {"threading", "queue", "logging", "contextlib", "importlib", "concurrent", "pyconsul_agent"}
@@ -133,11 +133,11 @@ class ThreadBlock:
                 return TICK_S
             if _is_in_fragile_code(frames) and self._deferred_polls < DEFERRED_POLLS_MAX:
                 self._deferred_polls += 1
-                return SOON_S
+                return QUICK_RETRY_S
             if (
                 _thread_position(thread) != position or self._is_interrupt_delivered()
             ):  # the thread ran while we were inspecting it
-                return SOON_S
+                return QUICK_RETRY_S
             send(thread, kind)
         return TICK_S
 
@@ -207,7 +207,7 @@ def _find_block_thread(block: FrameType) -> tuple[int, list[FrameType]]:
 
     The stack is empty if no thread is running the frame.
     """
-    for thread, innermost in _of_all_threads(sys._current_frames).items():
+    for thread, innermost in _call_with_gc_paused(sys._current_frames).items():
         frames = list(blocks.walk_stack(innermost))
         if block in frames:
             return thread, frames[: frames.index(block) + 1]
@@ -215,7 +215,7 @@ def _find_block_thread(block: FrameType) -> tuple[int, list[FrameType]]:
 
 
 def _thread_position(thread: int) -> tuple[FrameType, int] | None:
-    frame = _of_all_threads(sys._current_frames).get(thread)
+    frame = _call_with_gc_paused(sys._current_frames).get(thread)
     return None if frame is None else (frame, frame.f_lasti)
 
 
@@ -225,7 +225,7 @@ def _is_cleaning_up(thread: int, frames: list[FrameType]) -> bool:
         frame.f_code in _UNINTERRUPTIBLE_CODE or frame.f_code.co_name in ("__del__", "__exit__") for frame in frames
     ):
         return True
-    current_exception = _of_all_threads(sys._current_exceptions).get(thread)
+    current_exception = _call_with_gc_paused(sys._current_exceptions).get(thread)
     error = (
         current_exception[1] if isinstance(current_exception, tuple) else current_exception
     )  # a tuple before Python 3.12
@@ -236,7 +236,7 @@ def _is_cleaning_up(thread: int, frames: list[FrameType]) -> bool:
     return isinstance(error, LockInterrupt)
 
 
-def _of_all_threads(ask: Callable[[], dict[int, Any]]) -> dict[int, Any]:
+def _call_with_gc_paused(ask: Callable[[], dict[int, Any]]) -> dict[int, Any]:
     """Call `ask` with garbage collection disabled, because a collection can deadlock Python 3.11 (issue 106883)."""
     with pause_gc():
         return ask()

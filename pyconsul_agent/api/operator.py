@@ -21,7 +21,7 @@ from pyconsul_agent.api.calls import (
 from pyconsul_agent.api.operations import Group, M, operation
 from pyconsul_agent.api.rows import Document, list_parser, parse_document, parse_documents, parser_for
 
-OPERATOR = "/v1/operator"
+OPERATOR_PATH = "/v1/operator"
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,23 +62,23 @@ class Operator(Group[M]):
     def servers(self, **options: Unpack[ReadOptions]) -> Call[list[RaftServer]]:
         """List the servers in the Raft configuration."""
         return read_call(
-            f"{OPERATOR}/raft/configuration", lambda found: list_parser(RaftServer)(found["Servers"]), options
+            f"{OPERATOR_PATH}/raft/configuration", lambda found: list_parser(RaftServer)(found["Servers"]), options
         )
 
     @operation
     def remove_server(self, *, id: str = "", address: str = "", **options: Unpack[Options]) -> Call[None]:
         """Remove a dead server from the Raft configuration, by either ID or address."""
-        return command("DELETE", f"{OPERATOR}/raft/peer", options, query={"id": id, "address": address})
+        return command("DELETE", f"{OPERATOR_PATH}/raft/peer", options, query={"id": id, "address": address})
 
     @operation
     def transfer_leadership(self, id: str = "", **options: Unpack[Options]) -> Call[None]:
         """Transfer leadership to the server with this ID, or by default to any other voter."""
-        return command("POST", f"{OPERATOR}/raft/transfer-leader", options, query={"id": id})
+        return command("POST", f"{OPERATOR_PATH}/raft/transfer-leader", options, query={"id": id})
 
     @operation
     def autopilot(self, **options: Unpack[ReadOptions]) -> Call[Document]:
         """Return autopilot's configuration."""
-        return read_call(f"{OPERATOR}/autopilot/configuration", parse_document, options)
+        return read_call(f"{OPERATOR_PATH}/autopilot/configuration", parse_document, options)
 
     @operation
     def set_autopilot(
@@ -88,45 +88,45 @@ class Operator(Group[M]):
 
         With `cas`, the write succeeds only if the configuration's `ModifyIndex` still equals `cas`.
         """
-        path = f"{OPERATOR}/autopilot/configuration"
+        path = f"{OPERATOR_PATH}/autopilot/configuration"
         return write_call("PUT", path, parser_for(bool), options, configuration, {"cas": validate_index(cas)})
 
     @operation
     def health(self, **options: Unpack[ReadOptions]) -> Call[Document]:
         """Return the servers' health: `Healthy`, `FailureTolerance`, `Servers`."""
         return read_call(
-            f"{OPERATOR}/autopilot/health", parse_document, options, accepted=(HTTPStatus.TOO_MANY_REQUESTS,)
+            f"{OPERATOR_PATH}/autopilot/health", parse_document, options, accepted=(HTTPStatus.TOO_MANY_REQUESTS,)
         )
 
     @operation
     def state(self, **options: Unpack[ReadOptions]) -> Call[Document]:
         """Return autopilot's full view of the servers."""
-        return read_call(f"{OPERATOR}/autopilot/state", parse_document, options)
+        return read_call(f"{OPERATOR_PATH}/autopilot/state", parse_document, options)
 
     @operation
     def usage(self, **options: Unpack[ReadOptions]) -> Call[Document]:
         """Count the nodes, services and instances, by datacenter."""
-        return read_call(f"{OPERATOR}/usage", lambda found: parse_document(found["Usage"]), options)
+        return read_call(f"{OPERATOR_PATH}/usage", lambda found: parse_document(found["Usage"]), options)
 
     @operation
     def keyrings(self, **options: Unpack[ReadOptions]) -> Call[list[Keyring]]:
         """List the gossip keys of every pool."""
-        return read_call(f"{OPERATOR}/keyring", list_parser(Keyring), options)
+        return read_call(f"{OPERATOR_PATH}/keyring", list_parser(Keyring), options)
 
     @operation
     def install_key(self, key: str, **options: Unpack[Options]) -> Call[None]:
         """Install a gossip key on every member."""
-        return command("POST", f"{OPERATOR}/keyring", options, {"Key": key})
+        return command("POST", f"{OPERATOR_PATH}/keyring", options, {"Key": key})
 
     @operation
     def use_key(self, key: str, **options: Unpack[Options]) -> Call[None]:
         """Make an installed gossip key the primary key."""
-        return command("PUT", f"{OPERATOR}/keyring", options, {"Key": key})
+        return command("PUT", f"{OPERATOR_PATH}/keyring", options, {"Key": key})
 
     @operation
     def remove_key(self, key: str, **options: Unpack[Options]) -> Call[None]:
         """Remove a gossip key from every member. The primary key cannot be removed."""
-        return command("DELETE", f"{OPERATOR}/keyring", options, {"Key": key})
+        return command("DELETE", f"{OPERATOR_PATH}/keyring", options, {"Key": key})
 
     @operation
     def coordinates(self, node: str | None = None, **options: Unpack[ReadOptions]) -> Call[list[Document]]:

@@ -25,7 +25,7 @@ from pyconsul_agent.api.health import Instance, parse_instances
 from pyconsul_agent.api.operations import Group, M, operation
 from pyconsul_agent.api.rows import Document, first_item_parser, list_parser, parse_id, parser_for
 
-QUERY = "/v1/query"
+QUERY_PATH = "/v1/query"
 
 
 class QueryOptions(Options, total=False):
@@ -76,27 +76,27 @@ class Queries(Group[M]):
     @operation
     def create(self, name: str, service: str, **options: Unpack[QueryOptions]) -> Call[str]:
         """Create a query and return its ID. DNS serves it as `<name>.query.consul`."""
-        return write_call("POST", QUERY, parse_id, *_build_definition(name, service, options))
+        return write_call("POST", QUERY_PATH, parse_id, *_build_definition(name, service, options))
 
     @operation
     def update(self, id: str, name: str, service: str, **options: Unpack[QueryOptions]) -> Call[None]:
         """Replace a query."""
-        return command("PUT", f"{QUERY}/{quote_name(id)}", *_build_definition(name, service, options))
+        return command("PUT", f"{QUERY_PATH}/{quote_name(id)}", *_build_definition(name, service, options))
 
     @operation
     def delete(self, id: str, **options: Unpack[Options]) -> Call[None]:
         """Remove a query."""
-        return command("DELETE", f"{QUERY}/{quote_name(id)}", options)
+        return command("DELETE", f"{QUERY_PATH}/{quote_name(id)}", options)
 
     @operation
     def get(self, id: str, **options: Unpack[ReadOptions]) -> Call[PreparedQuery | None]:
         """Return the prepared query with the given ID, or None if it does not exist."""
-        return read_call(f"{QUERY}/{quote_name(id)}", first_item_parser(PreparedQuery), options, accepted=MISSING)
+        return read_call(f"{QUERY_PATH}/{quote_name(id)}", first_item_parser(PreparedQuery), options, accepted=MISSING)
 
     @operation
     def all(self, **options: Unpack[ReadOptions]) -> Call[list[PreparedQuery]]:
         """List all queries."""
-        return read_call(QUERY, list_parser(PreparedQuery), options)
+        return read_call(QUERY_PATH, list_parser(PreparedQuery), options)
 
     @operation
     def execute(
@@ -104,7 +104,7 @@ class Queries(Group[M]):
     ) -> Call[QueryResult]:
         """Run a query by its ID or name. Instances come in random order unless `near` is set. Raises NotFound."""
         call = read_call(
-            f"{QUERY}/{quote_name(query)}/execute", _parse_result, options, {"near": near, "limit": limit or None}
+            f"{QUERY_PATH}/{quote_name(query)}/execute", _parse_result, options, {"near": near, "limit": limit or None}
         )
         call.is_blocking, call.essence = False, _comparison_key
         return call
@@ -113,7 +113,9 @@ class Queries(Group[M]):
     def explain(self, query: str, **options: Unpack[ReadOptions]) -> Call[PreparedQuery]:
         """Return the query that a name resolves to, with its template filled in. Raises NotFound."""
         call = read_call(
-            f"{QUERY}/{quote_name(query)}/explain", lambda value: parser_for(PreparedQuery)(value["Query"]), options
+            f"{QUERY_PATH}/{quote_name(query)}/explain",
+            lambda value: parser_for(PreparedQuery)(value["Query"]),
+            options,
         )
         call.is_blocking = False
         return call

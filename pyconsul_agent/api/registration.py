@@ -29,7 +29,7 @@ from pyconsul_agent.errors import ConsulError
 if TYPE_CHECKING:
     from pyconsul_agent.api.workers import Workers
 
-RENEWALS = 3
+RENEWALS_PER_TTL = 3
 """The number of heartbeats sent per TTL."""
 REQUEST_TIMEOUT_S = 5.0
 STARTUP_TIMEOUT_S = 3.0
@@ -51,7 +51,7 @@ class _RegistrationBase:
         self._caller = caller
         self._definition = definition
         self._check = Check.ttl(ttl, id=f"service:{self.id}", name="alive", deregister_after=FORGOTTEN_AFTER).definition
-        self._interval_s = to_seconds(ttl) / RENEWALS
+        self._interval_s = to_seconds(ttl) / RENEWALS_PER_TTL
         self._status = SharedStatus()
         self._workers: Workers | None = None
         self._is_withdrawn = self._is_handed_over = self._is_failing = False
@@ -142,14 +142,14 @@ class _RegistrationBase:
 
     async def _register(self, caller: Caller, timeout_s: float | None = None) -> None:
         """Register with the current agent, failing over to the client's other agents if it does not respond."""
-        credentials = self._credentials()
+        credentials = self._connection_headers()
         await self._placement.register(caller, self._registration_body(), timeout_s)
         self._last_credentials = credentials
 
     def _registration_body(self) -> dict[str, Any]:
         return {**self._definition, "Check": {**self._check, "Status": self._status.get()[0]}}
 
-    def _credentials(self) -> object:
+    def _connection_headers(self) -> object:
         connection = self._caller.connection
         return None if connection is None else connection.headers
 
@@ -187,7 +187,7 @@ class _RegistrationBase:
             await self._wait_for_renewal(caller)
             try:
                 # The agent writes the entry to the catalog with the token of its registration, which may expire.
-                if self._is_failing or self._last_credentials != self._credentials():
+                if self._is_failing or self._last_credentials != self._connection_headers():
                     await shielded(caller, self._register_again(caller, timeout_s), IN_FLIGHT_S)
                 await self._renew(caller, timeout_s)
                 await self._consolidate_at_home(caller, timeout_s)
@@ -222,7 +222,7 @@ class _RegistrationBase:
         polls = max(math.ceil(self._interval_s / POLL_S), 1)
         for _ in range(polls):
             await caller.pause(self._interval_s / polls)
-            if self._is_failing or self._last_credentials != self._credentials():
+            if self._is_failing or self._last_credentials != self._connection_headers():
                 return
             if self._placement.agent != HOME_POSITION or self._placement.has_moved:
                 return
@@ -234,7 +234,7 @@ class _RegistrationBase:
 
     async def _set_status(self, status: Status, output: str) -> None:
         self._status.set(status, output)
-        if self._pid == os.getpid() and self._last_credentials != self._credentials():
+        if self._pid == os.getpid() and self._last_credentials != self._connection_headers():
             # Otherwise the agent would write the status to the catalog with the old token. If that token has been
             # deleted, Consul does not try again until its next full sync, a minute or more later.
             await shielded(self._caller, self._register_again(self._caller, None), IN_FLIGHT_S)

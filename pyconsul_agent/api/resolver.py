@@ -37,7 +37,7 @@ from pyconsul_agent.errors import ConsulError
 
 _ResolvedInstance = tuple[Destinations, Destination, ResolveResult]
 
-STALLED_S = 1.0
+CONNECT_STALLED_AFTER_S = 1.0
 """A connection attempt that is abandoned after this long is treated as a failure of the instance."""
 RESPONSE_CLASSES_MAX = 16
 _CURRENT_LOOKUP: contextvars.ContextVar[list[_ResolvedInstance] | OSError] = contextvars.ContextVar("offered")
@@ -116,7 +116,7 @@ class ServiceConnector(aiohttp.TCPConnector):
         try:
             return await super().connect(*arguments)
         except (TimeoutError, asyncio.CancelledError):  # a `total` timeout shows up as a cancellation
-            if isinstance(offered, list) and boot_clock.now() - started_at >= STALLED_S:
+            if isinstance(offered, list) and boot_clock.now() - started_at >= CONNECT_STALLED_AFTER_S:
                 destinations, destination, _ = offered[0]
                 destinations.avoid(destination)
             raise

@@ -13,7 +13,7 @@ from pyconsul_agent.api.health import STATUSES, Instance, Status, read_instances
 
 LONG_TTL = "87600h"
 """A TTL that is long enough to never need renewing."""
-WAIT = "10s"
+BLOCKING_QUERY_WAIT = "10s"
 
 
 class Service:
@@ -47,7 +47,7 @@ class Service:
             raise ValueError(f"a status must be {', '.join(STATUSES)} or None: {accepted}")
         call, index = read_instances(self.name, {}, {}), 0
         while True:
-            reply = await self._caller.send("GET", call.target(index=index, wait=WAIT))
+            reply = await self._caller.send("GET", call.target(index=index, wait=BLOCKING_QUERY_WAIT))
             if self._check_status(call.result(reply)) in accepted:
                 return
             index = reply.index

@@ -11,7 +11,7 @@ from pyconsul_agent.api.health import Status, validate_status
 
 RECORD_BYTES_MAX = 64 * 1024
 """The maximum size of a status record. Longer output is truncated; by default Consul keeps only 4 kB anyway."""
-_HEADER = struct.Struct("<II")
+_HEADER_STRUCT = struct.Struct("<II")
 """The record header: the text's length and checksum. There is no locking, so a reader may see a partial write."""
 
 
@@ -55,8 +55,8 @@ class SharedStatus:
     def get(self) -> tuple[Status, str]:
         """Return the status and output most recently set by any process."""
         data = self._record.read()
-        length, checksum = _HEADER.unpack_from(data.ljust(_HEADER.size, b"\0"))
-        text = data[_HEADER.size : _HEADER.size + length]
+        length, checksum = _HEADER_STRUCT.unpack_from(data.ljust(_HEADER_STRUCT.size, b"\0"))
+        text = data[_HEADER_STRUCT.size : _HEADER_STRUCT.size + length]
         if text and zlib.crc32(text) == checksum:
             status, _, output = text.decode(errors="ignore").partition("\n")
             self._last_known_status = (cast("Status", status), output)
@@ -65,5 +65,5 @@ class SharedStatus:
     def set(self, status: Status, output: str) -> None:
         """Publish a new status and output. Raises ValueError if the status is invalid."""
         self._last_known_status, self._is_set = (validate_status(status), output or ""), True
-        text = f"{status}\n{output or ''}".encode(errors="replace")[: RECORD_BYTES_MAX - _HEADER.size]
-        self._record.write(_HEADER.pack(len(text), zlib.crc32(text)) + text)
+        text = f"{status}\n{output or ''}".encode(errors="replace")[: RECORD_BYTES_MAX - _HEADER_STRUCT.size]
+        self._record.write(_HEADER_STRUCT.pack(len(text), zlib.crc32(text)) + text)

@@ -33,7 +33,7 @@ async def shielded(caller: Caller, work: Coroutine[Any, Any, T], patience_s: flo
     cancellation, timer = None, None
     while not task.done():
         try:
-            with nullcontext() if cancellation is None else _outside_of_anyio_scopes():
+            with nullcontext() if cancellation is None else _anyio_shield():
                 await asyncio.wait([task])
         except asyncio.CancelledError as error:
             cancellation = error
@@ -60,7 +60,7 @@ def retry_if_interrupted(give_back: Callable[[float], object], limit_s: float) -
         raise
 
 
-def _outside_of_anyio_scopes() -> AbstractContextManager[object]:
+def _anyio_shield() -> AbstractContextManager[object]:
     """Return a shield against anyio cancel scopes.
 
     A cancelled scope cancels again on every event loop iteration, which would turn the wait into a busy loop.

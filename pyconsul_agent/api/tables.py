@@ -25,7 +25,7 @@ IDLE_TIMEOUT_S = 600.0
 """How long a table can go unused before its watch stops."""
 BLOCKING_TIMEOUT_S = WAIT_S * JITTER + CONNECT_TIMEOUT_S
 """The longest timeout of a blocking query."""
-PAUSE_S_MAX = 5.0
+BACKOFF_S_MAX = 5.0
 LEADER_READ_TIMEOUT_S = 1.0
 """The timeout for a read from the leader. It also applies to other servers if there is a cached result to use."""
 EMPTY_READS_MAX = 5
@@ -163,7 +163,7 @@ class Table(Generic[T]):
                 self._record_failure(error)
                 if self._value is None:
                     return
-                await caller.pause(backoff_s(failures, PAUSE_S, PAUSE_S_MAX) * random.uniform(0.5, 1))  # noqa: S311
+                await caller.pause(backoff_s(failures, PAUSE_S, BACKOFF_S_MAX) * random.uniform(0.5, 1))  # noqa: S311
                 failures, index = failures + 1, 0  # Consul may come back with a lower index
                 continue
             self._is_watch_healthy, waited_s = True, caller.now() - started_at

@@ -219,7 +219,7 @@ class WebService(Generic[C, R]):
         Use this with Flask or in Django's `wsgi.py`. A background thread sends heartbeats, and the service is
         deregistered at shutdown.
         """
-        consul, registration, signals = self._open.enter_context(self._registered())
+        consul, registration, signals = self._open.enter_context(self._hold_registration())
         self._close_at_exit()
         if (util := sys.modules.get("multiprocessing.util")) is not None:
             util.Finalize(None, self._exit, exitpriority=0)  # its children, such as granian's workers, skip `atexit`
@@ -236,7 +236,7 @@ class WebService(Generic[C, R]):
         """
         if self._lifespan_state is not None:
             raise ConsulError(f"{self.name} has already been started")
-        with self._registered() as (consul, registration, _):
+        with self._hold_registration() as (consul, registration, _):
             self._lifespan_state = (consul, registration)
             try:
                 yield
@@ -266,7 +266,7 @@ class WebService(Generic[C, R]):
             fallback[1].close()
 
     @contextmanager
-    def _registered(self) -> Iterator[tuple[blocking.Consul, BlockingRegistration, StopSignals]]:
+    def _hold_registration(self) -> Iterator[tuple[blocking.Consul, BlockingRegistration, StopSignals]]:
         connection = self._connection_settings()
         with blocking.Consul.of(connection, timeout=self._timeout, limits=self._limits) as consul:
             registration = consul.registered(self.name, **self._definition)

@@ -42,7 +42,7 @@ class CertificateInspector:
         }
         return iter(self._parsed_certificates.values())
 
-    def _left_s(self, certificate: Certificate) -> float:
+    def _remaining_lifetime_s(self, certificate: Certificate) -> float:
         return certificate.ends - self._wall_ns() / 1e9
 
     def _warning_period_s(self, certificate: Certificate) -> float:
@@ -57,7 +57,7 @@ class CertificateInspector:
 
     def gauges(self) -> Iterator[tuple[str, float, Mapping[str, str]]]:
         """Yield a gauge with the seconds until the first certificate expires."""
-        if remaining_s := [self._left_s(certificate) for certificate in self._certificates()]:
+        if remaining_s := [self._remaining_lifetime_s(certificate) for certificate in self._certificates()]:
             yield "agent.tls.cert.expiry", max(min(remaining_s), 0.0), {}
 
     def findings(self) -> Iterator[Finding]:
@@ -67,7 +67,7 @@ class CertificateInspector:
             material.chain[0]: material for material in (now.https_material, now.rpc_material) if material.chain
         }
         for certificate, der in zip(self._certificates(), now.certificates, strict=True):
-            left_s, material = self._left_s(certificate), materials.get(der)
+            left_s, material = self._remaining_lifetime_s(certificate), materials.get(der)
             pairs: dict[str, object] = {"certificate": certificate.subject}
             if material and material.settings.cert_file and der != now.issued_certificate:
                 pairs["file"] = material.settings.cert_file
@@ -95,10 +95,14 @@ class CertificateInspector:
         """Return the lifetimes and the problems, computing them once per reload."""
         now = self._tls.now
         if self._cached_evaluation is None or self._cached_evaluation[0] is not now:
-            self._cached_evaluation = now, list(dict.fromkeys(self._lifetimes(now))), list(self._find_problems(now))
+            self._cached_evaluation = (
+                now,
+                list(dict.fromkeys(self._iter_lifetimes(now))),
+                list(self._find_problems(now)),
+            )
         return self._cached_evaluation[1:]
 
-    def _lifetimes(self, now: Contexts) -> Iterator[Lifetime]:
+    def _iter_lifetimes(self, now: Contexts) -> Iterator[Lifetime]:
         materials = {
             material.chain[0]: material for material in (now.https_material, now.rpc_material) if material.chain
         }
@@ -113,7 +117,7 @@ class CertificateInspector:
                 self._warning_period_s(own_cert),
             )
         for material in (now.rpc_material, now.https_material):
-            for certificate in _signers(material):
+            for certificate in _iter_issuers(material):
                 yield Lifetime(
                     "ca",
                     f'The agent\'s CA "{certificate.subject}"',
@@ -167,7 +171,7 @@ def _forbidden_names(material: TLSMaterial) -> list[str]:
         return []
 
 
-def _signers(material: TLSMaterial) -> Iterator[Certificate]:
+def _iter_issuers(material: TLSMaterial) -> Iterator[Certificate]:
     """Yield the certificate's issuers or, if none is known, the CA that expires last.
 
     Of several CAs with the same subject, the one that expires last is used.

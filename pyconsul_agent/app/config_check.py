@@ -13,7 +13,7 @@ from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.env.tls import file_contents
 from pyconsul_agent.errors import ConfigError
 
-INTERVAL_S = 10.0
+CHECK_INTERVAL_S = 10.0
 
 
 class ConfigCheck:
@@ -43,7 +43,7 @@ class ConfigCheck:
         worker = self._env.blocking.worker("configuration check")
         validated_files = tuple(self._options.origins.files), await worker(self._tls_files)
         while True:
-            await sleep(INTERVAL_S)
+            await sleep(CHECK_INTERVAL_S)
             try:
                 on_disk = await worker(self._config_files), await worker(self._tls_files)
                 if on_disk != validated_files:

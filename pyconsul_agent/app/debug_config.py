@@ -22,7 +22,7 @@ from pyconsul_agent.wire.go.gojson import render
 from pyconsul_agent.wire.go.gotypes import format_duration
 from pyconsul_agent.wire.redaction import redacted, redacted_arguments, redacted_url
 
-HIDDEN = "hidden"
+HIDDEN_PLACEHOLDER = "hidden"
 CIRCONUS_KEYS = (
     "APIApp",
     "APIURL",
@@ -170,12 +170,12 @@ def _security_fields(options: Options) -> dict[str, Any]:
     return {
         "ACLDatacenter": options.primary_datacenter or options.datacenter,
         "ACLDisabledTTL": "2m0s",
-        "ACLMasterToken": HIDDEN,
+        "ACLMasterToken": HIDDEN_PLACEHOLDER,
         "ACLTokens": {
-            "ACLAgentMasterToken": HIDDEN,
-            "ACLAgentToken": HIDDEN,
-            "ACLDefaultToken": HIDDEN,
-            "ACLReplicationToken": HIDDEN,
+            "ACLAgentMasterToken": HIDDEN_PLACEHOLDER,
+            "ACLAgentToken": HIDDEN_PLACEHOLDER,
+            "ACLDefaultToken": HIDDEN_PLACEHOLDER,
+            "ACLReplicationToken": HIDDEN_PLACEHOLDER,
             "DataDir": options.data_dir,
             "EnablePersistence": acl.enable_token_persistence,
             "EnterpriseConfig": {},
@@ -185,8 +185,8 @@ def _security_fields(options: Options) -> dict[str, Any]:
         "CAFile": tls.ca_file,
         "CAPath": tls.ca_path,
         "CertFile": tls.cert_file,
-        "EncryptKey": HIDDEN,
-        "KeyFile": HIDDEN,
+        "EncryptKey": HIDDEN_PLACEHOLDER,
+        "KeyFile": HIDDEN_PLACEHOLDER,
         "TLSCipherSuites": list(cipher_suite_names(tls)),
         "TLSMinVersion": tls.tls_min_version,
         "VerifyIncoming": incoming,
@@ -215,7 +215,7 @@ def _auto_config() -> dict[str, Any]:
         "DNSSANs": [],
         "Enabled": False,
         "IPSANs": [],
-        "IntroToken": HIDDEN,
+        "IntroToken": HIDDEN_PLACEHOLDER,
         "IntroTokenFile": "",
         "ServerAddresses": [],
     }
@@ -292,7 +292,7 @@ def _health_check_fields(options: Options) -> dict[str, Any]:
 def _without_secrets(value: Any, key: str = "") -> Any:
     """Return a definition with its tokens, request headers and bodies, and embedded passwords hidden."""
     if key in ("token", "header") or (key == "body" and value):
-        return HIDDEN
+        return HIDDEN_PLACEHOLDER
     if isinstance(value, Mapping):
         return {name: _without_secrets(item, name.lower()) for name, item in value.items()}
     if isinstance(value, list | tuple):
@@ -339,7 +339,7 @@ def _telemetry_fields(options: Options) -> dict[str, Any]:
     return {
         "AllowedPrefixes": [rule[1:] for rule in rules if rule[:1] == "+"],
         "BlockedPrefixes": [rule[1:] for rule in rules if rule[:1] == "-"],
-        "CirconusAPIToken": HIDDEN,
+        "CirconusAPIToken": HIDDEN_PLACEHOLDER,
         **{f"Circonus{name}": "" for name in CIRCONUS_KEYS},
         "Disable": False,
         "DisableCompatOneNine": telemetry.disable_compat_1_9,

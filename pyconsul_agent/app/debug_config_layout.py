@@ -11,7 +11,7 @@ from pyconsul_agent.config.tls import cipher_suite_names
 from pyconsul_agent.structs.base import duration
 from pyconsul_agent.wire.go.gotypes import format_duration
 
-HIDDEN = "hidden"
+HIDDEN_PLACEHOLDER = "hidden"
 ACL_RESOLVER_KEYS = ("ACLDefaultPolicy", "ACLDownPolicy", "ACLPolicyTTL", "ACLRoleTTL", "ACLTokenTTL")
 STATIC_RUNTIME_KEYS = ("EncryptVerifyIncoming", "EncryptVerifyOutgoing")
 REMOVED_KEYS = frozenset(
@@ -65,7 +65,7 @@ def to_grouped_layout(shown: Mapping[str, Any], options: Options) -> dict[str, A
         "GRPCTLSPort": -1,
         **{key: value for key, value in shown.items() if key not in REMOVED_KEYS},
         **NO_EFFECT_FIELDS,
-        "ACLInitialManagementToken": HIDDEN,
+        "ACLInitialManagementToken": HIDDEN_PLACEHOLDER,
         "ACLResolverSettings": {
             key: shown[key] for key in (*ACL_RESOLVER_KEYS, "ACLsEnabled", "Datacenter", "NodeName")
         },
@@ -96,7 +96,7 @@ def _port(tls: PortTLS) -> dict[str, Any]:
         "CAPath": tls.ca_path,
         "CertFile": tls.cert_file,
         "CipherSuites": list(cipher_suite_names(tls)),
-        "KeyFile": HIDDEN,
+        "KeyFile": HIDDEN_PLACEHOLDER,
         "TLSMinVersion": tls.tls_min_version,
         "UseAutoCert": bool(getattr(tls, "use_auto_cert", False)),
         "VerifyIncoming": bool(tls.verify_incoming),

@@ -97,7 +97,7 @@ class Enrollment:
     @property
     def keyring(self) -> Keyring:
         """The gossip keys."""
-        return _keyring(self._identity_store.trust)
+        return _build_keyring(self._identity_store.trust)
 
     def service(self, core: Core, remote: RemoteCaller, is_ready: Callable[[], bool]) -> EnrollmentService:
         """Create the server's side of enrollment."""
@@ -236,10 +236,10 @@ class Enrollment:
         self._peers.set_trust(grant.trust)
         self._tokens.set_enrolled_secrets({"agent": grant.agent_token, "dns": grant.dns_token})
         if self._lan is not None:
-            self._lan.set_keyring(_keyring(grant.trust))
+            self._lan.set_keyring(_build_keyring(grant.trust))
 
 
-def _keyring(trust: Trust) -> Keyring:
+def _build_keyring(trust: Trust) -> Keyring:
     return Keyring(tuple(map(bytes.fromhex, trust.gossip_keys)))
 
 

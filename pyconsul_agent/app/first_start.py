@@ -78,7 +78,7 @@ async def enroll(options: Options, env: Env, log: Log, storage: Callable[[Option
                 raft_server=lambda own_id: server_config(options, own_id).raft_server,
             )
         elif options.enrolled.init_file:
-            identity = await _founded_as_prepared(options, env, log, key, options.enrolled.init_file, census)
+            identity = await _init_cluster_from_file(options, env, log, key, options.enrolled.init_file, census)
         else:
             await check_no_running_servers(census, options.node_name)
             identity = _create_cluster(options, env, key)
@@ -198,7 +198,7 @@ def _create_cluster(options: Options, env: Env, key: issuing.Key) -> Identity:
     return Identity(name=options.node_name, grant=grant, founding=True)
 
 
-async def _founded_as_prepared(
+async def _init_cluster_from_file(
     options: Options, env: Env, log: Log, key: issuing.Key, path: str, census: ServerProber
 ) -> Identity:
     try:

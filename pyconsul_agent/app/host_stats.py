@@ -33,7 +33,7 @@ MEMINFO_FIELDS = {
     "commitlimit": "CommitLimit",
 }
 """Maps the memory fields in the response to their names in /proc/meminfo."""
-_ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64", "i686": "386"}
+_GO_ARCH_BY_MACHINE = {"x86_64": "amd64", "aarch64": "arm64", "i686": "386"}
 """Maps the kernel's architecture names to Consul's, which scripts expect."""
 
 
@@ -42,7 +42,7 @@ def runtime_stats(tasks: int) -> Mapping[str, str]:
     machine = platform.machine()
     processors = str(os.cpu_count() or 1)
     return {
-        "arch": _ARCHITECTURES.get(machine, machine),
+        "arch": _GO_ARCH_BY_MACHINE.get(machine, machine),
         "cpu_count": processors,
         "goroutines": str(tasks),
         "max_procs": processors,

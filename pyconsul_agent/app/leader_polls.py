@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from pyconsul_agent.app.factories import Node
 
 POLL_S = 1.0
-CALL_S_MAX = 1.5
+CALL_TIMEOUT_S = 1.5
 MEMBERS_PER_POLL = 16
 """The number of members for which a client's polling interval grows by POLL_S, to bound the load on the servers."""
 SERVERS_CALLED_MAX = 3
@@ -57,7 +57,7 @@ class LeaderPolls:
             return await self._has_stable_leader(node)
         for server in node.servers_to_call()[:SERVERS_CALLED_MAX]:
             with suppress(ConsulError, TimeoutError):  # the findings report servers that do not respond
-                async with timeout(CALL_S_MAX):
+                async with timeout(CALL_TIMEOUT_S):
                     if await node.call_server(server, STATUS_LEADER, DCSpecificRequest(datacenter=self._datacenter)):
                         return True
         return False

@@ -11,7 +11,7 @@ from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import format_os_error
 
 POLL_S = 0.5
-REMINDER_S = 30.0
+REMINDER_INTERVAL_S = 30.0
 
 
 async def wait_for_network(options: Options, reread: Reread, env: Env, log: Log) -> None:
@@ -20,7 +20,7 @@ async def wait_for_network(options: Options, reread: Reread, env: Env, log: Log)
     while reason := options.resolved.missing_network:
         if env.clock.monotonic() >= remind_at:
             log.warn(f"Waiting for the network: {reason}. To use another address, start the agent with -bind")
-            remind_at = env.clock.monotonic() + REMINDER_S
+            remind_at = env.clock.monotonic() + REMINDER_INTERVAL_S
         await sleep(POLL_S)
         options = reread()
     log.info("The network is up", address=options.resolved.advertise)

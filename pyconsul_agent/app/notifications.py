@@ -24,7 +24,7 @@ from pyconsul_agent.server.notifications.notifier import Notifier, Sources
 from pyconsul_agent.structs.diagnosis import Finding
 from pyconsul_agent.structs.notifications import Receiver
 
-TIMEOUT_S = 10.0
+DELIVERY_TIMEOUT_S = 10.0
 RESPONSE_BYTES_READ = 1024
 RETRY_AFTER_S_MAX = 3600.0
 USER_AGENT = ("User-Agent", "pyconsul")
@@ -98,9 +98,9 @@ class Notifications:
 
     async def _send(self, request: Request) -> None:
         try:
-            response = await self._client.ask(request, HeadBuffer(RESPONSE_BYTES_READ), timeout_s=TIMEOUT_S)
+            response = await self._client.ask(request, HeadBuffer(RESPONSE_BYTES_READ), timeout_s=DELIVERY_TIMEOUT_S)
         except NetTimeout:
-            raise DeliveryError(f"no response within {TIMEOUT_S:.0f} s") from None
+            raise DeliveryError(f"no response within {DELIVERY_TIMEOUT_S:.0f} s") from None
         except NetError as error:
             # Use the cause, because the client's own error message includes the URL.
             reason = str(error.__cause__) if isinstance(error.__cause__, NetError) else "the response is not valid HTTP"

@@ -38,7 +38,7 @@ NOT_IN_PLAIN_CLIENTS = (
     "state",
 )
 """The modules that only servers and enrolled clients load. The latter share code with servers, and can become one."""
-LIBRARIES = (
+PRELOADED_LIBRARIES = (
     "_strptime",
     "cProfile",
     "cryptography.hazmat.backends.openssl",
@@ -86,8 +86,8 @@ def needed_modules(options: Options) -> Iterator[str]:
     }
     if not options.server and options.enrolled is None:
         skipped_modules.update(NOT_IN_PLAIN_CLIENTS)
-    yield from _submodules(ROOT_PACKAGE, skipped_modules)
-    yield from LIBRARIES
+    yield from _walk_submodules(ROOT_PACKAGE, skipped_modules)
+    yield from PRELOADED_LIBRARIES
     if any("k8s" in text for text in (*options.retry_join, *options.retry_join_wan)):
         from importlib.util import find_spec
 
@@ -95,11 +95,11 @@ def needed_modules(options: Options) -> Iterator[str]:
             yield "yaml"
 
 
-def _submodules(package: str, skipped: set[str]) -> Iterator[str]:
+def _walk_submodules(package: str, skipped: set[str]) -> Iterator[str]:
     from pkgutil import iter_modules
 
     for module_info in iter_modules(importlib.import_module(package).__path__, f"{package}."):
         if module_info.name.removeprefix(f"{ROOT_PACKAGE}.") not in skipped:
             yield module_info.name
             if module_info.ispkg:
-                yield from _submodules(module_info.name, skipped)
+                yield from _walk_submodules(module_info.name, skipped)

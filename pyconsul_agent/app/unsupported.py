@@ -11,7 +11,7 @@ from operator import attrgetter
 from pyconsul_agent.config.options import Options
 from pyconsul_agent.structs.service_rules import definition_faults
 
-DEFAULTS = Options()
+DEFAULT_OPTIONS = Options()
 
 IGNORED_KEYS = (
     "ui_config.metrics_provider",
@@ -69,5 +69,5 @@ def ca_warnings(options: Options) -> list[str]:
 
 
 def _is_set(options: Options, name: str) -> bool:
-    value, default = attrgetter(name)(options), attrgetter(name)(DEFAULTS)
+    value, default = attrgetter(name)(options), attrgetter(name)(DEFAULT_OPTIONS)
     return bool(value != default)

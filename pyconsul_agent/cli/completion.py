@@ -14,7 +14,7 @@ from typing import TextIO
 PROGRAM_NAMES = ("consul", "pyconsul")
 POINT_VARIABLE = "COMP_POINT"
 LINE_CHARACTERS_MAX = 64 * 1024
-INSTALL = "-autocomplete-install"
+INSTALL_FLAG = "-autocomplete-install"
 ZSH_PREPARE = "autoload -U +X bashcompinit && bashcompinit"
 
 FlagLookup = Callable[[str], Sequence[str]]
@@ -96,7 +96,7 @@ def update_shell_setup(
             "Error: shell completion requires an installed program, and does not work when running as a Python module\n"
         )
         return 1
-    install = arguments[0].lstrip("-") == INSTALL.lstrip("-")
+    install = arguments[0].lstrip("-") == INSTALL_FLAG.lstrip("-")
     changes = _FileChanges()
     try:
         (_install if install else _uninstall)(Path(home), environ, program, changes)

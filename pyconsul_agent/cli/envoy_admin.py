@@ -14,7 +14,7 @@ from pyconsul_agent.cli.failures import Failure
 
 Json = Mapping[str, Any]
 
-TIMEOUT_S = 10.0
+REQUEST_TIMEOUT_S = 10.0
 RESPONSE_BYTES_MAX = 256 * 1024 * 1024
 PORT_MAX = 65535
 TRANSPARENT_LISTENER = "outbound_listener"
@@ -45,7 +45,7 @@ class EnvoyAdmin:
         """Return the JSON object at a path. Raises Failure."""
         address = f"{self.host}:{self.port}"
         try:
-            with closing(http.client.HTTPConnection(self.host, self.port, timeout=TIMEOUT_S)) as connection:
+            with closing(http.client.HTTPConnection(self.host, self.port, timeout=REQUEST_TIMEOUT_S)) as connection:
                 connection.request("GET", path)
                 response = connection.getresponse()
                 status, body = response.status, response.read(RESPONSE_BYTES_MAX)

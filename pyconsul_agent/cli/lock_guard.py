@@ -12,16 +12,16 @@ import select
 import signal
 import time
 
-TICK_S = 0.1
+POLL_INTERVAL_S = 0.1
 """The polling interval. A timer would not count the time during which the machine was suspended."""
-CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+DEADLINE_CLOCK_ID = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
 
 def main() -> None:
     """Wait for `done` on standard input. Kill the process group if a deadline passes or the input closes first."""
     group, deadline, rest = 0, float("inf"), b""
     while True:
-        if select.select([0], [], [], TICK_S)[0]:
+        if select.select([0], [], [], POLL_INTERVAL_S)[0]:
             if not (chunk := os.read(0, 4096)):
                 break
             *lines, rest = (rest + chunk).split(b"\n")
@@ -29,7 +29,7 @@ def main() -> None:
                 if line == b"done":
                     return
                 group, deadline = (group, float(line)) if group else (int(line), deadline)
-        elif time.clock_gettime(CLOCK) >= deadline:
+        elif time.clock_gettime(DEADLINE_CLOCK_ID) >= deadline:
             break
     if group:
         with contextlib.suppress(ProcessLookupError):

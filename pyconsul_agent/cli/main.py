@@ -510,7 +510,7 @@ def _format_command_list(names: Sequence[str], aligned_with: Sequence[str] = ())
     return "".join(f"    {name.split()[-1]:<{width}}    {COMMANDS[name].synopsis}\n" for name in names)
 
 
-def _subcommands(group: str) -> list[str]:
+def _list_subcommands(group: str) -> list[str]:
     """Return the commands in a group, or the top-level commands if `group` is empty."""
     prefix = f"{group} " if group else ""
     return sorted(name for name in COMMANDS if name.startswith(prefix) and " " not in name.removeprefix(prefix))
@@ -522,14 +522,14 @@ def _unknown_command_message(program: str, group: str, words: Sequence[str]) -> 
         return ""
     from difflib import get_close_matches
 
-    similar = get_close_matches(words[0], [name.split()[-1] for name in _subcommands(group)])
+    similar = get_close_matches(words[0], [name.split()[-1] for name in _list_subcommands(group)])
     hint = f" Did you mean {' or '.join(similar)}?" if similar else ""
     command_text = without_join_tokens(" ".join([program, *group.split(), words[0]]))
     return f"\nThere is no command {quote(command_text)}.{hint}\n"
 
 
 def _top_usage(program: str) -> str:
-    names = _subcommands("")
+    names = _list_subcommands("")
     sections = {task: commands.split() for task, commands in HELP_SECTIONS.items()}
     sections["Other commands"] = sorted(set(names).difference(*sections.values()))
     return (
@@ -540,7 +540,7 @@ def _top_usage(program: str) -> str:
 
 
 def _group_usage(program: str, name: str, entry: Entry) -> str:
-    names = _subcommands(name)
+    names = _list_subcommands(name)
     return (
         f"Usage: {program} {name} {entry.group_usage}\n\n  {entry.help}\n\nSubcommands:\n{_format_command_list(names)}"
     )

@@ -16,7 +16,7 @@ from pyconsul_agent.cli.failures import Failure
 INBOUND, INBOUND_REDIRECT = "CONSUL_PROXY_INBOUND", "CONSUL_PROXY_IN_REDIRECT"
 OUTBOUND, OUTBOUND_REDIRECT = "CONSUL_PROXY_OUTPUT", "CONSUL_PROXY_REDIRECT"
 DNS_CHAIN = "CONSUL_DNS_REDIRECT"
-CHAINS = (INBOUND, INBOUND_REDIRECT, OUTBOUND, OUTBOUND_REDIRECT, DNS_CHAIN)
+IPTABLES_CHAINS = (INBOUND, INBOUND_REDIRECT, OUTBOUND, OUTBOUND_REDIRECT, DNS_CHAIN)
 LOOPBACK = "127.0.0.1"
 SKIP_OPEN_CONNECTIONS = "-p tcp ! --syn -j RETURN"
 """A rule that exempts already established connections from redirection.
@@ -45,11 +45,11 @@ class Redirection:
 
 def iptables_script(wanted: Redirection, saved: str) -> str:
     """Return the input for `iptables-restore --noflush` that replaces our rules in `saved`, the current nat table."""
-    declarations = [f":{chain} - [0:0]" for chain in CHAINS]  # declaring a chain empties it
+    declarations = [f":{chain} - [0:0]" for chain in IPTABLES_CHAINS]  # declaring a chain empties it
     old_jumps = [
         line.replace("-A", "-D", 1)
         for line in saved.splitlines()
-        if line.startswith(("-A OUTPUT ", "-A PREROUTING ")) and line.split()[-1] in CHAINS
+        if line.startswith(("-A OUTPUT ", "-A PREROUTING ")) and line.split()[-1] in IPTABLES_CHAINS
     ]
     lines = [
         "*nat",

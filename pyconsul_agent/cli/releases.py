@@ -35,7 +35,7 @@ It is in /usr/bin because sudo on Red Hat systems does not search /usr/local/bin
 """
 OPTIONAL_COMMAND_LINKS = (Path("/usr/local/bin/pyconsul"), Path("/usr/local/bin/consul"), Path("/usr/bin/consul"))
 """Optional links, which follow the active release if the operator has created them."""
-DISTRIBUTION = "pyconsul-agent"
+DISTRIBUTION_NAME = "pyconsul-agent"
 PACKAGING_TOOLS = ("pip", "setuptools", "wheel")
 EXTRA_PACKAGES = ("botocore", "pyyaml")
 """The packages installed by the agent's own extras. pip does not mark these as requested."""
@@ -74,7 +74,7 @@ def build(requirements: Sequence[str], active: Path | None, environ: Mapping[str
     try:
         _run([str(python), "-I", "-m", "venv", str(release)], environ, f"{python} cannot create a virtual environment")
         _run([*pip, *requirements], environ, "pip cannot install the new release")
-        if DISTRIBUTION not in _distributions(release):
+        if DISTRIBUTION_NAME not in _read_installed_packages(release):
             raise Failure(f"Error: {requirements[0]} is not a release of pyconsul")
         if added_packages := _added_packages(active, release):
             _run(
@@ -98,7 +98,7 @@ def _run(command: Sequence[str], environ: Mapping[str, str], failed: str) -> Non
         raise Failure("\n".join([f"Error: {failed}. Nothing was changed.", *last_lines]))
 
 
-def _distributions(environment: Path) -> dict[str, metadata.Distribution]:
+def _read_installed_packages(environment: Path) -> dict[str, metadata.Distribution]:
     """Return a virtual environment's packages by normalized name.
 
     The result is empty for a system-wide installation.
@@ -120,10 +120,10 @@ def _added_packages(active: Path | None, release: Path) -> list[str]:
     """
     if active is None:
         return []
-    installed_names = {*PACKAGING_TOOLS, *_distributions(release)}
+    installed_names = {*PACKAGING_TOOLS, *_read_installed_packages(release)}
     return [
         f"{name}=={distribution.version}"
-        for name, distribution in sorted(_distributions(active).items())
+        for name, distribution in sorted(_read_installed_packages(active).items())
         if name not in installed_names and (name in EXTRA_PACKAGES or distribution.read_text("REQUESTED") is not None)
     ]
 
@@ -131,7 +131,7 @@ def _added_packages(active: Path | None, release: Path) -> list[str]:
 def version_of(program: Sequence[str]) -> str:
     """Return a release's version and location, for messages."""
     environment = environment_directory(program)
-    distribution = _distributions(environment).get(DISTRIBUTION)
+    distribution = _read_installed_packages(environment).get(DISTRIBUTION_NAME)
     return f"pyconsul {distribution.version} in {environment}" if distribution else f"pyconsul in {environment}"
 
 
@@ -143,10 +143,10 @@ def is_same(one: Path, other: Path) -> bool:
 def _environment_contents(environment: Path) -> set[str]:
     contents = {str((environment / "bin" / "python").resolve())}
     contents.update(path.name for path in environment.glob("lib/python*"))
-    for name, distribution in _distributions(environment).items():
+    for name, distribution in _read_installed_packages(environment).items():
         if name not in PACKAGING_TOOLS:
             contents.add(f"{name}=={distribution.version}")
-        if name == DISTRIBUTION:
+        if name == DISTRIBUTION_NAME:
             own_files = [file for file in distribution.files or () if file.parts[0] == "pyconsul_agent"]
             contents.update(f"{file} {file.hash.value}" for file in own_files if file.hash)
     return contents

@@ -157,10 +157,10 @@ def first_start_text(command: Sequence[str]) -> str:
 def _quote_command(command: Sequence[str]) -> str:
     """Quote a command line for systemd.service(5). `$` is not expanded in the program's path, so it is not escaped."""
     program, *arguments = command
-    return " ".join(map(_quoted, [program, *(argument.replace("$", "$$") for argument in arguments)]))
+    return " ".join(map(_quote_argument, [program, *(argument.replace("$", "$$") for argument in arguments)]))
 
 
-def _quoted(word: str) -> str:
+def _quote_argument(word: str) -> str:
     if re.fullmatch(r"[\w/=:,.@+-]+", word, re.ASCII):
         return word
     escaped_word = re.sub(

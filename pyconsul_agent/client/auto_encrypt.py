@@ -36,7 +36,7 @@ SIGN_METHOD = "AutoEncrypt.Sign"
 ANSWER_TIMEOUT_S = 30.0
 IMMEDIATE_ATTEMPTS = 2
 """How many attempts are made without a pause."""
-PAUSE_S_MAX = 600.0
+BACKOFF_S_MAX = 600.0
 RENEWAL_WINDOW = (0.6, 0.9)
 """The range, as fractions of a certificate's remaining lifetime, within which it is renewed."""
 ROOTS_PAUSE_S, FAILED_PAUSE_S = 1.0, 10.0
@@ -141,9 +141,9 @@ class AutoEncrypt:
         """Yield the pause before each attempt, with up to 25% jitter."""
         yield from (0.0,) * IMMEDIATE_ATTEMPTS
         for failures in itertools.count():
-            yield backoff_s(failures, 1.0, PAUSE_S_MAX) * self._random.uniform(1.0, 1.25)
+            yield backoff_s(failures, 1.0, BACKOFF_S_MAX) * self._random.uniform(1.0, 1.25)
 
-    async def _servers(self) -> AsyncGenerator[str, None]:
+    async def _iter_candidate_servers(self) -> AsyncGenerator[str, None]:
         """Yield the servers to ask. For a renewal, live members come first, as the configured ones may be gone."""
         members = self._members() if self._expires_at_s else ()
         alive_addresses = [
@@ -171,7 +171,7 @@ class AutoEncrypt:
             uri, ["localhost", *cert_request.dns_names], ["127.0.0.1", "::1", *cert_request.ip_addresses]
         )
         body = msgpack.encode(CASignRequest(datacenter=cert_request.datacenter, csr=request, token=self._token()))
-        async with aclosing(self._servers()) as servers:
+        async with aclosing(self._iter_candidate_servers()) as servers:
             async for text in servers:
                 try:
                     for host in await self._resolver.resolve(parse_join_address(text, 1).host):

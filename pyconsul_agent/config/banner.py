@@ -9,7 +9,7 @@ from __future__ import annotations
 from pyconsul_agent.config.options import Options
 from pyconsul_agent.hostport import endpoint
 
-_FOOTER = "\n==> Log data will now stream in as it occurs:\n\n"
+_BANNER_FOOTER = "\n==> Log data will now stream in as it occurs:\n\n"
 
 
 def banner_header(options: Options) -> str:
@@ -75,7 +75,7 @@ def _modern_banner(options: Options, node_id: str, encrypted: bool) -> str:
             f"TLS-Incoming: {_go(tls.verify_incoming)}, Auto-Encrypt-TLS: {_go(auto_encrypt)}",
         ),
     ]
-    return "==> Starting Consul agent...\n" + _rows(rows, 18) + _FOOTER
+    return "==> Starting Consul agent...\n" + _rows(rows, 18) + _BANNER_FOOTER
 
 
 def _classic_banner(options: Options, encrypted: bool) -> str:
@@ -96,4 +96,4 @@ def _classic_banner(options: Options, encrypted: bool) -> str:
         ),
         ("Atlas", "<disabled>"),
     ]
-    return "==> Consul agent running!\n" + _rows(rows, 18) + _FOOTER
+    return "==> Consul agent running!\n" + _rows(rows, 18) + _BANNER_FOOTER

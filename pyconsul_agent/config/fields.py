@@ -13,7 +13,7 @@ T = TypeVar("T")
 Raw = Mapping[str, Any]
 """A decoded configuration block, mapping lowercase keys to strings, numbers, booleans, lists and nested blocks."""
 
-EMPTY: Mapping[str, Any] = MappingProxyType({})
+EMPTY_MAPPING: Mapping[str, Any] = MappingProxyType({})
 
 
 class FieldOptions(TypedDict, total=False):
@@ -29,8 +29,8 @@ class FieldOptions(TypedDict, total=False):
 
 def _option(kind: str, default: Any, more: FieldOptions) -> Any:
     metadata = {"kind": kind, "key": "", **more}
-    if default is EMPTY:
-        return field(default_factory=lambda: EMPTY, metadata=metadata)
+    if default is EMPTY_MAPPING:
+        return field(default_factory=lambda: EMPTY_MAPPING, metadata=metadata)
     return field(default=default, metadata=metadata, repr=kind != "blocks")  # watch blocks may contain tokens
 
 
@@ -87,19 +87,19 @@ def optional_texts(**more: Unpack[FieldOptions]) -> tuple[str, ...] | None:
 
 def text_map(**more: Unpack[FieldOptions]) -> Mapping[str, str]:
     """Declare a map of strings."""
-    return _option("text_map", EMPTY, more)  # type: ignore[no-any-return]
+    return _option("text_map", EMPTY_MAPPING, more)  # type: ignore[no-any-return]
 
 
 def secret_map(**more: Unpack[FieldOptions]) -> Mapping[str, str]:
     """Declare a map of secret strings, which is omitted from `repr`."""
     metadata = {"kind": "text_map", "key": "", **more}
-    declaration: Mapping[str, str] = field(default_factory=lambda: EMPTY, metadata=metadata, repr=False)
+    declaration: Mapping[str, str] = field(default_factory=lambda: EMPTY_MAPPING, metadata=metadata, repr=False)
     return declaration
 
 
 def duration_map(**more: Unpack[FieldOptions]) -> Mapping[str, float]:
     """Declare a map of durations in seconds."""
-    return _option("duration_map", EMPTY, more)  # type: ignore[no-any-return]
+    return _option("duration_map", EMPTY_MAPPING, more)  # type: ignore[no-any-return]
 
 
 def blocks(**more: Unpack[FieldOptions]) -> tuple[Raw, ...]:
@@ -115,7 +115,7 @@ def definitions(form: type[T], **more: Unpack[FieldOptions]) -> tuple[T, ...]:
 
 def block(**more: Unpack[FieldOptions]) -> Raw:
     """Declare a block that another package interprets."""
-    return _option("block", EMPTY, more)  # type: ignore[no-any-return]
+    return _option("block", EMPTY_MAPPING, more)  # type: ignore[no-any-return]
 
 
 def derived(default: Any) -> Any:

@@ -79,7 +79,9 @@ def expand(text: str, addresses: Sequence[InterfaceAddress]) -> str:
     try:
         if "{{" in _TEMPLATE_PATTERN.sub("", text):
             raise Refused("unexpected unclosed action in command")
-        return _TEMPLATE_PATTERN.sub(lambda match: _evaluate(match.group(1).strip(), _by_interface(addresses)), text)
+        return _TEMPLATE_PATTERN.sub(
+            lambda match: _evaluate(match.group(1).strip(), _group_by_interface(addresses)), text
+        )
     except Refused as reason:
         quoted_text = quote(text)
         raise ConfigError(
@@ -87,7 +89,7 @@ def expand(text: str, addresses: Sequence[InterfaceAddress]) -> str:
         ) from None
 
 
-def _by_interface(addresses: Sequence[InterfaceAddress]) -> list[Candidate]:
+def _group_by_interface(addresses: Sequence[InterfaceAddress]) -> list[Candidate]:
     """Return the addresses grouped by interface."""
     names = [address.interface for address in addresses]
     return [Candidate(address) for address in sorted(addresses, key=lambda each: names.index(each.interface))]

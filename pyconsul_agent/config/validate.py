@@ -47,7 +47,7 @@ CONSENSUS_DOCS_HINT = "See https://www.consul.io/docs/internals/consensus.html#d
 
 CANNOT_START_SUFFIX = "an agent cannot start without it"
 """The suffix of a warning about a file or directory that is missing on this machine."""
-CHOICES = {
+ALLOWED_VALUES_BY_KEY = {
     "present_version": ("", *PRESENTABLE_VERSIONS),
     "default_intention_policy": ("", "allow", "deny"),
     "dns_config.recursor_strategy": ("sequential", "random"),
@@ -480,7 +480,7 @@ def _scaled_performance(options: Options) -> Performance:
 
 def check_choices(options: Options) -> None:
     """Validate the keys that take one of a fixed set of values, and the minimums of timeouts. Raises ConfigError."""
-    for key, words in CHOICES.items():
+    for key, words in ALLOWED_VALUES_BY_KEY.items():
         if (value := attrgetter(key)(options)) not in words:
             raise ConfigError(f"{key} cannot be {value!r}. Must be one of {', '.join(filter(None, words))}")
     for key, least_s in TIMEOUTS_S_MIN.items():

@@ -8,12 +8,12 @@ from pyconsul_agent.api.health import worst_status
 from pyconsul_agent.errors import ConsulError
 
 LINES_MAX = 50
-TIMEOUT_S = 5.0
+READ_TIMEOUT_S = 5.0
 
 
 async def catalog(client: Client) -> list[str]:
     """Return lines that list the nodes, service instances and keys, or the error that prevented reading them."""
-    options: ReadOptions = {"stale": True, "timeout": TIMEOUT_S}  # stale reads work without a leader
+    options: ReadOptions = {"stale": True, "timeout": READ_TIMEOUT_S}  # stale reads work without a leader
     lines = []
     try:
         checks = [check for check in await client.health.checks(**options) if not check.service_id]

@@ -40,11 +40,11 @@ from pyconsul_agent.telemetry.logging import LogStream, parse_level
 T = TypeVar("T")
 
 LOG_LINES_MAX = 2000
-RETRY_S = 0.01
+RETRY_DELAY_S = 0.01
 WAIT_S = 1.0
 ATTEMPT_TIMEOUT_S = 3.0
 """How long to wait for a server before retrying, in case the request went to a server that is cut off."""
-GOSSIP = {"gossip_interval": "1s", "probe_interval": "1s", "probe_timeout": "500ms"}
+GOSSIP_TIMING = {"gossip_interval": "1s", "probe_interval": "1s", "probe_timeout": "500ms"}
 DEFAULTS: Mapping[str, Any] = {
     "server": True,
     "log_level": "INFO",
@@ -53,8 +53,8 @@ DEFAULTS: Mapping[str, Any] = {
     "autopilot": {"cleanup_dead_servers": False},
     "limits": {"http_max_conns_per_client": 10_000},
     "ports": {"grpc": -1},
-    "gossip_lan": GOSSIP,
-    "gossip_wan": GOSSIP,
+    "gossip_lan": GOSSIP_TIMING,
+    "gossip_wan": GOSSIP_TIMING,
 }
 """The settings in which an embedded agent differs from a standalone agent, including one started with `-dev`.
 
@@ -260,7 +260,7 @@ class Instance:
                 async with timeout(ATTEMPT_TIMEOUT_S):
                     reply = await self._agent.delegate.call(HEALTH_NODE_CHECKS, request)
             except (RPCError, NetError, TimeoutError):
-                await sleep(RETRY_S)
+                await sleep(RETRY_DELAY_S)
                 continue
             if may_be_hidden or any(
                 row.check_id == "serfHealth" and row.status == "passing" for row in reply.health_checks or ()

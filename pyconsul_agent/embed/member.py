@@ -30,16 +30,16 @@ That clock is fast-forwarded during startup unless the agent joins external agen
 """
 PORTS = {"dns": 8600, "http": 8500, "server": 8300, "serf_lan": 8301, "serf_wan": 8302}
 """Consul's default ports, which are used if they are free."""
-OUTSIDE = {"retry_join", "start_join", "retry_join_wan", "start_join_wan"}
+JOIN_CONFIG_KEYS = {"retry_join", "start_join", "retry_join_wan", "start_join_wan"}
 """Configuration keys that join external agents. Those agents run in real time, so the clock cannot be advanced."""
 NAME = "server-1"
-ROOM = FREE_FRACTION_TO_ACCEPT + 0.05
+FREE_DESCRIPTOR_FRACTION_MIN = FREE_FRACTION_TO_ACCEPT + 0.05
 """The fraction of file descriptors that must be free to start another agent."""
 
 
 def check_descriptors(name: str) -> None:
     """Raise ConsulError if so few file descriptors are left that an agent would refuse connections."""
-    if not has_room(ROOM):
+    if not has_room(FREE_DESCRIPTOR_FRACTION_MIN):
         raise ConsulError(f"{name} cannot start: too many open files; stop other agents or raise `ulimit -n`")
 
 
@@ -132,7 +132,7 @@ class Member:
 
     async def advance(self, time_s: float) -> None:
         """Fast-forward the clock by `time_s` for all agents on this loop. Raises ConsulError."""
-        if OUTSIDE & self.config.keys():
+        if JOIN_CONFIG_KEYS & self.config.keys():
             raise ConsulError(f"the clock of {self.name} cannot be changed: it has joined agents outside this process")
         await _loop().fast_forward(time_s)
 
@@ -157,7 +157,7 @@ class Member:
 
     async def quickly(self, work: Coroutine[Any, Any, T]) -> T:
         """Run `work` with the clock fast-forwarded, unless external agents require real time. Raises TimeoutError."""
-        if OUTSIDE & self.config.keys():
+        if JOIN_CONFIG_KEYS & self.config.keys():
             async with timeout(READY_TIMEOUT_S):
                 return await work
         return await _loop().fast_forward_during(work, READY_TIMEOUT_S)

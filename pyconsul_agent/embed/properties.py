@@ -9,7 +9,7 @@ from pyconsul_agent.embed.trace import RecordedRequest
 from pyconsul_agent.errors import ConsulError
 from pyconsul_agent.hostport import dialable_host
 
-UNIX = "unix://"
+UNIX_SCHEME = "unix://"
 
 
 class AgentProperties:
@@ -35,7 +35,7 @@ class AgentProperties:
     @property
     def url(self) -> str:
         """The URL of the agent's HTTP API, such as `http://127.0.0.1:8500`."""
-        if self.http.host.startswith(UNIX):
+        if self.http.host.startswith(UNIX_SCHEME):
             return self.http.host
         return f"{'https' if self._is_https else 'http'}://{self.http}"
 

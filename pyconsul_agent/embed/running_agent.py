@@ -19,9 +19,9 @@ from pyconsul_agent.embed.trace import RecordedRequest
 from pyconsul_agent.env.loop_thread import LoopThread
 from pyconsul_agent.errors import ConfigError, ConsulError
 
-TIMEOUT_S = 15.0
-KV = "/v1/kv/"
-REGISTER = "/v1/agent/service/register"
+REQUEST_TIMEOUT_S = 15.0
+KV_PATH = "/v1/kv/"
+REGISTER_PATH = "/v1/agent/service/register"
 DNS_PORT = 8600
 
 
@@ -77,15 +77,15 @@ class RunningAgent(Agent):
         self, method: str, target: str, body: bytes = b"", *, timeout: Duration | None = None, token: str | None = None
     ) -> Reply:
         path = target.partition("?")[0]
-        if method == "PUT" and path.startswith(KV):
+        if method == "PUT" and path.startswith(KV_PATH):
             await self._note_if_new(path)
         elif method == "PUT" and path.startswith(EXPIRY_PATH):
-            await self._note_if_new(KV + path.removeprefix(EXPIRY_PATH))
+            await self._note_if_new(KV_PATH + path.removeprefix(EXPIRY_PATH))
         elif method == "PUT" and path == TXN:
             for operation in (step.get("KV") or {} for step in json.loads(body)):
                 if operation.get("Verb") in ("set", "cas", "lock", "unlock") and operation.get("Key"):
-                    await self._note_if_new(KV + quote(operation["Key"], safe=""))
-        elif method == "PUT" and path == REGISTER:
+                    await self._note_if_new(KV_PATH + quote(operation["Key"], safe=""))
+        elif method == "PUT" and path == REGISTER_PATH:
             document = json.loads(body)
             service_id = document.get("ID") or document.get("Name")
             if service_id and service_id not in (await self._caller.get("/v1/agent/services")).json():
@@ -99,7 +99,7 @@ class RunningAgent(Agent):
     async def _send_request(
         self, method: str, target: str, body: bytes = b"", timeout: Duration | None = None, token: str | None = None
     ) -> Reply:
-        limit = request_timeout(target, timeout, TIMEOUT_S)
+        limit = request_timeout(target, timeout, REQUEST_TIMEOUT_S)
         return await self._run_on_loop(
             asyncio.to_thread(self._transport.send, method, target, body, timeout=limit, token=token)
         )

@@ -11,7 +11,7 @@ import os
 from collections.abc import Mapping
 
 ENV_VAR = "PYCONSUL_ADDRESS_FILE"
-BYTES_MAX = 4096
+FILE_BYTES_MAX = 4096
 NO_HTTP = "none"
 """The content of the file when the agent has no HTTP API."""
 
@@ -31,7 +31,7 @@ def read(environ: Mapping[str, str]) -> str:
     """Return the URL, `NO_HTTP`, or "" if no agent has written the file."""
     try:
         with open(environ.get(ENV_VAR) or "/dev/null", encoding="utf-8", errors="replace") as file:
-            return file.read(BYTES_MAX).strip()
+            return file.read(FILE_BYTES_MAX).strip()
     except OSError:
         return ""
 

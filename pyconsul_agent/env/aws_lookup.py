@@ -21,7 +21,7 @@ import botocore.session
 from botocore.config import Config
 from botocore.utils import IMDSRegionProvider
 
-ATTEMPTS = 5
+REQUEST_ATTEMPTS_MAX = 5
 """Attempts per request. botocore's standard mode backs off with jitter after throttling and transient errors."""
 CONNECT_S, READ_S = 5.0, 20.0
 INSTANCES_PER_PAGE = 1000
@@ -118,7 +118,9 @@ def addresses(settings: Settings) -> list[str]:
         aws_secret_access_key=settings.get("secret_access_key") or None,
         aws_session_token=settings.get("session_token") or None,
         config=Config(
-            retries={"mode": "standard", "total_max_attempts": ATTEMPTS}, connect_timeout=CONNECT_S, read_timeout=READ_S
+            retries={"mode": "standard", "total_max_attempts": REQUEST_ATTEMPTS_MAX},
+            connect_timeout=CONNECT_S,
+            read_timeout=READ_S,
         ),
     )
     return list((task_addresses if settings["service"] == "ecs" else instance_addresses)(client, settings))

@@ -10,7 +10,7 @@ from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import DialError, NetError, NetTimeout
 from pyconsul_agent.hostport import endpoint
 
-SHARE_S_MIN = 2.0
+PER_ADDRESS_TIMEOUT_S_MIN = 2.0
 """The minimum time for each address, even if that leaves less for the others."""
 
 
@@ -42,7 +42,7 @@ async def open_by_name(
         left_s = end - loop.time()
         if left_s <= 0:
             break
-        share_s = min(left_s, max(left_s / (len(addresses) - position), SHARE_S_MIN))
+        share_s = min(left_s, max(left_s / (len(addresses) - position), PER_ADDRESS_TIMEOUT_S_MIN))
         try:
             return await open_stream(net, address, port, timeout_s=share_s, tls=tls, server_name=server_name or host)
         except NetError as error:

@@ -25,11 +25,11 @@ from pyconsul_agent.errors import ConsulError
 
 T = TypeVar("T")
 
-STEP_S_MAX = 1.0
+CLOCK_SKIP_S_MAX = 1.0
 """The largest clock jump, so that code that polls the clock sees it advance."""
 
 
-WAIT_S_MAX = 5.0
+EXTERNAL_WAIT_S_MAX = 5.0
 """The maximum real time that fast-forwarding waits for one external operation. Some connections never close."""
 POLL_INTERVAL_S = 0.05
 EXTERNAL_WORK_PRUNE_AT = 64
@@ -69,7 +69,7 @@ class _SkippingSelector(selectors.DefaultSelector):
         self.forget()
         if self.external_waits:
             return super().select(POLL_INTERVAL_S if timeout is None else min(timeout, POLL_INTERVAL_S))
-        self.ahead_s += min(remaining_s, STEP_S_MAX if timeout is None else timeout, STEP_S_MAX)
+        self.ahead_s += min(remaining_s, CLOCK_SKIP_S_MAX if timeout is None else timeout, CLOCK_SKIP_S_MAX)
         return events
 
     def forget(self) -> None:
@@ -101,7 +101,7 @@ class FastForwardLoop(asyncio.SelectorEventLoop):
         """Suspend fast-forwarding until `is_over()` is true, because an external operation runs in real time."""
         if len(self._skipping_selector.external_waits) >= EXTERNAL_WORK_PRUNE_AT:
             self._skipping_selector.forget()
-        self._skipping_selector.external_waits.append((is_over, _real_monotonic() + WAIT_S_MAX))
+        self._skipping_selector.external_waits.append((is_over, _real_monotonic() + EXTERNAL_WAIT_S_MAX))
 
     async def fast_forward(self, seconds: float) -> None:
         """Fast-forward the clock by `seconds`, and return when everything that became due has run."""
@@ -220,7 +220,7 @@ class LoopThread:
 
         self.loop.call_soon_threadsafe(begin)
         if _is_in_trio():
-            return await _awaited_in_trio(outcome, cancel)
+            return await _await_in_trio(outcome, cancel)
         future = asyncio.wrap_future(outcome)
         try:
             return await asyncio.shield(future)
@@ -271,7 +271,7 @@ def _is_in_trio() -> bool:
         return False
 
 
-async def _awaited_in_trio(outcome: concurrent.futures.Future[T], cancel: Callable[[], None]) -> T:
+async def _await_in_trio(outcome: concurrent.futures.Future[T], cancel: Callable[[], None]) -> T:
     trio = sys.modules["trio"]
     token, done = trio.lowlevel.current_trio_token(), trio.Event()
     outcome.add_done_callback(lambda _: token.run_sync_soon(done.set))

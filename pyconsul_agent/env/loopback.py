@@ -13,17 +13,17 @@ from dataclasses import dataclass
 
 from pyconsul_agent.errors import ConfigError
 
-NETWORK = "127.64.0.0/10"
+LOOPBACK_NETWORK = "127.64.0.0/10"
 """The network from which addresses are picked at random. It is unused by default."""
 ENV_VAR = "PYCONSUL_LOOPBACK"
-"""The environment variable that overrides `NETWORK` with another network or with SHARED."""
+"""The environment variable that overrides `LOOPBACK_NETWORK` with another network or with SHARED."""
 SHARED_ADDRESS = "127.0.0.1"
 SHARED_PORTS = range(10_000, 32_768)
 """The ports for agents that share an address.
 
 They are below the ephemeral range, so an outgoing connection cannot take an agent's port while the agent is down.
 """
-TRIES = 16
+BIND_ATTEMPTS_MAX = 16
 
 _recent_ports: deque[int] = deque(maxlen=2000)
 """The ports most recently picked in this process. Their agents may not be listening yet."""
@@ -44,13 +44,13 @@ def pick_free_address(ports: Mapping[str, int], environ: Mapping[str, str]) -> A
     listens on it on all addresses. On other systems, agents share one address and use random ports, because two
     processes starting together would both find the preferred ports free.
     """
-    address = text = environ.get(ENV_VAR) or NETWORK
+    address = text = environ.get(ENV_VAR) or LOOPBACK_NETWORK
     if text != SHARED_ADDRESS:
         network = _parse_network(text)
         random_address = str(network[1 + secrets.randbelow(network.num_addresses - 2)])
         address = random_address if can_listen_on(random_address) else SHARED_ADDRESS
     with contextlib.ExitStack() as stack:
-        return AgentAddress(address, {name: _free_port(stack, address, port) for name, port in ports.items()})
+        return AgentAddress(address, {name: _reserve_port(stack, address, port) for name, port in ports.items()})
 
 
 def can_listen_on(address: str) -> bool:
@@ -72,9 +72,9 @@ def _random_port() -> int:
     return port
 
 
-def _free_port(opened: contextlib.ExitStack, address: str, wanted: int) -> int:
+def _reserve_port(opened: contextlib.ExitStack, address: str, wanted: int) -> int:
     """Return a port that is free for TCP and UDP. The sockets stay open so that it is not picked twice."""
-    for tries_left in reversed(range(TRIES)):
+    for tries_left in reversed(range(BIND_ATTEMPTS_MAX)):
         if address == SHARED_ADDRESS:
             wanted = _random_port()
         stream = opened.enter_context(socket.socket())

@@ -20,7 +20,7 @@ FileReader = Callable[[str], bytes]
 """A function that returns a file's content. Raises OSError."""
 
 BLOCK_PATTERN = patterns.pattern(r"-----BEGIN ([A-Z0-9 ]+)-----([^-]*(?:-(?!----)[^-]*)*)-----END \1-----")
-BEGIN = "-----BEGIN "
+BEGIN_MARKER = "-----BEGIN "
 BEGIN_IN_BASE64 = "LS0tLS1CRUdJ"
 CERTIFICATE_LABELS = ("CERTIFICATE", "X509 CERTIFICATE", "TRUSTED CERTIFICATE")
 PRIVATE_KEY_LABEL = "PRIVATE KEY"
@@ -52,7 +52,7 @@ def read_pem(path: str, read: FileReader) -> str:
     except OSError as error:
         raise UnreadableFile(f"open {path}: {(error.strerror or str(error)).lower()}") from None
     text = normalize_text(data)
-    if text.count(BEGIN) > len(BLOCK_PATTERN.findall(text)):
+    if text.count(BEGIN_MARKER) > len(BLOCK_PATTERN.findall(text)):
         raise ValueError(f"{path} is damaged: a PEM block has no END line")
     return text
 
@@ -82,7 +82,7 @@ def private_keys(text: str) -> list[str]:
         kind, body = match[1], _strip_line_breaks(match[2])
         if kind.endswith(PRIVATE_KEY_LABEL):
             lines = [body[start : start + LINE_CHARS] for start in range(0, len(body), LINE_CHARS)]
-            tidy = "\n".join([f"{BEGIN}{kind}-----", *lines, f"-----END {kind}-----"])
+            tidy = "\n".join([f"{BEGIN_MARKER}{kind}-----", *lines, f"-----END {kind}-----"])
             keys.append((match[0] if is_encrypted(match[0]) else tidy) + "\n")
     return keys
 

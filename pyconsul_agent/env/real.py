@@ -30,7 +30,7 @@ from pyconsul_agent.env.resolver import RealResolver
 
 T = TypeVar("T")
 
-QUEUE_MAX = 64
+WORKER_QUEUE_MAX = 64
 
 
 class RealClock:
@@ -153,7 +153,7 @@ class RealBlocking:
     async def __call__(self, work: Callable[[], T]) -> T:
         return await self._shared_worker(work)
 
-    def worker(self, name: str, *, queue_max: int = QUEUE_MAX) -> RealWorker:
+    def worker(self, name: str, *, queue_max: int = WORKER_QUEUE_MAX) -> RealWorker:
         worker = RealWorker(name, queue_max=queue_max)
         self._workers.append(worker)
         return worker

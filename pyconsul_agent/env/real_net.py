@@ -29,7 +29,7 @@ ProtocolT = TypeVar("ProtocolT", bound=asyncio.BaseProtocol)
 
 ProtocolFactory = Callable[[], asyncio.BaseProtocol]
 
-BACKLOG = 1024
+LISTEN_BACKLOG = 1024
 LISTEN_SOCKET_COPIES = 8
 """The number of duplicates of each listening socket.
 
@@ -205,7 +205,7 @@ class RealNet:
             admit = self._with_admission(factory)
             try:
                 return await _start_serving(
-                    loop.create_server(admit, sock=sock, ssl=tls, backlog=BACKLOG, start_serving=False)
+                    loop.create_server(admit, sock=sock, ssl=tls, backlog=LISTEN_BACKLOG, start_serving=False)
                 )
             except OSError as error:
                 sock.close()
@@ -329,7 +329,7 @@ class RealNet:
             os.chmod(path, mode)
             server = await _start_serving(
                 asyncio.get_running_loop().create_unix_server(
-                    self._with_admission(factory), sock=sock, backlog=BACKLOG, start_serving=False
+                    self._with_admission(factory), sock=sock, backlog=LISTEN_BACKLOG, start_serving=False
                 )
             )
         except OSError as error:

@@ -26,7 +26,7 @@ BURST_PAUSE_S = 0.05
 It limits reading to 20 MiB/s, so that a child that writes endlessly cannot monopolize this process.
 """
 ERRORS_BYTES_MAX = 1024
-POLL_S = 0.02
+POLL_INTERVAL_S = 0.02
 """The interval at which a child is polled when pidfd is unavailable."""
 
 
@@ -125,7 +125,7 @@ class _Child:
         self._poll = None
         if self._popen.poll() is None:
             if self._pidfd < 0:
-                self._poll = self._loop.call_later(POLL_S, self._reap_if_exited)
+                self._poll = self._loop.call_later(POLL_INTERVAL_S, self._reap_if_exited)
             return
         self._close_pidfd()
         if not self.exited.done():
@@ -163,11 +163,11 @@ class _StderrCapture:
         self.text = b""
         self._pipe, self.write_fd = os.pipe()
         os.set_blocking(self._pipe, False)
-        self._timer = asyncio.get_running_loop().call_later(POLL_S, self._poll)
+        self._timer = asyncio.get_running_loop().call_later(POLL_INTERVAL_S, self._poll)
 
     def _poll(self) -> None:
         self._read()
-        self._timer = asyncio.get_running_loop().call_later(POLL_S, self._poll)
+        self._timer = asyncio.get_running_loop().call_later(POLL_INTERVAL_S, self._poll)
 
     def _read(self) -> None:
         with contextlib.suppress(BlockingIOError):

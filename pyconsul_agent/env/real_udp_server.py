@@ -19,7 +19,7 @@ from pyconsul_agent.env.base import V4_IN_V6, Address, as_ipv4
 DATAGRAMS_PER_WAKE_MAX = 64
 """The maximum number of datagrams read per wake-up, so that other work is not starved."""
 
-BATCH_MAX = 16
+DATAGRAMS_PER_BATCH_MAX = 16
 """The number of datagrams read, processed and sent as a batch, which uses less CPU than handling them singly."""
 
 SLOW_PATH_WEIGHT = 4
@@ -28,7 +28,7 @@ later.
 """
 
 DATAGRAM_BYTES_MAX = 65536
-WILDCARDS = frozenset({"0.0.0.0", "::"})  # noqa: S104
+WILDCARD_ADDRESSES = frozenset({"0.0.0.0", "::"})  # noqa: S104
 IPV6_RECVPKTINFO = getattr(socket, "IPV6_RECVPKTINFO", {"linux": 49, "darwin": 61}.get(sys.platform))
 IP_PKTINFO = getattr(socket, "IP_PKTINFO", {"linux": 8, "darwin": 26}.get(sys.platform))
 ANCILLARY_BYTES = 256
@@ -54,7 +54,7 @@ class RealUDPServer:
         self._on_datagram = receive
         self._local_address: Address = sock.getsockname()[:2]
         self._closed = False
-        self._is_wildcard = self._local_address[0] in WILDCARDS
+        self._is_wildcard = self._local_address[0] in WILDCARD_ADDRESSES
         if self._is_wildcard:
             enable_packet_info(sock)
         loop.add_reader(sock.fileno(), self._drain)
@@ -85,7 +85,7 @@ class RealUDPServer:
         try_fast_reply, budget = self._try_fast_reply, DATAGRAMS_PER_WAKE_MAX
         while budget > 0 and not self._closed:
             batch = self._read()
-            budget = budget - BATCH_MAX if len(batch) == BATCH_MAX else 0
+            budget = budget - DATAGRAMS_PER_BATCH_MAX if len(batch) == DATAGRAMS_PER_BATCH_MAX else 0
             answers = []
             for data, from_, ancillary in batch:
                 if (answer := try_fast_reply(data)) is not None:
@@ -99,7 +99,7 @@ class RealUDPServer:
     def _read(self) -> list[tuple[bytes, Any, Any]]:
         """Read a batch of pending datagrams, each with its sender and the ancillary data for the response."""
         batch: list[tuple[bytes, Any, Any]] = []
-        for _ in range(BATCH_MAX):
+        for _ in range(DATAGRAMS_PER_BATCH_MAX):
             try:
                 if self._is_wildcard:
                     data, ancillary, _, from_ = self._socket.recvmsg(DATAGRAM_BYTES_MAX, ANCILLARY_BYTES)

@@ -23,14 +23,14 @@ from botocore.config import Config
 
 from pyconsul_agent.env.aws_lookup import go_compatible_session
 
-ATTEMPTS = 2
+REQUEST_ATTEMPTS_MAX = 2
 CONNECT_S, READ_S = 5.0, 20.0
-PIECE_BYTES = 1 << 20
-LISTED_MAX = 1000
+CHUNK_BYTES = 1 << 20
+LISTED_OBJECTS_MAX = 1000
 DEFAULT_REGION = "us-east-1"
 ADDRESSING_STYLES = {None: "auto", True: "path", False: "virtual"}
 
-PERMISSIONS = {
+PERMISSION_BY_OPERATION = {
     "ListObjectsV2": "s3:ListBucket",
     "PutObject": "s3:PutObject",
     "GetObject": "s3:GetObject",
@@ -83,7 +83,7 @@ class Bucket:
             aws_secret_access_key=settings["secret_access_key"] or None,
             aws_session_token=settings["session_token"] or None,
             config=Config(
-                retries={"mode": "standard", "total_max_attempts": ATTEMPTS},
+                retries={"mode": "standard", "total_max_attempts": REQUEST_ATTEMPTS_MAX},
                 connect_timeout=CONNECT_S,
                 read_timeout=READ_S,
                 s3={"addressing_style": ADDRESSING_STYLES[settings["path_style"]]},
@@ -93,7 +93,7 @@ class Bucket:
     def sizes(self, containing: str, wanted: Sequence[str]) -> dict[str, int]:
         """Return the sizes of the objects whose names contain a substring.
 
-        The result is limited to the last `LISTED_MAX` objects and those that were explicitly requested.
+        The result is limited to the last `LISTED_OBJECTS_MAX` objects and those that were explicitly requested.
         """
         size_by_name = {}
         paginator = self._client.get_paginator("list_objects_v2")
@@ -103,7 +103,9 @@ class Bucket:
                 if containing in name:
                     size_by_name[name] = entry["Size"]
         return {
-            name: size_by_name[name] for name in (*sorted(size_by_name)[-LISTED_MAX:], *wanted) if name in size_by_name
+            name: size_by_name[name]
+            for name in (*sorted(size_by_name)[-LISTED_OBJECTS_MAX:], *wanted)
+            if name in size_by_name
         }
 
     def copy(self, path: str, exists: bool) -> None:
@@ -128,7 +130,7 @@ class Bucket:
     def _sha256_of(self, key: str) -> bytes:
         digest = hashlib.sha256()
         with closing(self._client.get_object(Bucket=self._name, Key=key)["Body"]) as body:
-            for chunk in body.iter_chunks(PIECE_BYTES):
+            for chunk in body.iter_chunks(CHUNK_BYTES):
                 digest.update(chunk)
         return digest.digest()
 
@@ -142,7 +144,7 @@ def cause_and_fix(error: Exception) -> str:
             code = f"status {status}"
         fix = "check the backup.s3 settings and the object store's logs"
         if status == 403:
-            fix = f"allow {PERMISSIONS.get(error.operation_name, 'it')}"
+            fix = f"allow {PERMISSION_BY_OPERATION.get(error.operation_name, 'it')}"
         return f"{error.operation_name} failed with {code}: {FIXES_BY_CODE.get(code, fix)}"
     if isinstance(error, CopyDiffers):
         return "the uploaded copy differs from the backup: check the store"

@@ -25,7 +25,7 @@ FACILITIES = {
     "FTP": 11,
     **{f"LOCAL{number}": 16 + number for number in range(8)},
 }
-_SEVERITIES = {"TRACE": 7, "DEBUG": 7, "INFO": 6, "WARN": 4, "ERR": 3, "ERROR": 3}
+_SEVERITY_BY_LEVEL = {"TRACE": 7, "DEBUG": 7, "INFO": 6, "WARN": 4, "ERR": 3, "ERROR": 3}
 _LEVEL_PATTERN = patterns.pattern(r'\[(TRACE|DEBUG|INFO|WARN|ERR|ERROR)\]\s+|"@level":"(\w+)"')
 
 
@@ -62,9 +62,9 @@ class SyslogSink:
 
     def _format_record(self, line: str) -> bytes:
         match = _LEVEL_PATTERN.search(line)
-        severity, message = _SEVERITIES["INFO"], line.strip()
+        severity, message = _SEVERITY_BY_LEVEL["INFO"], line.strip()
         if match is not None:
-            severity = _SEVERITIES.get((match[1] or match[2]).upper(), severity)
+            severity = _SEVERITY_BY_LEVEL.get((match[1] or match[2]).upper(), severity)
             message = line[match.end() :] if match[1] else message
         return f"<{self._facility * 8 + severity}>{SYSLOG_TAG}[{os.getpid()}]: {message}".encode("utf-8", "replace")
 

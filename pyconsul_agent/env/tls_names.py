@@ -17,9 +17,9 @@ from pyconsul_agent import patterns
 
 HOSTNAME_MISMATCH = 62
 """OpenSSL's verification code for a host name mismatch."""
-_LABELS = r"[a-z0-9_][a-z0-9_-]*(?:\.[a-z0-9_][a-z0-9_-]*)*"
-_HOSTNAME_PATTERN = patterns.pattern(rf"{_LABELS}\.?")
-_WILDCARD_NAME_PATTERN = patterns.pattern(rf"\*|(?:\*\.)?{_LABELS}")
+_LABELS_PATTERN = r"[a-z0-9_][a-z0-9_-]*(?:\.[a-z0-9_][a-z0-9_-]*)*"
+_HOSTNAME_PATTERN = patterns.pattern(rf"{_LABELS_PATTERN}\.?")
+_WILDCARD_NAME_PATTERN = patterns.pattern(rf"\*|(?:\*\.)?{_LABELS_PATTERN}")
 
 Connection = ssl.SSLObject | ssl.SSLSocket
 PeerCheck = Callable[[Connection], None]

@@ -210,12 +210,12 @@ def _row_bytes(row: Any) -> bytes:
 
 
 def _canonical_msgpack(data: bytes) -> bytes:
-    return pack(_sorted_maps(unpack(data)))
+    return pack(_sort_maps(unpack(data)))
 
 
-def _sorted_maps(value: Any) -> Any:
+def _sort_maps(value: Any) -> Any:
     if isinstance(value, dict):
-        return {key: _sorted_maps(value[key]) for key in sorted(value, key=repr)}
+        return {key: _sort_maps(value[key]) for key in sorted(value, key=repr)}
     if isinstance(value, list):
-        return [_sorted_maps(item) for item in value]
+        return [_sort_maps(item) for item in value]
     return value

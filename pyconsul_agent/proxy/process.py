@@ -21,7 +21,7 @@ from pyconsul_agent.proxy.config import WILDCARD_ADDRESS, ProxyConfig
 from pyconsul_agent.proxy.running import Proxy, registered_config
 from pyconsul_agent.record import Record
 
-DRAIN_S = 5.0
+DRAIN_TIMEOUT_S = 5.0
 TTL_S = 30.0
 
 
@@ -59,8 +59,12 @@ async def _main(connection: Connection, options: Options, log: Log) -> None:
             await run_until_first_done(_serve(proxy, Caller(consul), options, log), signals.acquire())
             proxy.listeners.remove_all()
             if proxy.listeners.connections:
-                log.info("Waiting for connections to close", count=proxy.listeners.connections, at_most=f"{DRAIN_S:g}s")
-            await run_until_first_done(proxy.listeners.drained(), signals.acquire(), asyncio.sleep(DRAIN_S))
+                log.info(
+                    "Waiting for connections to close",
+                    count=proxy.listeners.connections,
+                    at_most=f"{DRAIN_TIMEOUT_S:g}s",
+                )
+            await run_until_first_done(proxy.listeners.drained(), signals.acquire(), asyncio.sleep(DRAIN_TIMEOUT_S))
     finally:
         undo()
 

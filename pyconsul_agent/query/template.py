@@ -82,7 +82,7 @@ def _map_strings(value: Any, path: str, visit: Callable[[str, str], str]) -> Any
 
 # --- expressions ------------------------------------------------------------------------------------------------
 
-_EXPRESSION = patterns.pattern(
+_EXPRESSION_PATTERN = patterns.pattern(
     r"""\s*(?:
         (?P<variable>[A-Za-z_][\w.]*)
       | "(?P<text>[^"\\$]*)"
@@ -103,7 +103,7 @@ def _expand(text: str, variables: Mapping[str, str], groups: tuple[str, ...], ch
             offset = start + 2
             continue
         parts.append(text[offset:start])
-        match = _EXPRESSION.match(text, start + 2)
+        match = _EXPRESSION_PATTERN.match(text, start + 2)
         if match is None:
             raise BadTemplate(Unsupported.TEMPLATE.refusal())
         parts.append(_evaluate_expression(match, variables, groups))

@@ -26,7 +26,7 @@ from pyconsul_agent.structs.raft import LogState
 SLOW_WRITE_S = 1.0
 SLOW_FACTOR = 4.0
 """A write is slow if it takes at least `SLOW_WRITE_S` and this many times as long as on the other voters."""
-STALL_S = 4.0
+SLOW_WRITE_THRESHOLD_S = 4.0
 """The total time of consecutive slow writes, the current one included, after which the leader hands over."""
 RETRY_S = 5.0
 """The pause between the end of a failed handover and the next attempt."""
@@ -42,14 +42,16 @@ REASON_UNREACHABLE = "the other servers cannot connect to the leader's server po
 def step(s: State, now: float) -> None:
     """Measure this leader's progress, and start a leadership transfer if another server would do better."""
     stalled_s = _stalled_s(s, now)
-    if _slow_writes_s(s, now) >= max(STALL_S, s.config.leader_lease_timeout_s):
+    if _slow_writes_s(s, now) >= max(SLOW_WRITE_THRESHOLD_S, s.config.leader_lease_timeout_s):
         _start_transfer(s, REASON_SLOW_DISK, now)
     elif s.fitness.has_complaints and _is_unreachable(s, now):
         _start_transfer(s, REASON_UNREACHABLE, now)
     elif stalled_s >= PATIENCE_S and stalled_s >= _commit_timeout_s(s, now) and _may_hand_over(s, now):
         s.stalls, s.stalled_at = _recent_stalls(s, now) + 1, now
         s.fitness.stalled_since = now
-        _start_transfer(s, REASON_NO_COMMITS, now, target=max(_successors(s, now), key=attrgetter("match")).server.id)
+        _start_transfer(
+            s, REASON_NO_COMMITS, now, target=max(_eligible_successors(s, now), key=attrgetter("match")).server.id
+        )
 
 
 def _stalled_s(s: State, now: float) -> float:
@@ -60,12 +62,14 @@ def _stalled_s(s: State, now: float) -> float:
         fitness.last_commit = s.committed
         fitness.stalled_since = now if s.committed < s.log.last else None
         return 0.0
-    if now - fitness.stalled_since >= SLOW_WRITE_S and len(_successors(s, now)) < quorum_size(len(s.current_voters())):
+    if now - fitness.stalled_since >= SLOW_WRITE_S and len(_eligible_successors(s, now)) < quorum_size(
+        len(s.current_voters())
+    ):
         fitness.stalled_since = now
     return now - fitness.stalled_since
 
 
-def _successors(s: State, now: float) -> list[Peer]:
+def _eligible_successors(s: State, now: float) -> list[Peer]:
     """Return the other voters that respond, and whose votes count fully."""
     voter_peers = [s.peers[server.id] for server in s.current_voters() if server.id != s.me.id]
     responding = [peer for peer in voter_peers if replication.is_following(s, peer.server.id, now)]
@@ -78,7 +82,7 @@ def _commit_timeout_s(s: State, now: float) -> float:
     Followers that are still storing entries or receiving a snapshot would be just as slow under another leader, and an
     election would add to their work.
     """
-    idle = [peer for peer in _successors(s, now) if peer.last_log <= peer.match and not peer.snapshot_sequence]
+    idle = [peer for peer in _eligible_successors(s, now) if peer.last_log <= peer.match and not peer.snapshot_sequence]
     if s.unproven or len(idle) < quorum_size(len(s.current_voters())):
         return PATIENCE_S_MAX
     return backoff_s(_recent_stalls(s, now), PATIENCE_S, PATIENCE_S_MAX)

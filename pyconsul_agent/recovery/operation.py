@@ -16,7 +16,7 @@ from pyconsul_agent.structs.enrollment import CLIENT, SERVER, MachineProgress
 from pyconsul_agent.structs.recovery import BEGIN, CONFIRM, RecoveryRequest, ServerReport
 
 POLL_S = 0.5
-LEADER_S_MAX = 300.0
+LEADER_WAIT_S_MAX = 300.0
 """How long the chosen server may take to restart, replay its log and commit a write."""
 RESTORE_ADVICE = (
     "If all servers are lost, check a backup with `backup verify FILE`, start a new server with "
@@ -92,7 +92,7 @@ class RecoveryOperation:
 
     async def confirm(self, plan: Plan) -> None:
         """Wait for the recovered server to lead, and commit the confirmation of the takeover. Raises RecoveryFailed."""
-        server, deadline = plan.server, self._now() + LEADER_S_MAX
+        server, deadline = plan.server, self._now() + LEADER_WAIT_S_MAX
         while True:
             result = await self._call_server(server.address)
             if isinstance(result, ServerReport):

@@ -42,7 +42,7 @@ from pyconsul_agent.wire.go.gojson_reader import decode, parse
 
 CALL_S, CALL_S_MAX = 1.0, 10.0
 CALLS_AT_ONCE = 32
-KNOCK_S_MAX = 2.0
+GOSSIP_CONTACT_TIMEOUT_S = 2.0
 CONTACT_ROUNDS = 3
 """The number of contact rounds before the gossip pools are merged.
 
@@ -56,7 +56,7 @@ RIVAL_FINDING_TTL_S = 45.0
 
 It is longer than a round of calls to unreachable hosts.
 """
-WILDCARDS = ("0.0.0.0", "::")  # noqa: S104  (compared, not bound)
+WILDCARD_ADDRESSES = ("0.0.0.0", "::")  # noqa: S104  (compared, not bound)
 
 
 class RestoreRejoin:
@@ -146,7 +146,7 @@ class RestoreRejoin:
 
     async def refuse_if_alive(self) -> None:
         """Raise RPCError if a server in the previous cluster has a leader."""
-        if rival_address := await self._earlier_leader():
+        if rival_address := await self._find_old_server_with_leader():
             raise RPCError(f"this server was restored, but the earlier cluster still has a leader at {rival_address}")
 
     async def admit(self) -> None:
@@ -203,7 +203,7 @@ class RestoreRejoin:
         named_at, rounds = clock() + NAMED_AFTER_S, 0
         while self._identity_store.now < self._awaited_machines.until and not self._is_complete():
             self._update_awaited(hosts)
-            if rival_address := await self._earlier_leader():
+            if rival_address := await self._find_old_server_with_leader():
                 self._on_rival_cluster(f"at {rival_address}")
             else:
                 await self._prompt_all(merges=rounds >= CONTACT_ROUNDS)
@@ -316,8 +316,8 @@ class RestoreRejoin:
         env, bind = self._env, self._options.resolved.bind
         keyring = Keyring((env.token_bytes(SECRET_BYTES),))
         seal = GossipEncryption(keyring, env.token_bytes, verify_incoming=True, verify_outgoing=True)
-        local_host = None if bind in WILDCARDS else bind
-        async with timeout(KNOCK_S_MAX):
+        local_host = None if bind in WILDCARD_ADDRESSES else bind
+        async with timeout(GOSSIP_CONTACT_TIMEOUT_S):
             reader, writer = await open_stream(env.net, host, self._lan.local_address[1], local_host=local_host)
             try:
                 writer.write(seal.stream(b"\0", opens=True, compress=False))
@@ -325,7 +325,7 @@ class RestoreRejoin:
             finally:
                 writer.transport.abort()
 
-    async def _earlier_leader(self) -> str:
+    async def _find_old_server_with_leader(self) -> str:
         """Return a server from before the restore that has a leader, or "" if none responds."""
         store, now = self._identity_store, self._env.clock.monotonic
         async with self._poll_lock:

@@ -79,13 +79,13 @@ class ArchivedCA:
 
     def decrypted_archive(self, key: bytes) -> Iterator[bytes]:
         """Return the decrypted archive, as the server sent it."""
-        return self._archive_with_records(self._decrypted(key))
+        return self._archive_with_records(self._decrypt_sealed_key(key))
 
     def decrypted_state(self, key: bytes) -> Iterator[bytes]:
         """Return the state inside the decrypted archive."""
-        return self._state_with_records(self._decrypted(key))
+        return self._state_with_records(self._decrypt_sealed_key(key))
 
-    def _decrypted(self, key: bytes) -> bytes:
+    def _decrypt_sealed_key(self, key: bytes) -> bytes:
         from cryptography.exceptions import InvalidTag
         from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 

@@ -28,7 +28,7 @@ UNIQUE_ID_BUILD = (0, 8, 5)
 WAN_PORT = 8302
 """The default WAN port. On another port, a WAN member is indistinguishable from a server without a WAN pool."""
 
-_NUMBER = patterns.pattern(r"[+-]?[0-9]{1,18}")
+_INTEGER_PATTERN = patterns.pattern(r"[+-]?[0-9]{1,18}")
 _FEATURE_PREFIX, _SEGMENT_PREFIX = "ft_", "sl_"
 
 
@@ -200,7 +200,7 @@ def client_datacenter(member: Member) -> str | None:
 
 
 def _parse_int(text: str | None) -> int | None:
-    return int(text) if text is not None and text.isascii() and _NUMBER.fullmatch(text) else None
+    return int(text) if text is not None and text.isascii() and _INTEGER_PATTERN.fullmatch(text) else None
 
 
 # --- names in the WAN pool ------------------------------------------------------------------------------------------

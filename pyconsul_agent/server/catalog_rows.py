@@ -33,14 +33,14 @@ class CatalogRows:
         self._limiter = limiter
         self._tokens = tokens
 
-    def _rights(self, secret: str, stale: bool) -> Authorizer | None:
+    def _authorizer_if_ready(self, secret: str, stale: bool) -> Authorizer | None:
         """Return the caller's permissions, or None if this server cannot serve the caller immediately."""
         if self._limiter.limits_reads or not self._dispatcher.can_serve_reads(stale):
             return None
         return known_rights(self._tokens, secret)
 
     def node(self, name: str, secret: str, stale: bool) -> Sequence[Node] | None:
-        rights = self._rights(secret, stale)
+        rights = self._authorizer_if_ready(secret, stale)
         if rights is None:
             return None
         store = filtered_store(self._store, rights)
@@ -49,7 +49,7 @@ class CatalogRows:
         return () if node is None else (node,)
 
     def instances(self, service: str, tag: str, secret: str, stale: bool) -> Sequence[CheckServiceNode] | None:
-        rights = self._rights(secret, stale)
+        rights = self._authorizer_if_ready(secret, stale)
         if rights is None:
             return None
         store, tags = filtered_store(self._store, rights), (tag,) if tag else ()

@@ -310,7 +310,7 @@ class Dispatcher:
                 body = _encoded_request(request, body)
                 if not (endpoint.method.is_read and request.min_query_index):
                     return _Remote(await self._forwarder.to_leader(endpoint.method.name, body))
-                if (reply := await self._waited_at_leader(endpoint.method.name, body)) is not None:
+                if (reply := await self._forward_blocking_query(endpoint.method.name, body)) is not None:
                     return _Remote(reply)
                 continue
             # Unsent: the leader has died, and raft has not noticed yet. The call never left, so even a write can be
@@ -327,7 +327,7 @@ class Dispatcher:
                 raise failure
             await self._leader_wait.pause(seen_version)
 
-    async def _waited_at_leader(self, name: str, body: bytes) -> bytes | None:
+    async def _forward_blocking_query(self, name: str, body: bytes) -> bytes | None:
         """Forward a blocking query to the leader. Returns None if another server becomes the leader first."""
         limit = timeout(None)
         try:

@@ -16,7 +16,7 @@ from pyconsul_agent.structs.config_kinds import TERMINATING_GATEWAY, WILDCARD, e
 from pyconsul_agent.structs.intention import ServiceIntentionsConfigEntry, newer_header_field
 from pyconsul_agent.version import STORED_FEATURES, Presented, presented_for_release
 
-REMEDY = "Save and restore a snapshot while a pyconsul server is the leader"
+DIVERGENCE_REMEDY = "Save and restore a snapshot while a pyconsul server is the leader"
 """The fix for divergence.
 
 A Consul snapshot keeps both spellings of a node, which Consul and pyconsul load differently.
@@ -97,7 +97,7 @@ class DivergenceWatch:
             self._last_mixed_index = max(store.splits.values(), default=0)
         self._was_mixed = is_mixed
         inherited_lines = [
-            f"a server that got its state from Consul may differ since index {index}: {cause}. {REMEDY}"
+            f"a server that got its state from Consul may differ since index {index}: {cause}. {DIVERGENCE_REMEDY}"
             for cause, index in store.splits.items()
             if not is_mixed and index <= self._last_mixed_index
         ]
@@ -107,7 +107,7 @@ class DivergenceWatch:
 def _describe_divergences(store: Store) -> Iterator[str]:
     """Describe where Consul bugs have caused, or will cause, Consul servers to diverge from pyconsul servers."""
     for cause, index in store.splits.items():
-        yield f"the Consul servers have diverged since index {index}: {cause}. {REMEDY}"
+        yield f"the Consul servers have diverged since index {index}: {cause}. {DIVERGENCE_REMEDY}"
     for check in store.tables.checks.rows.values():
         row = store.tables.services.get(service_key(check.node, check.service_id)) if check.service_id else None
         if row and (check.service_name, check.service_tags or ()) != (row.service.service, row.service.tags or ()):

@@ -20,7 +20,7 @@ from pyconsul_agent.wire import msgpack
 from pyconsul_agent.wire.encoded_list import EncodedList, Rows, is_long_list
 from pyconsul_agent.wire.sliced import encode_in_steps
 
-BYTES_MAX = 64 * MIB
+CACHE_BYTES_MAX = 64 * MIB
 
 
 class _Template:
@@ -40,7 +40,9 @@ class EncodedReplies:
     """Encodes the replies of one server."""
 
     def __init__(self) -> None:
-        self._templates = ReadCache[Hashable, _Template](BYTES_MAX, trial_bytes_max=BYTES_MAX // 4, may_restart=True)
+        self._templates = ReadCache[Hashable, _Template](
+            CACHE_BYTES_MAX, trial_bytes_max=CACHE_BYTES_MAX // 4, may_restart=True
+        )
         self._packer = Packer(use_bin_type=False)
 
     def encode(self, method: Method[Any, Any], request: Any, reply: Any) -> Steps[bytes]:
@@ -81,7 +83,9 @@ class EncodedReplies:
                 parts[-1] += packer.pack(value)
             elif is_long_list(value):
                 parts[-1] += packer.pack_array_header(len(value))
-                encoded = template.lists[name] = previous_lists.get(name) or EncodedList(_encode_rows, BYTES_MAX // 2)
+                encoded = template.lists[name] = previous_lists.get(name) or EncodedList(
+                    _encode_rows, CACHE_BYTES_MAX // 2
+                )
                 for batch in encoded.batches(value):
                     parts += batch
                     if is_large:

@@ -14,7 +14,7 @@ from pyconsul_agent.server.core import Core
 from pyconsul_agent.structs.methods import STATUS_PING, Empty
 
 CHECK_INTERVAL_S = 1.0
-STALLED_S = 5.0
+STALL_THRESHOLD_S = 5.0
 """How long a follower may wait for its disk or for entries before it forwards stale reads to the leader."""
 PING_TIMEOUT_S = 1.5
 UNREACHABLE_S, UNREACHABLE_S_MAX = 3.0, 600.0
@@ -47,8 +47,8 @@ class StateWatch:
         raft, was_usable = self._raft, True
         while True:
             await sleep(CHECK_INTERVAL_S)
-            is_disk_stalled = raft.write_pending_s > STALLED_S
-            is_behind = is_disk_stalled or raft.behind_s > STALLED_S
+            is_disk_stalled = raft.write_pending_s > STALL_THRESHOLD_S
+            is_behind = is_disk_stalled or raft.behind_s > STALL_THRESHOLD_S
             is_stalled = is_behind and bool(raft.leader_address) and not raft.is_leader
             if is_stalled and not self._is_stalled:
                 cause = "this server's disk is stalled" if is_disk_stalled else "this server is missing log entries"
@@ -93,15 +93,15 @@ class LeaderPortWatch:
     async def _is_reachable(self, leader: ServerAddress) -> bool:
         """Ping the leader on the forwarding connection, then on a new one in case the first is merely congested."""
         core = self._core
-        if await self._responds(core.pool, leader):
+        if await self._ping_leader(core.pool, leader):
             return True
         new_pool = RPCPool(core.dialer, core.env.clock, core.log.named("pool"))
         try:
-            return await self._responds(new_pool, leader)
+            return await self._ping_leader(new_pool, leader)
         finally:
             await new_pool.close()
 
-    async def _responds(self, pool: RPCPool, leader: ServerAddress) -> bool:
+    async def _ping_leader(self, pool: RPCPool, leader: ServerAddress) -> bool:
         try:
             async with timeout(PING_TIMEOUT_S):
                 await pool.call(leader, STATUS_PING, Empty())

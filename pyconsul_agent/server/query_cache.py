@@ -22,7 +22,7 @@ from pyconsul_agent.structs.query_key import query_key
 from pyconsul_agent.structs.requests import QueryMeta
 from pyconsul_agent.structs.slices import Steps
 
-BYTES_MAX = 32 * MIB
+CACHE_BYTES_MAX = 32 * MIB
 PERMISSION_SETS_MAX = 64
 """How many sets of permissions an entry remembers its visibility for."""
 
@@ -52,7 +52,9 @@ class QueryCache:
     def __init__(self, store: Store, *, is_enabled: bool = True) -> None:
         self._store = store
         self._is_enabled = is_enabled
-        self._results = ReadCache[Hashable, _CachedResult](BYTES_MAX, trial_bytes_max=BYTES_MAX // 4, may_restart=True)
+        self._results = ReadCache[Hashable, _CachedResult](
+            CACHE_BYTES_MAX, trial_bytes_max=CACHE_BYTES_MAX // 4, may_restart=True
+        )
         """Shared results by `query_key`, and the others by that key and the caller's permissions."""
 
     def wrap(

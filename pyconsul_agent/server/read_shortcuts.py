@@ -35,7 +35,7 @@ from pyconsul_agent.wire.read_shortcuts import (
 
 ReplyT = TypeVar("ReplyT")
 
-METHODS = {KVS_GET.name: KVS_GET, **LIST_METHODS}
+SHORTCUT_METHODS = {KVS_GET.name: KVS_GET, **LIST_METHODS}
 
 CALLS_MAX = 4096
 CALL_BYTES_MAX = 1024
@@ -106,7 +106,7 @@ class ServerReads:
         return self._store.tables.kvs.rows.get(key) or max(1, self._store.index(kv.KVS, kv.TOMBSTONES))
 
     def answer(self, method: Method[Any, ReplyT], request: Any) -> ReplyT | RPCError | None:
-        if method.name not in METHODS or request.require_consistent or not self._can_serve(request):
+        if method.name not in SHORTCUT_METHODS or request.require_consistent or not self._can_serve(request):
             return None
         reply: ReplyT | RPCError | None = self._dispatcher.read_now(method.name, request)
         if reply is not None:
@@ -129,7 +129,7 @@ class ServerReads:
         """Serve or forward a call that came over the network. A `runtime.rpc.served_streams.FastPathHandler`."""
         outcome: bytes | RPCError | None = None
         request = None
-        if name in METHODS and len(body) <= CALL_BYTES_MAX and NON_BLOCKING_MARKER in body:
+        if name in SHORTCUT_METHODS and len(body) <= CALL_BYTES_MAX and NON_BLOCKING_MARKER in body:
             try:
                 if name != KVS_GET.name:
                     request = self._decode_read(name, body)
@@ -156,7 +156,7 @@ class ServerReads:
 
     def _decode_read(self, name: str, body: bytes) -> Any:
         """Decode a request. Returns None unless it is a single complete read that qualifies for the fast path."""
-        method = METHODS[name]
+        method = SHORTCUT_METHODS[name]
         try:
             request = decode_call(method, body)
         except (DecodeError, RPCError):
@@ -212,7 +212,7 @@ class ServerReads:
         if reply is None or isinstance(reply, RPCError):
             return reply
         try:
-            next(self._dispatcher.encoded_replies.encode(METHODS[name], request, reply))
+            next(self._dispatcher.encoded_replies.encode(SHORTCUT_METHODS[name], request, reply))
         except StopIteration as done:
             encoded: bytes = done.value
             return encoded

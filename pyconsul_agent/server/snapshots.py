@@ -25,7 +25,7 @@ from pyconsul_agent.structs.snapshot import RESTORE, SAVE, Archive, ArchiveStrea
 from pyconsul_agent.wire import netrpc
 from pyconsul_agent.wire.snapshot import ArchiveReader, write_archive
 
-PIECE_BYTES = 64 * 1024
+CHUNK_BYTES = 64 * 1024
 FEED_BYTES = 16 * 1024
 """The size of the pieces in which an archive is validated. A piece can inflate about 1000-fold in memory."""
 
@@ -215,23 +215,23 @@ class Snapshots:
 
 
 def _next_archive_piece(packed: Iterator[bytes]) -> bytes:
-    """Return about `PIECE_BYTES` more bytes of an archive, or no bytes at its end. Runs on the worker."""
+    """Return about `CHUNK_BYTES` more bytes of an archive, or no bytes at its end. Runs on the worker."""
     parts, size = [], 0
     for part in packed:
         parts.append(part)
         size += len(part)
-        if size >= PIECE_BYTES:
+        if size >= CHUNK_BYTES:
             break
     return b"".join(parts)
 
 
-_ESCAPES = {7: "a", 8: "b", 9: "t", 10: "n", 11: "v", 12: "f", 13: "r", 39: "'", 92: "\\"}
+_ESCAPE_BY_BYTE = {7: "a", 8: "b", 9: "t", 10: "n", 11: "v", 12: "f", 13: "r", 39: "'", 92: "\\"}
 
 
 def go_quote_character(number: int) -> str:
     """Format a number as Go's `%q` does: the character with that code, in single quotes."""
-    if number in _ESCAPES:
-        return f"'\\{_ESCAPES[number]}'"
+    if number in _ESCAPE_BY_BYTE:
+        return f"'\\{_ESCAPE_BY_BYTE[number]}'"
     if not 0 <= number <= 0x10FFFF or 0xD800 <= number <= 0xDFFF:
         return "'\ufffd'"
     if chr(number).isprintable():

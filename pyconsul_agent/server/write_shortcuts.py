@@ -27,7 +27,7 @@ from pyconsul_agent.wire.raft import single_chunk_extensions
 from pyconsul_agent.wire.read_shortcuts import ReplyCallback
 from pyconsul_agent.wire.write_shortcuts import FALSE, TRUE
 
-OPERATIONS = frozenset({"set", "cas", "lock", "unlock", "delete", "delete-cas"})
+SHORTCUT_OPERATIONS = frozenset({"set", "cas", "lock", "unlock", "delete", "delete-cas"})
 _KVS_TYPE_BYTE = bytes((CommandType.KVS,))
 
 
@@ -85,7 +85,7 @@ class ServerWrites:
     def _propose(self, request: KVSRequest, body: bytes, ended: partial[None]) -> bool:
         """Propose a request that is encoded in `body`. Return False if it needs the general path."""
         entry = request.dir_ent
-        if request.op not in OPERATIONS or request.datacenter != self.datacenter or request.expire_after:
+        if request.op not in SHORTCUT_OPERATIONS or request.datacenter != self.datacenter or request.expire_after:
             return False
         if not entry.key or (request.op == "lock" and not self._can_lock_now(entry)):
             return False

@@ -12,7 +12,7 @@ from pyconsul_agent.sim.owner import CURRENT_OWNER, is_dead
 from pyconsul_agent.sim.protocols import Network
 
 RECEIVE_BUFFER_DATAGRAMS = 256
-DRAIN_MAX = 64
+DATAGRAMS_PER_DRAIN_MAX = 64
 
 
 class SimDatagrams:
@@ -56,7 +56,7 @@ class SimDatagrams:
 
     def _drain(self) -> None:
         self._drain_scheduled = False
-        for _ in range(min(len(self._inbox), DRAIN_MAX)):
+        for _ in range(min(len(self._inbox), DATAGRAMS_PER_DRAIN_MAX)):
             if self._closed:
                 return
             data, from_ = self._inbox.popleft()

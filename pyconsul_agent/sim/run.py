@@ -312,7 +312,7 @@ class SeedRun:
         self._log_phase("written")
         # A server that was declared dead rejoins Raft once gossip finds it (push/pull runs every 30 s).
         await self.cluster.until(
-            "all agents see each other as alive", lambda: not self._disagreements(), AGREE_WITHIN_S
+            "all agents see each other as alive", lambda: not self._find_disagreements(), AGREE_WITHIN_S
         )
         self._log_phase("alive")
         await self.cluster.until("all servers are voters", self._are_all_voters, VOTE_WITHIN_S)
@@ -369,7 +369,7 @@ class SeedRun:
             node.name: (node.raft.applied_index, node.server.machine.state_digest()) for node in self.cluster.servers
         }
 
-    def _disagreements(self) -> list[str]:
+    def _find_disagreements(self) -> list[str]:
         if not all(node.running for node in self.cluster.nodes.values()):
             return ["at least one agent is down"]
         return agreement.disagreements({name: node.statuses() for name, node in self.cluster.nodes.items()})

@@ -22,7 +22,7 @@ from pyconsul_agent.sim.http_client import HTTPResponse, NoAnswer, request
 
 CONSISTENCY_MODES = ("default", "consistent", "stale")
 SESSION_TTL_S = 10
-WATCH_S = 2
+WATCH_WAIT_S = 2
 GENERAL_PATH_EVERY = 5
 """One in this many requests sends `Connection: close`, which forces the general path instead of the fast path."""
 
@@ -262,7 +262,7 @@ class _Worker:
         key = self._key()
         index = self._query_indexes.get(key, 0)
         mode = self._random.choice(("default", "default", "stale"))
-        operation = await self._workload.get(self._number, node, key, mode, index=index, wait_s=WATCH_S)
+        operation = await self._workload.get(self._number, node, key, mode, index=index, wait_s=WATCH_WAIT_S)
         if operation.outcome == "ok":
             self._query_indexes[key] = operation.header
 

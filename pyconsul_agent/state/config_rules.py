@@ -85,7 +85,7 @@ def _upstream(config: UpstreamConfig) -> UpstreamConfig:
     return replace(config, protocol=config.protocol.lower(), connect_timeout_ms=max(0, config.connect_timeout_ms))
 
 
-def _normalized_service(entry: ServiceConfigEntry) -> ServiceConfigEntry:
+def _normalize_service(entry: ServiceConfigEntry) -> ServiceConfigEntry:
     upstreams = entry.upstream_config
     if upstreams is not None:
         overrides = None if upstreams.overrides is None else tuple(map(_upstream, upstreams.overrides))
@@ -112,7 +112,7 @@ def _validate_service(entry: ServiceConfigEntry) -> None:
         raise combine_problems(problems)
 
 
-def _normalized_proxy(entry: ProxyConfigEntry) -> ProxyConfigEntry:
+def _normalize_proxy(entry: ProxyConfigEntry) -> ProxyConfigEntry:
     return replace(entry, name=PROXY_GLOBAL)
 
 
@@ -130,15 +130,15 @@ def _require_name(entry: ServiceRouterConfigEntry | ServiceSplitterConfigEntry |
     _validate_meta(entry)
 
 
-def _normalized_route(route: ServiceRoute) -> ServiceRoute:
+def _normalize_route(route: ServiceRoute) -> ServiceRoute:
     if route.match is None or route.match.http is None or not route.match.http.methods:
         return route
     http = replace(route.match.http, methods=tuple(method.upper() for method in route.match.http.methods))
     return replace(route, match=replace(route.match, http=http))
 
 
-def _normalized_router(entry: ServiceRouterConfigEntry) -> ServiceRouterConfigEntry:
-    routes = None if entry.routes is None else tuple(map(_normalized_route, entry.routes))
+def _normalize_router(entry: ServiceRouterConfigEntry) -> ServiceRouterConfigEntry:
+    routes = None if entry.routes is None else tuple(map(_normalize_route, entry.routes))
     return replace(entry, routes=routes)
 
 
@@ -198,7 +198,7 @@ def normalized_weight(weight: float) -> Float32:
     return to_float32(to_float32(scaled_weight(weight)) / 100.0)
 
 
-def _normalized_splitter(entry: ServiceSplitterConfigEntry) -> ServiceSplitterConfigEntry:
+def _normalize_splitter(entry: ServiceSplitterConfigEntry) -> ServiceSplitterConfigEntry:
     splits = entry.splits
     if splits is not None:
         splits = tuple(replace(split, weight=normalized_weight(split.weight)) for split in splits)
@@ -338,7 +338,7 @@ def _hash_policy_problem(policy: HashPolicy) -> str | None:
 # --- gateways ---------------------------------------------------------------------------------------------------
 
 
-def _normalized_ingress(entry: IngressGatewayConfigEntry) -> IngressGatewayConfigEntry:
+def _normalize_ingress(entry: IngressGatewayConfigEntry) -> IngressGatewayConfigEntry:
     listeners = entry.listeners
     if listeners is not None:
         listeners = tuple(replace(listener, protocol=(listener.protocol or "tcp").lower()) for listener in listeners)
@@ -417,12 +417,12 @@ def _validate_terminating(entry: TerminatingGatewayConfigEntry) -> None:
             )
 
 
-SERVICE = EntryRules(normalize=_normalized_service, validate=_validate_service)
-PROXY = EntryRules(normalize=_normalized_proxy, validate=_validate_meta)
-ROUTER = EntryRules(normalize=_normalized_router, validate=_validate_router)
-SPLITTER = EntryRules(normalize=_normalized_splitter, validate_as_presented=_validate_splitter)
+SERVICE = EntryRules(normalize=_normalize_service, validate=_validate_service)
+PROXY = EntryRules(normalize=_normalize_proxy, validate=_validate_meta)
+ROUTER = EntryRules(normalize=_normalize_router, validate=_validate_router)
+SPLITTER = EntryRules(normalize=_normalize_splitter, validate_as_presented=_validate_splitter)
 RESOLVER = EntryRules(validate=_validate_resolver)
-INGRESS = EntryRules(normalize=_normalized_ingress, validate_as_presented=_validate_ingress)
+INGRESS = EntryRules(normalize=_normalize_ingress, validate_as_presented=_validate_ingress)
 TERMINATING = EntryRules(validate=_validate_terminating)
 INTENTIONS = EntryRules(normalize=normalized_intentions, validate=validate_intentions)
 MESH = EntryRules(validate=_validate_meta)

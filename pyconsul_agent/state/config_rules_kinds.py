@@ -23,27 +23,27 @@ _DNS_LABEL_PATTERN = patterns.pattern(r"[a-z0-9](?:[-a-z0-9]*[a-z0-9])?")
 _URI_PATTERN = patterns.pattern(r"(?:[A-Za-z][A-Za-z0-9+.-]*:|/)[^\x00-\x1f\x7f]*")
 
 
-def _normalized_gateway(entry: api.APIGatewayConfigEntry) -> api.APIGatewayConfigEntry:
-    return replace(entry, listeners=_map_optional(entry.listeners, _normalized_listener))
+def _normalize_gateway(entry: api.APIGatewayConfigEntry) -> api.APIGatewayConfigEntry:
+    return replace(entry, listeners=_map_optional(entry.listeners, _normalize_listener))
 
 
-def _normalized_http_route(entry: api.HTTPRouteConfigEntry) -> api.HTTPRouteConfigEntry:
+def _normalize_http_route(entry: api.HTTPRouteConfigEntry) -> api.HTTPRouteConfigEntry:
     return replace(
         entry,
-        rules=_map_optional(entry.rules, _normalized_rule),
+        rules=_map_optional(entry.rules, _normalize_rule),
         parents=_with_default_kind(entry.parents, API_GATEWAY),
     )
 
 
-def _normalized_tcp_route(entry: api.TCPRouteConfigEntry) -> api.TCPRouteConfigEntry:
+def _normalize_tcp_route(entry: api.TCPRouteConfigEntry) -> api.TCPRouteConfigEntry:
     return replace(entry, parents=_with_default_kind(entry.parents, API_GATEWAY))
 
 
-def _normalized_provider(entry: jwt.JWTProviderConfigEntry) -> jwt.JWTProviderConfigEntry:
+def _normalize_provider(entry: jwt.JWTProviderConfigEntry) -> jwt.JWTProviderConfigEntry:
     return replace(entry, clock_skew_seconds=entry.clock_skew_seconds or CLOCK_SKEW_S)
 
 
-def _normalized_exports(entry: ExportedServicesConfigEntry) -> ExportedServicesConfigEntry:
+def _normalize_exports(entry: ExportedServicesConfigEntry) -> ExportedServicesConfigEntry:
     return replace(entry, services=_map_optional(entry.services, lambda each: replace(each, namespace="")))
 
 
@@ -55,12 +55,12 @@ def _with_default_kind(references: tuple[api.ResourceReference, ...] | None, kin
     return _map_optional(references, lambda each: replace(each, kind=each.kind or kind))
 
 
-def _normalized_listener(listener: api.APIGatewayListener) -> api.APIGatewayListener:
+def _normalize_listener(listener: api.APIGatewayListener) -> api.APIGatewayListener:
     tls = replace(listener.tls, certificates=_with_default_kind(listener.tls.certificates, INLINE_CERTIFICATE))
     return replace(listener, protocol=listener.protocol.lower(), tls=tls)
 
 
-def _normalized_rule(rule: api.HTTPRouteRule) -> api.HTTPRouteRule:
+def _normalize_rule(rule: api.HTTPRouteRule) -> api.HTTPRouteRule:
     def match(each: api.HTTPMatch) -> api.HTTPMatch:
         path = each.path if each.path.match else api.HTTPPathMatch(match="prefix", value="/")
         return replace(each, method=each.method.upper(), path=path)
@@ -280,11 +280,11 @@ def _location_problems(locations: tuple[jwt.JWTLocation, ...]) -> Problems:
             yield f"JWT location {unnamed_locations[0]} name must be specified"
 
 
-EXPORTS = EntryRules(normalize=_normalized_exports, problems=with_meta_and_name(_exports_problems))
+EXPORTS = EntryRules(normalize=_normalize_exports, problems=with_meta_and_name(_exports_problems))
 SAMENESS = EntryRules(problems=_sameness_group_problems)
-GATEWAY = EntryRules(normalize=_normalized_gateway, problems=with_meta_and_name(_gateway_problems))
-HTTP_ROUTE = EntryRules(normalize=_normalized_http_route, problems=with_meta_and_name(_http_route_problems))
-TCP_ROUTE = EntryRules(normalize=_normalized_tcp_route, problems=with_meta_and_name(_tcp_route_problems))
+GATEWAY = EntryRules(normalize=_normalize_gateway, problems=with_meta_and_name(_gateway_problems))
+HTTP_ROUTE = EntryRules(normalize=_normalize_http_route, problems=with_meta_and_name(_http_route_problems))
+TCP_ROUTE = EntryRules(normalize=_normalize_tcp_route, problems=with_meta_and_name(_tcp_route_problems))
 CERTIFICATE = EntryRules(problems=with_meta_and_name(_certificate_problems))
 CERTIFICATE_FILES = EntryRules(problems=with_meta_and_name(_certificate_file_problems))
-PROVIDER = EntryRules(normalize=_normalized_provider, problems=with_meta_and_name(_provider_problems))
+PROVIDER = EntryRules(normalize=_normalize_provider, problems=with_meta_and_name(_provider_problems))

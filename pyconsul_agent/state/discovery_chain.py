@@ -42,7 +42,7 @@ from pyconsul_agent.wire.go.gotypes import quote
 if TYPE_CHECKING:
     from pyconsul_agent.structs.config_options import HTTPHeaderModifiers
 
-NAMESPACE = "default"
+DEFAULT_NAMESPACE = "default"
 DEFAULT_PROTOCOL = "tcp"
 CONNECT_TIMEOUT = Duration(5_000_000_000)
 WILDCARD = "*"
@@ -128,8 +128,8 @@ class _Compiler:
         self._uses_l7_routing = False
         self._applied_overrides: set[str] = set()
         self._depth = 0
-        self._partition = NAMESPACE if asked.with_partitions else ""
-        self._tenancy = f"{NAMESPACE}.{NAMESPACE}" if asked.with_partitions else NAMESPACE
+        self._partition = DEFAULT_NAMESPACE if asked.with_partitions else ""
+        self._tenancy = f"{DEFAULT_NAMESPACE}.{DEFAULT_NAMESPACE}" if asked.with_partitions else DEFAULT_NAMESPACE
 
     def compile(self) -> CompiledDiscoveryChain:
         start = self._assemble_chain()
@@ -147,7 +147,7 @@ class _Compiler:
             self._applied_overrides.add("protocol")
         chain = CompiledDiscoveryChain(
             service_name=request.service,
-            namespace=NAMESPACE,
+            namespace=DEFAULT_NAMESPACE,
             datacenter=request.datacenter,
             customization_hash=_customization_hash(request, self._applied_overrides),
             protocol=self._protocol,
@@ -200,7 +200,9 @@ class _Compiler:
             node.routes.append((route, next_node.place))
         rest = ServiceRoute(
             match=ServiceRouteMatch(http=ServiceRouteHTTPMatch(path_prefix="/")),
-            destination=ServiceRouteDestination(service=router.name, namespace=NAMESPACE, partition=self._partition),
+            destination=ServiceRouteDestination(
+                service=router.name, namespace=DEFAULT_NAMESPACE, partition=self._partition
+            ),
         )
         node.routes.append((rest, self._splitter_or_resolver(router.name).place))
         self._nodes[node.place] = node
@@ -322,12 +324,12 @@ class _Compiler:
         start = f"{subset}.{service}" if subset else service
         name = f"{service}.{self._tenancy}.external.{peer}" if peer else f"{start}.{self._tenancy}.{datacenter}"
         if name not in self._targets:
-            address = "" if peer else f"{start}.{NAMESPACE}.{datacenter}.internal.{self._request.trust_domain}"
+            address = "" if peer else f"{start}.{DEFAULT_NAMESPACE}.{datacenter}.internal.{self._request.trust_domain}"
             self._targets[name] = DiscoveryTarget(
                 id=name,
                 service=service,
                 service_subset=subset,
-                namespace=NAMESPACE,
+                namespace=DEFAULT_NAMESPACE,
                 partition=self._partition,
                 datacenter=datacenter,
                 peer=peer,

@@ -194,7 +194,7 @@ def _put_link(txn: Txn, row: GatewayService) -> None:
     create_index = existing.create_index if existing is not None else txn.index
     if not enabled_at(txn.tables, VIRTUAL_IPS):  # there may be 1.10 servers, which do not update a link for its kind
         row = replace(row, service_kind="")
-    if existing is not None and _same_link(existing, row):
+    if existing is not None and _is_same_link(existing, row):
         return
     row = replace(row, create_index=create_index, modify_index=txn.index)
     txn.put(txn.tables.gateway_services, _key(row), row)
@@ -205,7 +205,7 @@ def _put_link(txn: Txn, row: GatewayService) -> None:
         txn.raise_index(MESH_TOPOLOGY)
 
 
-def _same_link(one: GatewayService, other: GatewayService) -> bool:
+def _is_same_link(one: GatewayService, other: GatewayService) -> bool:
     def bare(row: GatewayService) -> GatewayService:
         return replace(row, create_index=0, modify_index=0, hosts=row.hosts or None)
 

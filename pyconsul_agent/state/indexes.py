@@ -45,13 +45,13 @@ def _on_node_change(txn: Txn, old: Node | None, new: Node | None) -> None:
 def _on_instance_change(txn: Txn, old: ServiceRow | None, new: ServiceRow | None) -> None:
     txn.raise_index(catalog.SERVICES)
     if new is not None and (old is None or old.service.service != new.service.service):
-        _registered_or_not(txn, new.service.service)
+        _raise_gateway_index_for_destination(txn, new.service.service)
     if old is None:
         return
     is_renamed = new is None or new.service.service != old.service.service
     if is_renamed:
         _on_service_lost_instance(txn, old.service.service)
-        _registered_or_not(txn, old.service.service)
+        _raise_gateway_index_for_destination(txn, old.service.service)
     if is_renamed and new is not None:  # to callers who may not read the new name, this is a deletion
         node_index.service_deleted(txn, new.node)
     if new is None or new.service.kind != old.service.kind:
@@ -82,7 +82,7 @@ def _on_destination_lost_proxy(txn: Txn, destination: bytes) -> None:
         txn.raise_index(catalog.LAST_UNLINK_INDEX)
 
 
-def _registered_or_not(txn: Txn, name: str) -> None:
+def _raise_gateway_index_for_destination(txn: Txn, name: str) -> None:
     """Raise the gateway index if needed: a service is shown as a destination only while it has no instance."""
     if _has_terminating_gateway(txn, name) and has_destination(catalog.service_defaults(txn.tables, name)):
         txn.raise_index(GATEWAY_SERVICES)

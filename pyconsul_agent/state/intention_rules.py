@@ -52,12 +52,12 @@ def normalized_intentions(entry: ServiceIntentionsConfigEntry, *, legacy: bool =
     """Return the entry with its kind, types and precedences filled in, and its sources sorted by precedence."""
     sources = entry.sources
     if sources is not None:
-        done = [_normalized_source(entry.name, source, legacy) for source in sources]
+        done = [_normalize_source(entry.name, source, legacy) for source in sources]
         sources = tuple(sorted(done, key=lambda source: -source.precedence))
     return replace(entry, kind=SERVICE_INTENTIONS, sources=sources, hash=0)
 
 
-def _normalized_source(destination: str, source: SourceIntention, legacy: bool) -> SourceIntention:
+def _normalize_source(destination: str, source: SourceIntention, legacy: bool) -> SourceIntention:
     source = replace(
         source,
         type=source.type or CONSUL_SOURCE_TYPE,

@@ -121,7 +121,7 @@ def put(txn: Txn, entry: DirEntry, *, keep_session: bool = True, keep_expiry: bo
         create_index=existing.create_index if existing else txn.index,
         modify_index=txn.index,
     )
-    if existing is not None and _same_entry(existing, row):
+    if existing is not None and _is_same_entry(existing, row):
         return replace(row, modify_index=existing.modify_index)
     txn.put(txn.tables.kvs, row.key, row)
     txn.set_index(KVS)
@@ -141,7 +141,7 @@ def set_value(store: Store, index: int, key: bytes, value: bytes | None) -> None
         store.expiries.discard(key)
 
 
-def _same_entry(one: DirEntry, other: DirEntry) -> bool:
+def _is_same_entry(one: DirEntry, other: DirEntry) -> bool:
     return (
         one.lock_index == other.lock_index
         and one.flags == other.flags

@@ -33,10 +33,14 @@ def overview(store: Store) -> Steps[CatalogSummary]:
     yield from map_in_slices((yield from tables.services.scan_in_steps()), count_instance)
     rows = yield from tables.nodes.scan_in_steps()
     nodes[""].update((yield from map_in_slices(rows, lambda node: worst.get(service_key(node.node, ""), "passing"))))
-    return CatalogSummary(nodes=_summaries(nodes), services=_summaries(services), checks=_summaries(checks))
+    return CatalogSummary(
+        nodes=_build_health_summaries(nodes),
+        services=_build_health_summaries(services),
+        checks=_build_health_summaries(checks),
+    )
 
 
-def _summaries(counts: Counts) -> tuple[HealthSummary, ...] | None:
+def _build_health_summaries(counts: Counts) -> tuple[HealthSummary, ...] | None:
     rows = [
         HealthSummary(
             name=name,

@@ -12,7 +12,7 @@ from pyconsul_agent.state.table import fold
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.prepared_query import PreparedQuery
 
-QUERIES = "prepared-queries"
+QUERIES_TABLE = "prepared-queries"
 NAME_BYTES_TRIED_MAX = 256
 """The name length up to which every prefix is looked up.
 
@@ -24,14 +24,14 @@ NAME_PREFIX_MATCH = "name_prefix_match"
 
 def get(store: Store, watch: WatchSet, query_id: str) -> tuple[int, PreparedQuery | None]:
     """Look up a query by ID."""
-    watch.row(QUERIES, row_id(query_id))
-    return store.index(QUERIES), store.tables.prepared_queries.get(row_id(query_id))
+    watch.row(QUERIES_TABLE, row_id(query_id))
+    return store.index(QUERIES_TABLE), store.tables.prepared_queries.get(row_id(query_id))
 
 
 def list_all(store: Store, watch: WatchSet) -> tuple[int, list[PreparedQuery]]:
     """List all queries."""
-    watch.table(QUERIES)
-    return store.index(QUERIES), store.tables.prepared_queries.scan()
+    watch.table(QUERIES_TABLE)
+    return store.index(QUERIES_TABLE), store.tables.prepared_queries.scan()
 
 
 def resolve(store: Store, id_or_name: str) -> PreparedQuery | None:
@@ -70,13 +70,13 @@ def put(txn: Txn, query: PreparedQuery) -> PreparedQuery:
     if is_template(query) and query.template.type != NAME_PREFIX_MATCH:
         raise RPCError(f"failed compiling template: Bad Template.Type '{query.template.type}'")
     row = put_indexed(txn, table, key, query)
-    txn.set_index(QUERIES)
+    txn.set_index(QUERIES_TABLE)
     return row
 
 
 def delete(txn: Txn, query_id: str) -> None:
     """Delete a query, if it exists."""
-    delete_if_present(txn, txn.tables.prepared_queries, row_id(query_id), QUERIES)
+    delete_if_present(txn, txn.tables.prepared_queries, row_id(query_id), QUERIES_TABLE)
 
 
 def _is_name_taken(rows: list[PreparedQuery], query: PreparedQuery) -> bool:

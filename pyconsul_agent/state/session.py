@@ -16,7 +16,7 @@ from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.health import HealthCheck
 from pyconsul_agent.structs.session import Session
 
-SESSIONS = "sessions"
+SESSIONS_TABLE = "sessions"
 RELEASE = "release"
 DELETE = "delete"
 
@@ -24,20 +24,20 @@ DELETE = "delete"
 def get(store: Store, watch: WatchSet, session_id: str) -> tuple[int, Session | None]:
     """Look up a session by ID. Raises RPCError if the ID is not a UUID."""
     row = kv.find_session(store, session_id)
-    watch.row(SESSIONS, row_id(session_id))
-    return store.index(SESSIONS), row
+    watch.row(SESSIONS_TABLE, row_id(session_id))
+    return store.index(SESSIONS_TABLE), row
 
 
 def list_all(store: Store, watch: WatchSet) -> tuple[int, list[Session]]:
     """List all sessions."""
-    watch.table(SESSIONS)
-    return store.index(SESSIONS), store.tables.sessions.scan()
+    watch.table(SESSIONS_TABLE)
+    return store.index(SESSIONS_TABLE), store.tables.sessions.scan()
 
 
 def node_sessions(store: Store, watch: WatchSet, node: str) -> tuple[int, list[Session]]:
     """List the sessions of a node."""
-    watch.table(SESSIONS)
-    return store.index(SESSIONS), store.tables.sessions.lookup("node", fold(node))
+    watch.table(SESSIONS_TABLE)
+    return store.index(SESSIONS_TABLE), store.tables.sessions.lookup("node", fold(node))
 
 
 def controls_check(session: Session, check: HealthCheck) -> bool:
@@ -66,7 +66,7 @@ def create(txn: Txn, session: Session) -> Session:
     behavior = session.behavior or RELEASE
     row = replace(session, behavior=behavior, create_index=txn.index, modify_index=txn.index)
     txn.put(txn.tables.sessions, key, row)
-    txn.set_index(SESSIONS)
+    txn.set_index(SESSIONS_TABLE)
     return row
 
 
@@ -98,4 +98,4 @@ def invalidate(txn: Txn, session: Session) -> None:
 def remove_row(txn: Txn, session: Session) -> None:
     """Delete only the session row, without releasing its locks, as a transaction's session operation does."""
     txn.delete(txn.tables.sessions, row_id(session.id))
-    txn.set_index(SESSIONS)
+    txn.set_index(SESSIONS_TABLE)

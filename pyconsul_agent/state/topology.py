@@ -27,7 +27,15 @@ from pyconsul_agent.structs.health import CheckServiceNode
 from pyconsul_agent.structs.intention import IntentionDecisionSummary, local_sources
 from pyconsul_agent.structs.topology import ServiceTopology
 
-TABLES = (NODES, SERVICES, CHECKS, MESH_TOPOLOGY, GATEWAY_SERVICES, config_entry.CONFIG_ENTRIES, intention.INTENTIONS)
+WATCHED_TABLES = (
+    NODES,
+    SERVICES,
+    CHECKS,
+    MESH_TOPOLOGY,
+    GATEWAY_SERVICES,
+    config_entry.CONFIG_ENTRIES,
+    intention.INTENTIONS,
+)
 UPSTREAM_TABLES = (SERVICES, config_entry.CONFIG_ENTRIES, intention.INTENTIONS)
 """The tables that determine a transparent proxy's upstreams. Check changes must not wake that query."""
 FROM_REGISTRATION = "proxy-registration"
@@ -38,7 +46,13 @@ class MeshView:
     """A view of the mesh for one query."""
 
     def __init__(
-        self, store: Store, watch: WatchSet, datacenter: str, *, default_allow: bool, tables: Sequence[str] = TABLES
+        self,
+        store: Store,
+        watch: WatchSet,
+        datacenter: str,
+        *,
+        default_allow: bool,
+        tables: Sequence[str] = WATCHED_TABLES,
     ) -> None:
         """Read the mesh, and watch the `tables` on which the caller's result depends."""
         self._store = store
@@ -69,7 +83,7 @@ class MeshView:
                 upstreams |= dict.fromkeys(targets[link.upstream], FROM_REGISTRATION)
             elif name in targets[link.upstream]:
                 downstreams[link.downstream] = FROM_REGISTRATION
-        for gateway, services in self._behind_api_gateways():
+        for gateway, services in self._api_gateway_targets():
             if gateway == name and kind == API_GATEWAY:
                 upstreams |= dict.fromkeys(services, FROM_REGISTRATION)
             elif name in services:
@@ -88,7 +102,7 @@ class MeshView:
             downstream_sources=downstreams,
         )
 
-    def _behind_api_gateways(self) -> list[tuple[str, list[str]]]:
+    def _api_gateway_targets(self) -> list[tuple[str, list[str]]]:
         """Return each API gateway with the services that its bound routes ultimately target."""
         bindings: list[Any] = config_entry.by_kind(self._store, self._watch, BOUND_API_GATEWAY)[1]
         return [

@@ -111,12 +111,12 @@ _SMALL_MAP_MAX = 16
 
 It covers transaction and prepared query responses, which nest rows.
 """
-_SCALARS = frozenset({"int", "bool", "str", "Duration"})
+_SCALAR_TYPE_NAMES = frozenset({"int", "bool", "str", "Duration"})
 
 
 @cache
 def _container_fields(kind: Any) -> tuple[str, ...]:
-    return tuple(field.name for field in fields(kind) if field.type not in _SCALARS)
+    return tuple(field.name for field in fields(kind) if field.type not in _SCALAR_TYPE_NAMES)
 
 
 def batches(rows: Sequence[RowT]) -> Iterator[Sequence[RowT]]:

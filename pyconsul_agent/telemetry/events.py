@@ -229,7 +229,7 @@ def _shutdown_complete(role: Role, fields: Fields) -> EventTexts:
     )
 
 
-def _marked_failed(role: Role, fields: Fields) -> EventTexts:
+def _format_marked_failed(role: Role, fields: Fields) -> EventTexts:
     text = f"Marking {fields['name']} as failed, suspect timeout reached"
     modern = f"memberlist: {text} ({fields['confirmations']} peer confirmations)"
     return EventTexts(
@@ -471,7 +471,7 @@ _EVENT_TEMPLATES: dict[str, Template] = {
         WARN, "Shutdown without a Leave", "agent.{role}.serf.lan", "serf: Shutdown without a Leave"
     ),
     "suspect": _suspect_texts,
-    "marked_failed": _marked_failed,
+    "marked_failed": _format_marked_failed,
     "ipc_client": _simple_template(
         INFO, "Accepted client: {address}", "agent.rpc", "Accepted client", pairs={"client": "address"}
     ),

@@ -48,13 +48,13 @@ HELD_RECORDS_MAX = 4096
 MODULE, MESSAGE, TIMESTAMP = "@module", "@message", "@timestamp"
 """The reserved keys of an event dictionary. Their names cannot clash with logged pairs."""
 
-_LEVELS = {"TRACE": TRACE, "DEBUG": DEBUG, "INFO": INFO, "WARN": WARN, "ERR": ERROR, "ERROR": ERROR}
+_LEVEL_BY_NAME = {"TRACE": TRACE, "DEBUG": DEBUG, "INFO": INFO, "WARN": WARN, "ERR": ERROR, "ERROR": ERROR}
 _LEVEL_BY_METHOD = {"trace": TRACE, "debug": DEBUG, "info": INFO, "warn": WARN, "error": ERROR}
 
 
 def parse_level(text: str) -> int | None:
     """Return the level with this case-insensitive name, or None if there is none."""
-    return _LEVELS.get(text.upper())
+    return _LEVEL_BY_NAME.get(text.upper())
 
 
 class Logger(structlog.BoundLoggerBase):

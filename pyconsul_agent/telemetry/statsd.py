@@ -20,10 +20,10 @@ QUEUE_MAX = 4096
 DROP_WARNING_FACTOR = 2
 """How much the total of dropped values must grow before it is logged again."""
 DATAGRAM_BYTES_MAX = 1400
-FLUSH_S = 0.1
+FLUSH_INTERVAL_S = 0.1
 RECONNECT_S = 30.0
 CONNECT_TIMEOUT_S = 5.0
-LOOKUP_S = 30.0
+LOOKUP_INTERVAL_S = 30.0
 LOOKUP_TIMEOUT_S = 2.0
 WRITE_TIMEOUT_S = 10.0
 
@@ -126,8 +126,8 @@ class StatsdSink:
         """Send until the host name resolves to a different address, and return that. Failed lookups are ignored."""
         now = address
         while now == address:
-            for _ in range(round(LOOKUP_S / FLUSH_S)):
-                await sleep(FLUSH_S)
+            for _ in range(round(LOOKUP_INTERVAL_S / FLUSH_INTERVAL_S)):
+                await sleep(FLUSH_INTERVAL_S)
                 for packet in self._packets():
                     socket.send(packet, (address, self._port))
             try:
@@ -142,7 +142,7 @@ class StatsdSink:
         _, writer = await open_stream(self._net, address, self._port, timeout_s=CONNECT_TIMEOUT_S)
         try:
             while True:
-                await sleep(FLUSH_S)
+                await sleep(FLUSH_INTERVAL_S)
                 for packet in self._packets():
                     writer.write(packet)
                 async with timeout(WRITE_TIMEOUT_S):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-SLOW_S = 1.0
+SLOW_THRESHOLD_S = 1.0
 STALLED_S = 5.0
 
 
@@ -22,7 +22,7 @@ class Stopwatch:
     @property
     def was_slow(self) -> bool:
         """Whether the latest operation was slow. The caller should then measure again soon."""
-        return self._latest_s >= SLOW_S
+        return self._latest_s >= SLOW_THRESHOLD_S
 
     def start(self, now: float) -> None:
         """Record the start of an operation."""
@@ -41,7 +41,7 @@ class Stopwatch:
     def slow_s(self, now: float) -> float:
         """Return the shorter of the last two durations if both were slow, else 0. One slow operation is normal."""
         shorter_s = min(self._latest_s, max(self._previous_s, self._running_s(now)))
-        return shorter_s if shorter_s >= SLOW_S else 0.0
+        return shorter_s if shorter_s >= SLOW_THRESHOLD_S else 0.0
 
     def _running_s(self, now: float) -> float:
         return 0.0 if self._started_at is None else now - self._started_at

@@ -33,7 +33,7 @@ MAGIC = b"pyconsul backup "
 FORMAT_1, FORMAT_2 = MAGIC + b"1\n", MAGIC + b"2\n"
 KEY_BYTES, KEY_ID_BYTES, NONCE_BYTES, TAG_BYTES, CHECKSUM_BYTES = 32, 8, 12, 16, 32
 WRAPPED_KEY_AT = len(FORMAT_2) + KEY_ID_BYTES
-HEADER_BYTES = {FORMAT_1: WRAPPED_KEY_AT + 16, FORMAT_2: WRAPPED_KEY_AT + 2 * KEY_BYTES + TAG_BYTES}
+HEADER_BYTES_BY_FORMAT = {FORMAT_1: WRAPPED_KEY_AT + 16, FORMAT_2: WRAPPED_KEY_AT + 2 * KEY_BYTES + TAG_BYTES}
 BLOCK_BYTES = 64 * 1024
 DAMAGED_MESSAGE = "the backup is truncated or damaged: copy it again, or use another backup"
 
@@ -117,14 +117,14 @@ def _decrypt(backup: Iterable[bytes], file_key_of: Callable[[bytes], bytes]) -> 
 
     chunks = _split_blocks(backup, itertools.chain([len(FORMAT_2)], itertools.repeat(BLOCK_BYTES)))
     first_line = next(chunks)
-    if first_line not in HEADER_BYTES:
+    if first_line not in HEADER_BYTES_BY_FORMAT:
         if first_line.startswith(MAGIC) and first_line[len(MAGIC) :].strip().isdigit() and first_line.endswith(b"\n"):
             raise DecodeError("the backup was saved by a later release of pyconsul: open it with that release")
         raise DecodeError(DAMAGED_MESSAGE)
     chunks = itertools.chain([first_line], chunks)
     if first_line == FORMAT_2:
         chunks = without_checksum(chunks)
-    header_bytes = HEADER_BYTES[first_line]
+    header_bytes = HEADER_BYTES_BY_FORMAT[first_line]
     blocks = _split_blocks(
         chunks, itertools.chain([header_bytes], itertools.repeat(NONCE_BYTES + BLOCK_BYTES + TAG_BYTES))
     )

@@ -40,8 +40,8 @@ POINTER_LIMIT = 1 << 14
 
 ECS_OPTION = 8
 
-_HEADER = Struct("!6H")
-_QUESTION = Struct("!2H")
+_HEADER_STRUCT = Struct("!6H")
+_QUESTION_STRUCT = Struct("!2H")
 _RECORD_HEADER = Struct("!HHIH")
 _UINT16 = Struct("!H")
 _OPTION_HEADER = Struct("!HH")
@@ -153,7 +153,7 @@ def parse_query(data: bytes) -> Query | bytes | None:
     """Parse a query. Return the query, an encoded rejection to send, or None if it must be dropped silently."""
     if len(data) < HEADER_BYTES:
         return None
-    id_, flags, questions, answers, authority, additional = _HEADER.unpack_from(data)
+    id_, flags, questions, answers, authority, additional = _HEADER_STRUCT.unpack_from(data)
     if flags & QR:
         return None
     if flags & OPCODE_MASK not in (0, OPCODE_NOTIFY):
@@ -166,7 +166,7 @@ def parse_query(data: bytes) -> Query | bytes | None:
     try:
         name, type_, cls, offset = _read_question(data, HEADER_BYTES)
     except DecodeError:
-        return _HEADER.pack(id_, formerr, 0, 0, 0, 0)
+        return _HEADER_STRUCT.pack(id_, formerr, 0, 0, 0, 0)
     if not (answers or authority or additional):
         return Query(id_, flags, name, type_, cls)
     try:
@@ -199,13 +199,13 @@ def parse_usual_query(data: bytes) -> Query | None:
             edns = Edns(udp_size[0] << 8 | udp_size[1], _find_client_subnet(options) if options else None)
         except DecodeError:
             return None
-    type_, cls = _QUESTION.unpack_from(question, end + 1)
+    type_, cls = _QUESTION_STRUCT.unpack_from(question, end + 1)
     return Query(data[0] << 8 | data[1], data[2] << 8 | data[3], name, type_, cls, edns, question)
 
 
 def _rejection(data: bytes, id_: int, flags: int) -> bytes:
     """Return a response without a question to an unsupported message. It has an OPT record if the message has one."""
-    _, _, questions, answers, authority, additional = _HEADER.unpack_from(data)
+    _, _, questions, answers, authority, additional = _HEADER_STRUCT.unpack_from(data)
     offset = HEADER_BYTES
     try:
         for _ in range(questions if additional else 0):
@@ -225,7 +225,7 @@ def parse_message(data: bytes) -> Message:
     """Parse a message with at most one question, such as a recursor's reply. Raises DecodeError."""
     if len(data) < HEADER_BYTES:
         raise DecodeError("short DNS header")
-    id_, flags, questions, answers, authority, additional = _HEADER.unpack_from(data)
+    id_, flags, questions, answers, authority, additional = _HEADER_STRUCT.unpack_from(data)
     if questions > 1:
         raise DecodeError("several questions")
     message, offset = Message(id_, flags), HEADER_BYTES
@@ -243,7 +243,7 @@ def _read_question(data: bytes, at: int) -> tuple[str, int, int, int]:
     name, at = read_name(data, at)
     remaining_bytes = len(data) - at
     if remaining_bytes >= 4:
-        type_, cls = _QUESTION.unpack_from(data, at)
+        type_, cls = _QUESTION_STRUCT.unpack_from(data, at)
         return name, type_, cls, at + 4
     if remaining_bytes == 0:
         return name, 0, 0, at
@@ -404,7 +404,7 @@ def txt_rdata(text: str) -> tuple[bytes]:
 def pack(message: Message, *, compress: bool = True) -> bytes:
     """Encode a message in wire format. Raises CannotPack."""
     packet = bytearray(
-        _HEADER.pack(
+        _HEADER_STRUCT.pack(
             message.id,
             message.flags,
             0 if message.question is None else 1,
@@ -417,7 +417,7 @@ def pack(message: Message, *, compress: bool = True) -> bytes:
     if message.question is not None:
         name, type_, cls = message.question
         _write_name(packet, name, name_offsets, point=True)
-        packet += _QUESTION.pack(type_, cls)
+        packet += _QUESTION_STRUCT.pack(type_, cls)
     for section in (message.answers, message.authority, message.additional):
         for name, type_, ttl, data, cls in section:
             _write_name(packet, name, name_offsets, point=True)
@@ -429,7 +429,9 @@ def pack_reply(
     query: Query, flags: int, answers: Sequence[Record], authority: Sequence[Record], additional: Sequence[Record]
 ) -> bytes:
     """Encode a compressed reply to a fast-path query, copying its question section. Raises CannotPack."""
-    packet = bytearray(_HEADER.pack(query.id, flags, 1, len(answers), len(authority), len(additional)) + query.question)
+    packet = bytearray(
+        _HEADER_STRUCT.pack(query.id, flags, 1, len(answers), len(authority), len(additional)) + query.question
+    )
     name_offsets: dict[str, int] | None = None
     for name, type_, ttl, data, cls in (*answers, *authority, *additional):
         if name == query.name:
@@ -497,9 +499,9 @@ def _write_name(out: bytearray, name: str, known: dict[str, int] | None, *, poin
                 out += _UINT16.pack(0xC000 | offset)
                 return
             else:  # the shorter suffixes were recorded with this one
-                out += _packed_labels(rest)
+                out += _pack_labels(rest)
                 break
-        label, rest = _packed_label(rest)
+        label, rest = _pack_first_label(rest)
         out += label
     out.append(0)
     if len(out) - begin > NAME_BYTES_MAX:
@@ -507,17 +509,17 @@ def _write_name(out: bytearray, name: str, known: dict[str, int] | None, *, poin
 
 
 @lru_cache(maxsize=LABELS_CACHED)
-def _packed_labels(name: str) -> bytes:
+def _pack_labels(name: str) -> bytes:
     """Return all labels of a name with their lengths. Raises CannotPack."""
     buffer = b""
     while name:
-        label, name = _packed_label(name)
+        label, name = _pack_first_label(name)
         buffer += label
     return buffer
 
 
 @lru_cache(maxsize=LABELS_CACHED)
-def _packed_label(name: str) -> tuple[bytes, str]:
+def _pack_first_label(name: str) -> tuple[bytes, str]:
     """Return the first label with its length, and the rest of the name. Raises CannotPack."""
     label, rest = _next_label(name)
     if not 0 < len(label) <= LABEL_BYTES_MAX:

@@ -19,13 +19,13 @@ REGEX_WIDTH_MAX = 256
 """The maximum search steps per byte for `Expect.Body`."""
 REGEX_STEPS_MAX = STEPS_PER_SEARCH + REGEX_WIDTH_MAX * 3 * (BODY_BYTES_MAX + 1)
 """A step budget sufficient for any body, since each byte decodes to at most three UTF-8 bytes."""
-REDIRECTS = (301, 302, 303, 307, 308)
+REDIRECT_STATUSES = (301, 302, 303, 307, 308)
 STATUSES_MAX = 64
 PATHS_MAX = 32
 PATH_CHARACTERS_MAX = 256
 SHOWN_CHARACTERS_MAX = 80
 
-_CHARSET = patterns.pattern(r'(?i)charset\s*=\s*"?(utf-16(?:le|be)?|iso-8859-15?|windows-125[0-8])\b')
+_CHARSET_PATTERN = patterns.pattern(r'(?i)charset\s*=\s*"?(utf-16(?:le|be)?|iso-8859-15?|windows-125[0-8])\b')
 _MISSING = object()
 
 
@@ -105,7 +105,7 @@ def status_failure(wanted: Sequence[int], status: int, *, follows: bool = False)
     """Return a failure line for an unexpected status code, or None. `follows` says whether redirects are followed."""
     if status in wanted:
         return None
-    is_hidden = follows and any(code in REDIRECTS for code in wanted)
+    is_hidden = follows and any(code in REDIRECT_STATUSES for code in wanted)
     hint = "; redirects are followed unless the check has disable_redirects" if is_hidden else ""
     return f"Expect.Status: wanted {' or '.join(map(str, wanted))}, got {status}{hint}"
 
@@ -135,7 +135,7 @@ def _decode_body(data: bytes, content_type: str) -> str:
     """Decode a body by its byte order mark, or else by a common declared charset, or else as UTF-8."""
     if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
         return data.decode("utf-16", "replace")
-    charset_match = None if data.startswith(codecs.BOM_UTF8) else _CHARSET.search(content_type)
+    charset_match = None if data.startswith(codecs.BOM_UTF8) else _CHARSET_PATTERN.search(content_type)
     return data.decode(charset_match[1] if charset_match else "utf-8-sig", "replace")
 
 

@@ -188,7 +188,7 @@ _TYPE_BYTE = {form: bytes((number,)) for form, number in TYPE_BY_CLASS.items()}
 
 def encode_message(message: PacketMessage) -> bytes:
     """Encode a message as its type byte and body."""
-    encoder = _ENCODERS.get(type(message))
+    encoder = _ENCODER_BY_TYPE.get(type(message))
     if encoder is not None:
         return encoder(message)
     return _TYPE_BYTE[type(message)] + encode(message)
@@ -352,7 +352,7 @@ def _encode_user(message: UserMessage) -> bytes:
     return b"\x08" + message.data
 
 
-_ENCODERS: dict[type[Any], Callable[[Any], bytes]] = {
+_ENCODER_BY_TYPE: dict[type[Any], Callable[[Any], bytes]] = {
     Suspect: _encode_accusation,
     Dead: _encode_accusation,
     Alive: _encode_alive,

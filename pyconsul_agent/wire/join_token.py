@@ -13,7 +13,7 @@ from pyconsul_agent.record import Record, field
 FINGERPRINT_BYTES, SECRET_BYTES, CHECKSUM_BYTES = 32, 24, 4
 BODY_CHARACTERS = (FINGERPRINT_BYTES + SECRET_BYTES + CHECKSUM_BYTES) * 8 // 5
 ID_CHARACTERS = 12
-QUOTES = "\"'"
+QUOTE_CHARACTERS = "\"'"
 """Quotes to strip from a token. Docker's --env-file, among others, keeps the quotes around a value."""
 TOKEN_PATTERN = patterns.pattern(r"(?s)PYC1-(server|client)-(.*)")
 BODY_PATTERN = patterns.pattern(r"[a-z2-7]*")
@@ -38,7 +38,7 @@ class JoinToken(Record):
 
 def parse_join_token(text: str) -> JoinToken:
     """Parse a join token. Raises DecodeError, which never quotes the input."""
-    text = text.strip().strip(QUOTES).strip()
+    text = text.strip().strip(QUOTE_CHARACTERS).strip()
     if (match := TOKEN_PATTERN.fullmatch(text)) is None:
         raise DecodeError("the token does not begin with PYC1-server- or PYC1-client-")
     role, body = match.groups()

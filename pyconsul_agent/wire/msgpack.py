@@ -140,7 +140,7 @@ def build_strictly(form: type[T], value: object) -> T:
 def to_plain(value: object) -> Any:
     """Convert a struct, or a container of structs, to plain values with keys in wire order."""
     kind = type(value)
-    if kind in _SCALARS:
+    if kind in _SCALAR_TYPES:
         return value
     if kind is list:
         return [to_plain(item) for item in cast(list[Any], value)]
@@ -158,7 +158,7 @@ def plain_fields(value: Any) -> dict[str, Any]:
 # --- encoding -------------------------------------------------------------------------------------------------
 
 
-_SCALARS = frozenset({str, bytes, int, float, bool, type(None), Single})
+_SCALAR_TYPES = frozenset({str, bytes, int, float, bool, type(None), Single})
 
 
 def to_plain_shallow(value: Any) -> Any:
@@ -346,7 +346,7 @@ def _reject_opaque(value: Any) -> Any:
 @cache
 def fields_builder(kind: type, strict: bool = False) -> Convert:
     """Return a function that converts an unpacked map to a struct of `kind`."""
-    builder = _compiled_builder(kind, strict)
+    builder = _compile_builder(kind, strict)
     return keeping_unknown(kind, builder) if issubclass(kind, Open) else builder
 
 
@@ -361,7 +361,7 @@ _UNCONVERTED_TYPES: dict[Any, str] = {
 """Maps a type hint to the exact type whose values need no conversion."""
 
 
-def _compiled_builder(kind: Any, strict: bool) -> Convert:
+def _compile_builder(kind: Any, strict: bool) -> Convert:
     """Generate a builder with one statement per field.
 
     It is twice as fast as a loop, and decoding dominates RPC time.

@@ -39,18 +39,20 @@ TOKEN_CHARACTERS_MAX = 256 * 1024
 _EXTENSION_FIELD = 1000
 """The first field number for pyconsul extensions. Consul skips these fields."""
 
-_TIME = Message(GoTime, Unsigned(1, "unix_seconds"), Unsigned(2, "nanoseconds"))
-_LOCALITY = Message(Locality, Text(1, "region"), Text(2, "zone"))
-_REMOTE_INFO = Message(RemoteInfo, Text(1, "partition"), Text(2, "datacenter"), Nested(3, "locality", _LOCALITY))
+_TIME_MESSAGE = Message(GoTime, Unsigned(1, "unix_seconds"), Unsigned(2, "nanoseconds"))
+_LOCALITY_MESSAGE = Message(Locality, Text(1, "region"), Text(2, "zone"))
+_REMOTE_INFO = Message(
+    RemoteInfo, Text(1, "partition"), Text(2, "datacenter"), Nested(3, "locality", _LOCALITY_MESSAGE)
+)
 _STREAM_STATUS = Message(
     StreamStatus,
     RepeatedText(1, "imported_services"),
     RepeatedText(2, "exported_services"),
-    Nested(3, "last_heartbeat", _TIME),
-    Nested(4, "last_receive", _TIME),
-    Nested(5, "last_send", _TIME),
+    Nested(3, "last_heartbeat", _TIME_MESSAGE),
+    Nested(4, "last_receive", _TIME_MESSAGE),
+    Nested(5, "last_send", _TIME_MESSAGE),
     Text(_EXTENSION_FIELD, "cause"),
-    Nested(_EXTENSION_FIELD + 1, "since", _TIME),
+    Nested(_EXTENSION_FIELD + 1, "since", _TIME_MESSAGE),
 )
 
 
@@ -63,7 +65,7 @@ PEERING = Message(
     Text(1, "id"),
     Text(2, "name"),
     Text(3, "partition"),
-    Nested(4, "deleted_at", _TIME),
+    Nested(4, "deleted_at", _TIME_MESSAGE),
     _meta_field(5),
     Unsigned(6, "state"),
     Text(7, "peer_id"),
@@ -164,9 +166,9 @@ class NameList(Record, kw_only=True):
 
 
 NAME_LIST = Message(NameList, RepeatedText(1, "names"))
-_REFUSAL = Message(Refusal, Signed(1, "code"), Text(2, "message"))
+_REFUSAL_MESSAGE = Message(Refusal, Signed(1, "code"), Text(2, "message"))
 _PROTOBUF_ANY = Message(ProtobufAny, Text(1, "type_url"), Blob(2, "value"))
-_RESPONSE = Message(
+_RESPONSE_MESSAGE = Message(
     Response,
     Text(1, "nonce"),
     Text(2, "type_url"),
@@ -174,15 +176,17 @@ _RESPONSE = Message(
     Nested(4, "resource", _PROTOBUF_ANY),
     Unsigned(5, "operation"),
 )
-_REQUEST = Message(Request, Text(1, "peer_id"), Text(2, "nonce"), Text(3, "type_url"), Nested(5, "error", _REFUSAL))
-_OPEN = Message(
+_REQUEST_MESSAGE = Message(
+    Request, Text(1, "peer_id"), Text(2, "nonce"), Text(3, "type_url"), Nested(5, "error", _REFUSAL_MESSAGE)
+)
+_OPEN_MESSAGE = Message(
     Open, Text(1, "peer_id"), Text(2, "stream_secret"), Nested(3, "remote", _REMOTE_INFO), Flag(1000, "is_standby")
 )
 STREAM_MESSAGE = Message(
     StreamMessage,
-    Nested(1, "open", _OPEN),
-    Nested(2, "request", _REQUEST),
-    Nested(3, "response", _RESPONSE),
+    Nested(1, "open", _OPEN_MESSAGE),
+    Nested(2, "request", _REQUEST_MESSAGE),
+    Nested(3, "response", _RESPONSE_MESSAGE),
     Nested(4, "terminated", Message(EmptyMessage)),
     Nested(5, "heartbeat", Message(EmptyMessage)),
 )

@@ -207,7 +207,7 @@ def write_archive(meta: SnapshotMeta, state: Iterable[bytes], modified_unix_s: i
 
 def _tar_pieces(meta: SnapshotMeta, state: Iterable[bytes], modified_unix_s: int) -> Iterator[bytes]:
     meta_json = encode_meta(meta)
-    yield _tar_header(META_NAME, len(meta_json), modified_unix_s) + meta_json + _padding(len(meta_json))
+    yield _tar_header(META_NAME, len(meta_json), modified_unix_s) + meta_json + _tar_padding(len(meta_json))
     yield _tar_header(STATE_NAME, meta.size, modified_unix_s)
     digest, written_bytes = hashlib.sha256(), 0
     for chunk in state:
@@ -217,7 +217,12 @@ def _tar_pieces(meta: SnapshotMeta, state: Iterable[bytes], modified_unix_s: int
     if written_bytes != meta.size:
         raise ValueError(f"state has {written_bytes} bytes, but the snapshot metadata declares {meta.size}")
     sums = f"{hashlib.sha256(meta_json).hexdigest()}  {META_NAME}\n{digest.hexdigest()}  {STATE_NAME}\n".encode()
-    yield _padding(written_bytes) + _tar_header(SUMS_NAME, len(sums), modified_unix_s) + sums + _padding(len(sums))
+    yield (
+        _tar_padding(written_bytes)
+        + _tar_header(SUMS_NAME, len(sums), modified_unix_s)
+        + sums
+        + _tar_padding(len(sums))
+    )
     yield bytes(2 * TAR_BLOCK_BYTES)
 
 
@@ -240,7 +245,7 @@ def _tar_header(name: str, size: int, modified_unix_s: int) -> bytes:
     return bytes(block)
 
 
-def _padding(size: int) -> bytes:
+def _tar_padding(size: int) -> bytes:
     return bytes(-size % TAR_BLOCK_BYTES)
 
 

@@ -6,9 +6,9 @@ import re
 from typing import NamedTuple
 from urllib.parse import quote, unquote
 
-_SEGMENT = r"([^/?#\s]+)"
-_SERVICE_PATH = f"/ns/default/dc/{_SEGMENT}/svc/{_SEGMENT}"
-_AGENT_PATH = f"/agent/client/dc/{_SEGMENT}/id/{_SEGMENT}"
+_SEGMENT_PATTERN = r"([^/?#\s]+)"
+_SERVICE_PATH = f"/ns/default/dc/{_SEGMENT_PATTERN}/svc/{_SEGMENT_PATTERN}"
+_AGENT_PATH = f"/agent/client/dc/{_SEGMENT_PATTERN}/id/{_SEGMENT_PATTERN}"
 SERVER, MESH_GATEWAY = "agent/server", "gateway/mesh"
 
 

@@ -89,8 +89,8 @@ _PRIVATE_FIELD = 1000
 
 Consul skips this field.
 """
-_LOCALITY = Message(Locality, Text(1, "region"), Text(2, "zone"))
-_NODE = Message(
+_LOCALITY_MESSAGE = Message(Locality, Text(1, "region"), Text(2, "zone"))
+_NODE_MESSAGE = Message(
     Node,
     Text(1, "id"),
     Text(2, "node"),
@@ -100,11 +100,11 @@ _NODE = Message(
     _string_map_field(6, "meta"),
     _raft_index_field(7),
     Text(9, "peer_name"),
-    Nested(10, "locality", _LOCALITY),
+    Nested(10, "locality", _LOCALITY_MESSAGE),
 )
-_WEIGHTS = Message(Weights, Signed(1, "passing"), Signed(2, "warning"))
+_WEIGHTS_MESSAGE = Message(Weights, Signed(1, "passing"), Signed(2, "warning"))
 _MESH_GATEWAY = Message(MeshGatewayConfig, Text(1, "mode"))
-_UPSTREAM = Message(
+_UPSTREAM_MESSAGE = Message(
     Upstream,
     Text(1, "destination_type"),
     Text(2, "destination_namespace"),
@@ -145,14 +145,14 @@ _EXPOSE_PATH = Message(
     Text(4, "protocol"),
     Flag(5, "parsed_from_check"),
 )
-_PROXY = Message(
+_PROXY_MESSAGE = Message(
     ConnectProxyConfig,
     Text(1, "destination_service_name"),
     Text(2, "destination_service_id"),
     Text(3, "local_service_address"),
     Signed(4, "local_service_port"),
     FreeForm(5, "config"),
-    RepeatedNested(6, "upstreams", _UPSTREAM),
+    RepeatedNested(6, "upstreams", _UPSTREAM_MESSAGE),
     Nested(7, "mesh_gateway", _MESH_GATEWAY),
     Nested(8, "expose", Message(ExposeConfig, Flag(1, "checks"), RepeatedNested(2, "paths", _EXPOSE_PATH))),
     Text(9, "mode"),
@@ -166,7 +166,7 @@ _PROXY = Message(
     _SubIfSet(13, "access_logs", _ACCESS_LOGS),
 )
 _PEER_META = Message(PeeringServiceMeta, RepeatedText(1, "sni"), RepeatedText(2, "spiffe_id"), Text(3, "protocol"))
-_SERVICE = Message(
+_SERVICE_MESSAGE = Message(
     NodeService,
     Text(1, "kind"),
     Text(2, "id"),
@@ -175,9 +175,9 @@ _SERVICE = Message(
     Text(5, "address"),
     _string_map_field(6, "meta"),
     Signed(7, "port"),
-    Nested(8, "weights", _WEIGHTS),
+    Nested(8, "weights", _WEIGHTS_MESSAGE),
     Flag(9, "enable_tag_override"),
-    Nested(11, "proxy", _PROXY),
+    Nested(11, "proxy", _PROXY_MESSAGE),
     # A sidecar's definition (3) is never in the catalog: the agent registers it as a service of its own.
     Nested(12, "connect", Message(ServiceConnect, Flag(1, "native"), Nested(4, "peer_meta", _PEER_META))),
     Flag(13, "locally_registered_as_sidecar"),
@@ -191,7 +191,7 @@ _SERVICE = Message(
     Inline(16),
     Text(17, "socket_path"),
     Text(18, "peer_name"),
-    Nested(19, "locality", _LOCALITY),
+    Nested(19, "locality", _LOCALITY_MESSAGE),
     RepeatedNested(
         _PRIVATE_FIELD, "ports", Message(ServicePort, Text(1, "name"), Signed(2, "port"), Flag(3, "default"))
     ),
@@ -248,7 +248,7 @@ _CHECK_DEFINITION = Message(
         Message(Expectation, RepeatedUnsigned(1, "status"), Text(2, "body"), FreeForm(3, "json")),
     ),
 )
-_CHECK = Message(
+_CHECK_MESSAGE = Message(
     HealthCheck,
     Text(1, "node"),
     Text(2, "check_id"),
@@ -269,7 +269,10 @@ _CHECK = Message(
     Text(17, "peer_name"),
 )
 INSTANCE = Message(
-    CheckServiceNode, Nested(1, "node", _NODE), Nested(2, "service", _SERVICE), RepeatedNested(3, "checks", _CHECK)
+    CheckServiceNode,
+    Nested(1, "node", _NODE_MESSAGE),
+    Nested(2, "service", _SERVICE_MESSAGE),
+    RepeatedNested(3, "checks", _CHECK_MESSAGE),
 )
 _HEALTH_UPDATE = Message(ServiceHealthUpdate, Unsigned(1, "op"), Nested(2, "check_service_node", INSTANCE))
 # A batch holds plain events, never another batch.

@@ -29,7 +29,7 @@ from pyconsul_agent.wire.msgpack_scanner import DEPTH_MAX
 FALLBACK_ERRORS = (msgspec.DecodeError, ValueError, TypeError, OverflowError, RecursionError)
 """The errors with which a decoder declines a message. They do not mean that the message is invalid."""
 
-_SCALARS = frozenset({str, int, float, bool, type(None), Duration, Float32})
+_SCALAR_TYPES = frozenset({str, int, float, bool, type(None), Duration, Float32})
 
 
 class _Unsupported(Exception):
@@ -59,7 +59,7 @@ def typed_decoder(form: Any) -> Callable[[bytes], Any] | None:
 
 @cache
 def _plan_for_type(hint: Any) -> _DecodePlan:
-    if hint in _SCALARS:
+    if hint in _SCALAR_TYPES:
         return _DecodePlan(hint)
     if hint is bytes:
         return _DecodePlan(str, str.encode)
@@ -129,7 +129,7 @@ def _is_optional(hint: Any) -> bool:
 
 def _can_contain(hint: Any, kind: type, seen: set[Any]) -> bool:
     """Return whether a value of the type `hint` can be or contain a `kind`."""
-    if hint in _SCALARS or hint in seen:
+    if hint in _SCALAR_TYPES or hint in seen:
         return False
     seen.add(hint)
     parts = field_types(hint).values() if is_plain_struct(hint) else typing.get_args(hint)
@@ -142,7 +142,7 @@ def _raise_for_fallback(value: Any) -> Any:
 
 def _check_free_form(value: Any, depth: int = 0) -> Any:
     """Return a free-form value if it consists of scalars, lists and maps, and decline it otherwise."""
-    if type(value) in _SCALARS:
+    if type(value) in _SCALAR_TYPES:
         return value
     if type(value) not in (list, dict) or depth > DEPTH_MAX:
         _raise_for_fallback(value)

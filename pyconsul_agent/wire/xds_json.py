@@ -17,7 +17,7 @@ TYPED_STRUCT = "xds.type.v3.TypedStruct"
 DEPTH_MAX = 48
 """The maximum nesting depth of objects and lists."""
 FLOAT_MAX = 3.4e38
-SHOWN_MAX = 100
+SHOWN_CHARACTERS_MAX = 100
 
 
 def parse_object(text: str) -> Document:
@@ -53,7 +53,7 @@ def _parse_message(message: str, given: Document, path: str) -> Document:
     for key, value in given.items():
         name = spellings.get(key, key)
         if name not in fields:
-            raise ValueError(f"unknown field {path}{key[:SHOWN_MAX]}")
+            raise ValueError(f"unknown field {path}{key[:SHOWN_CHARACTERS_MAX]}")
         if value is not None:
             document[name] = _parse_value(fields[name][1], value, path + name)
     return document

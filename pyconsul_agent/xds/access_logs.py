@@ -7,7 +7,7 @@ from pyconsul_agent.wire.xds import Document
 from pyconsul_agent.wire.xds_json import parse_object
 from pyconsul_agent.xds.elements import extension
 
-SINKS = {
+EXTENSION_TYPE_BY_SINK = {
     "stdout": "envoy.extensions.access_loggers.stream.v3.StdoutAccessLog",
     "stderr": "envoy.extensions.access_loggers.stream.v3.StderrAccessLog",
     "file": "envoy.extensions.access_loggers.file.v3.FileAccessLog",
@@ -17,7 +17,7 @@ FORMAT_OPERATORS = (
     "bytes_received bytes_sent duration upstream_host upstream_cluster upstream_local_address downstream_local_address "
     "downstream_remote_address requested_server_name upstream_transport_failure_reason"
 )
-HEADERS = {
+HEADER_BY_LOG_FIELD = {
     "method": ":METHOD",
     "path": "X-ENVOY-ORIGINAL-PATH?:PATH",
     "authority": ":AUTHORITY",
@@ -27,7 +27,7 @@ HEADERS = {
 }
 DEFAULT_FORMAT = {
     **{name: f"%{name.upper()}%" for name in FORMAT_OPERATORS.split()},
-    **{name: f"%REQ({header})%" for name, header in HEADERS.items()},
+    **{name: f"%REQ({header})%" for name, header in HEADER_BY_LOG_FIELD.items()},
     "upstream_service_time": "%RESP(X-ENVOY-UPSTREAM-SERVICE-TIME)%",
 }
 
@@ -46,9 +46,11 @@ def listener_logs(config: AccessLogsConfig) -> list[Document]:
 
 def _access_logger(name: str, config: AccessLogsConfig) -> Document:
     sink = config.type or "stdout"
-    if sink not in SINKS:
+    if sink not in EXTENSION_TYPE_BY_SINK:
         raise ValueError(f'unknown type of access log "{sink}"')
     form: Document = {"json_format": parse_object(config.json_format) if config.json_format else DEFAULT_FORMAT}
     if config.text_format and not config.json_format:
         form = {"text_format_source": {"inline_string": config.text_format.removesuffix("\n") + "\n"}}
-    return extension(name, SINKS[sink], {"log_format": form, **({"path": config.path} if sink == "file" else {})})
+    return extension(
+        name, EXTENSION_TYPE_BY_SINK[sink], {"log_format": form, **({"path": config.path} if sink == "file" else {})}
+    )

@@ -57,7 +57,7 @@ def virtual_hosts(
         if problem := next(envoy_routes.host_problems(route), None):
             report(f"http-route {route.name}: {problem}")
             continue
-        matchers, problems = _matchers(route, chains)
+        matchers, problems = _build_matchers(route, chains)
         for problem in problems:
             report(f"http-route {route.name}: {problem}")
         for host in route_hosts(route, listener):
@@ -73,7 +73,7 @@ def virtual_hosts(
     return hosts
 
 
-def _matchers(route: HTTPRouteConfigEntry, chains: Chains) -> tuple[list[_Matcher], list[str]]:
+def _build_matchers(route: HTTPRouteConfigEntry, chains: Chains) -> tuple[list[_Matcher], list[str]]:
     """Return the matchers of a route, and its problems. A rule that cannot be served responds with 503.
 
     Leaving the rule out would pass its requests to another rule with a shorter prefix.

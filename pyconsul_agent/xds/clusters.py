@@ -17,7 +17,7 @@ from pyconsul_agent.xds.snapshot import ProxySnapshot, ResolvedUpstream
 
 PREPARED_QUERY = "prepared_query"
 WEIGHT_MAX = 128
-OVERPROVISIONING = 100_000
+OVERPROVISIONING_FACTOR = 100_000
 """The overprovisioning factor in percent. With up to 1,000 instances, traffic fails over only when none is healthy."""
 NO_PANIC: Document = {"healthy_panic_threshold": {}}
 """Disables panic mode, in which Envoy also uses critical instances once they are the majority."""
@@ -107,7 +107,7 @@ def resolver_resources(
             "transport_socket": _transport_socket(snapshot, resolved, group) if has_tls else None,
         }
         rows = [{"priority": priority, "lb_endpoints": endpoints[target.id]} for priority, target in enumerate(group)]
-        policy = {"overprovisioning_factor": OVERPROVISIONING} if len(targets) > 1 else None
+        policy = {"overprovisioning_factor": OVERPROVISIONING_FACTOR} if len(targets) > 1 else None
         parts += with_endpoints(member_cluster, {"cluster_name": member, "endpoints": rows, "policy": policy})
     if name not in groups:
         message = "envoy.extensions.clusters.aggregate.v3.ClusterConfig"

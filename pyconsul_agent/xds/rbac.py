@@ -16,7 +16,7 @@ from pyconsul_agent.xds import jwt
 from pyconsul_agent.xds.elements import header_matchers, string_matcher
 from pyconsul_agent.xds.invalid_rules import sanitize_permissions
 
-ANY: Document = {"any": True}
+MATCH_ANY: Document = {"any": True}
 AMBIGUOUS_PATHS: list[Document] = [{"contains": text, "ignore_case": True} for text in ("//", "%2f", "%5c")]
 """Matchers for paths that an application might interpret as a different path. They match every deny rule on a path."""
 
@@ -60,7 +60,9 @@ def rules(
         if source != WILDCARD:
             principal = decided_sources[source] = principal_of(source)
         else:
-            principal = {"not_id": {"or_ids": {"ids": list(decided_sources.values())}}} if decided_sources else ANY
+            principal = (
+                {"not_id": {"or_ids": {"ids": list(decided_sources.values())}}} if decided_sources else MATCH_ANY
+            )
         if not intention.permissions and not needs_jwt(intention):
             allowed_principals += [principal] if intention.action == "allow" else []
         elif is_http and (permissions := _granted_permissions(intention, default_allow, verifiers or {})):
@@ -69,7 +71,7 @@ def rules(
         if source == WILDCARD:
             break
     if allowed_principals:
-        policies["consul-intentions-layer4"] = {"principals": allowed_principals, "permissions": [ANY]}
+        policies["consul-intentions-layer4"] = {"principals": allowed_principals, "permissions": [MATCH_ANY]}
     return {"action": "ALLOW", "policies": policies}
 
 
@@ -96,7 +98,7 @@ def _granted_permissions(intention: Intention, default_allow: bool, verifiers: j
     if intention.permissions:
         permissions = _permission_rules(list(sanitize_permissions(intention.permissions)), default_allow, verifiers)
     else:
-        permissions = [ANY] if intention.action == "allow" else []
+        permissions = [MATCH_ANY] if intention.action == "allow" else []
     if intention.jwt is None or not needs_jwt(intention):
         return permissions
     token = jwt.has_token_permission(intention.jwt, verifiers)
@@ -144,4 +146,4 @@ def _http_conditions(permission: IntentionPermission, *, is_exact: bool) -> list
     if path := string_matcher(exact=http.path_exact, prefix=http.path_prefix, regex=http.path_regex):
         paths = [path] if is_exact else [path, *AMBIGUOUS_PATHS]
         conditions.append({"or_rules": {"rules": [{"url_path": {"path": path}} for path in paths]}})
-    return conditions or [ANY]
+    return conditions or [MATCH_ANY]

@@ -11,12 +11,12 @@ from pyconsul_agent.wire.xds import Document
 
 LABEL = "[^.]+"
 CLUSTER_PARTS = ("custom_hash", "service_subset", "service", "namespace", "datacenter", "routing_type", "trust_domain")
-TARGETS = ("target", "full_target")
+TARGET_PARTS = ("target", "full_target")
 
 
 def name_tags(*, deprecated: bool, of_1_16: bool) -> Iterator[Document]:
     """Yield the tag specifiers. `deprecated` adds the tags that `consul.destination.*` has replaced."""
-    for part in (*CLUSTER_PARTS, *TARGETS, *(["partition"] if of_1_16 else [])):
+    for part in (*CLUSTER_PARTS, *TARGET_PARTS, *(["partition"] if of_1_16 else [])):
         pattern = _cluster_pattern(part, of_1_16=of_1_16)
         yield {"regex": rf"^cluster\.(?:passthrough~)?{pattern}", "tag_name": f"consul.destination.{part}"}
     if of_1_16:
@@ -24,7 +24,7 @@ def name_tags(*, deprecated: bool, of_1_16: bool) -> Iterator[Document]:
         yield {"regex": pattern, "tag_name": "consul.destination.peer"}
     for part, pattern in (_upstream_patterns_of_1_16() if of_1_16 else _upstream_patterns()).items():
         yield {"regex": rf"^(?:tcp|http)\.{pattern}", "tag_name": f"consul.upstream.{part}"}
-    for part in (*CLUSTER_PARTS, *TARGETS) if deprecated else ():
+    for part in (*CLUSTER_PARTS, *TARGET_PARTS) if deprecated else ():
         yield {"regex": rf"^cluster\.{_cluster_pattern(part, of_1_16=of_1_16)}", "tag_name": f"consul.{part}"}
 
 

@@ -89,13 +89,13 @@ def inbound_socket(snapshot: ProxySnapshot, destination: Destination) -> Documen
     elif destination.protocol in HTTP_PROTOCOLS:
         validation = _validation_context(snapshot, OWN_ROOTS, [*services, {"exact": callers.gateway}])
     else:
-        validation = _by_trust_domain(snapshot, [local_trust, *callers.trusts])
+        validation = _trust_domain_validation_context(snapshot, [local_trust, *callers.trusts])
     return _server_socket(snapshot, _leaf_secret_name(destination), validation, destination.protocol)
 
 
 def peer_inbound_socket(snapshot: ProxySnapshot, trust: PeerTrust, protocol: str) -> Document:
     """Return the transport socket with which a mesh gateway admits the services of one peer."""
-    return _server_socket(snapshot, OWN_LEAF, _by_trust_domain(snapshot, [trust]), protocol)
+    return _server_socket(snapshot, OWN_LEAF, _trust_domain_validation_context(snapshot, [trust]), protocol)
 
 
 def outbound_socket(snapshot: ProxySnapshot, uris: Sequence[str], sni: str, trust: PeerTrust | None = None) -> Document:
@@ -136,7 +136,7 @@ def _validation_context(snapshot: ProxySnapshot, roots: str, matchers: Sequence[
     }
 
 
-def _by_trust_domain(snapshot: ProxySnapshot, trusts: Sequence[PeerTrust]) -> Document:
+def _trust_domain_validation_context(snapshot: ProxySnapshot, trusts: Sequence[PeerTrust]) -> Document:
     """Accept a service from these trust domains, if the roots of its own domain have signed its certificate."""
     return _validation_context(
         snapshot, _trust_domains_name(trusts), [{"prefix": trust.service_prefix} for trust in trusts]

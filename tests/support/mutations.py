@@ -343,7 +343,7 @@ MUTANTS = (
     Mutant("restore_brings_back_join_tokens", "server/enrollment/machine_list.py", "if not identity_store.identity.founding:  #", "if False:  #", "enrollment"),
     Mutant("restore_overtakes_a_removal", "server/enrollment/machine_list.py", "        self._published_trust = next_trust\n", "", "enrollment"),
     Mutant("certificate_of_a_wrong_clock_is_taken", "runtime/enrollment/renewal.py", "            raise Unfit(cause)\n", "", "enrollment"),
-    Mutant("rotation_waits_for_credentials", "server/enrollment/rotation.py", " and not machine.ends)", ")", "credentials"),
+    Mutant("rotation_waits_for_credentials", "server/enrollment/rotation.py", "if machine.is_alive and not machine.ends\n", "if machine.is_alive\n", "credentials"),
     Mutant("rotation_ends_credentials_in_silence", "server/enrollment/machine_list.py", "if machine.ends > now and machine.holds", "if False and machine.holds", "credentials"),
     Mutant("users_certificate_opens_the_server_port", "runtime/enrollment/peers.py", "if self._user_name in names:", "if False:", "credentials"),
     Mutant("removed_user_reaches_https", "interfaces/http/server/handshakes.py", "if not self._tls.accepts_user(layer):", "if False:", "credentials"),

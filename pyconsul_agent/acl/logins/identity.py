@@ -75,14 +75,14 @@ def check_rule(rule: ACLBindingRule, blank: Identity) -> None:
         raise RPCError("Invalid Binding Rule: invalid BindName")
     if rule.bind_type == BIND_TEMPLATED_POLICY:
         try:
-            _templated_policy(rule, name, dict.fromkeys(blank.variables, "fake"))
+            _build_templated_policy(rule, name, dict.fromkeys(blank.variables, "fake"))
         except (ValueError, RPCError) as error:
             raise RPCError(f"Invalid Binding Rule: invalid BindVars: {error}") from None
     elif rule.bind_vars is not None:
         raise RPCError("Invalid Binding Rule: BindVars cannot be set when bind type is not templated-policy")
 
 
-def _templated_policy(rule: ACLBindingRule, name: str, variables: Mapping[str, str]) -> ACLTemplatedPolicy:
+def _build_templated_policy(rule: ACLBindingRule, name: str, variables: Mapping[str, str]) -> ACLTemplatedPolicy:
     """Build the templated policy for a binding rule, interpolating its variables. Raises ValueError or RPCError."""
     variable = "" if rule.bind_vars is None else expand_variables(rule.bind_vars.name, variables)
     template_variables = (
@@ -101,7 +101,7 @@ def apply_binding_rules(rules: Iterable[ACLBindingRule], who: Identity, datacent
         try:
             name = expand_variables(rule.bind_name, who.variables)
             if rule.bind_type == BIND_TEMPLATED_POLICY:
-                policies.append(_templated_policy(rule, name, who.variables))
+                policies.append(_build_templated_policy(rule, name, who.variables))
         except ValueError as error:
             raise RPCError(f"cannot compute {quote(rule.bind_type)} bind name for bind target: {error}") from None
         if not is_valid_bind_name(rule.bind_type, name):

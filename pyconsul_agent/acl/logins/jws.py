@@ -27,7 +27,7 @@ from pyconsul_agent.record import Record
 
 PublicKey = rsa.RSAPublicKey | ec.EllipticCurvePublicKey | ed25519.Ed25519PublicKey
 
-BYTES_MAX = 64 * 1024
+TOKEN_BYTES_MAX = 64 * 1024
 """The maximum size of a token."""
 RSA_BITS_MAX = 16_384
 """The maximum RSA key size. Verifying with a larger key would take too long."""
@@ -39,8 +39,8 @@ _HASHES: Mapping[str, Callable[[], hashes.HashAlgorithm]] = {
 }
 _ECDSA_COMPONENT_BYTES = {"ES256": 32, "ES384": 48, "ES512": 66}
 """The size of each half (r and s) of an ECDSA signature, by algorithm."""
-_CURVES = (ec.SECP224R1, ec.SECP256R1, ec.SECP384R1, ec.SECP521R1)
-_PEM = patterns.pattern(r"-----BEGIN ([^\n-]*)-----\s*(?:[^\n:]+:[^\n]*\n)*([^-:]*)-----END \1-----")
+_SUPPORTED_CURVES = (ec.SECP224R1, ec.SECP256R1, ec.SECP384R1, ec.SECP521R1)
+_PEM_BLOCK_PATTERN = patterns.pattern(r"-----BEGIN ([^\n-]*)-----\s*(?:[^\n:]+:[^\n]*\n)*([^-:]*)-----END \1-----")
 
 
 class Key(Record):
@@ -97,8 +97,8 @@ class SignedToken(Record):
 
 def parse(text: str) -> SignedToken:
     """Parse a token in compact form, or in JSON form with one signature. All whitespace is ignored."""
-    if len(text) > BYTES_MAX:
-        raise ValueError(f"the token is longer than {BYTES_MAX} bytes")
+    if len(text) > TOKEN_BYTES_MAX:
+        raise ValueError(f"the token is longer than {TOKEN_BYTES_MAX} bytes")
     text = "".join(text.split())
     parts, unprotected_header = _parts_of_json(text) if text.startswith("{") else (text.split("."), {})
     if len(parts) != 3:
@@ -182,7 +182,7 @@ def _decode_base64url(text: str) -> bytes:
 
 def parse_pem_key(text: str) -> Key:
     """Load the public key from the first PEM block, which may be a key or a certificate regardless of its label."""
-    block = _PEM.search(text)
+    block = _PEM_BLOCK_PATTERN.search(text)
     for read in (load_der_public_key, lambda der: x509.load_der_x509_certificate(der).public_key()):
         try:
             public_key = read(base64.b64decode("".join(block[2].split()) if block else "", validate=True))
@@ -195,7 +195,7 @@ def parse_pem_key(text: str) -> Key:
 
 def _is_usable_key(key: PublicKey) -> bool:
     if isinstance(key, ec.EllipticCurvePublicKey):
-        return isinstance(key.curve, _CURVES)
+        return isinstance(key.curve, _SUPPORTED_CURVES)
     return not isinstance(key, rsa.RSAPublicKey) or key.key_size <= RSA_BITS_MAX
 
 

@@ -17,14 +17,14 @@ from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND
 from pyconsul_agent.wire.go.gotypes import quote
 from pyconsul_agent.wire.go.mapstructure import decode
 
-ALGORITHMS = frozenset(f"{family}{size}" for family in ("RS", "ES", "PS") for size in (256, 384, 512))
+SUPPORTED_ALGORITHMS = frozenset(f"{family}{size}" for family in ("RS", "ES", "PS") for size in (256, 384, 512))
 CLAIM_LEEWAY_S = 150
 """The default leeway used to derive a missing `exp` or `nbf` claim."""
 CLOCK_LEEWAY_S = 60
 """The default allowance for clock skew."""
 GOOGLE_ISSUER = "https://accounts.google.com"
 """Google's issuer URL. It is the only provider whose tokens may omit the scheme from the issuer."""
-_NUMBER = patterns.pattern(r"-?(0|[1-9][0-9]{0,18})(\.[0-9]+)?")
+_NUMBER_PATTERN = patterns.pattern(r"-?(0|[1-9][0-9]{0,18})(\.[0-9]+)?")
 VALIDATION_FAILED = "square/go-jose/jwt: validation failed"
 KEY_SOURCE_ERROR = (
     "exactly one of 'JWTValidationPubKeys', 'JWKSURL', or 'OIDCDiscoveryURL' must be set for type \"jwt\""
@@ -52,7 +52,7 @@ def check_config(config: JWTConfig) -> None:
     if config.oidc_discovery_ca_cert and not config.oidc_discovery_url:
         raise ValueError("'OIDCDiscoveryCACert' should not be set unless 'OIDCDiscoveryURL' is set")
     for algorithm in config.jwt_supported_algs or ():
-        if algorithm not in ALGORITHMS:
+        if algorithm not in SUPPORTED_ALGORITHMS:
             raise ValueError(f"Invalid supported algorithm: {algorithm}")
     for name, mappings in (("ClaimMappings", config.claim_mappings), ("ListClaimMappings", config.list_claim_mappings)):
         for target, count in Counter((mappings or {}).values()).items():
@@ -77,7 +77,7 @@ def check_claims(config: JWTConfig, claims: Mapping[str, Any], now_s: float) -> 
     for name in ("iss", "sub", "nonce", "at_hash") if is_discovered else ("iss", "sub", "jti"):
         if not isinstance(claims.get(name), str | None):
             raise ValueError(f"failed to unmarshal claims: {name} is not a string")
-    audiences = _audiences(claims, may_be_null=is_discovered)
+    audiences = _parse_audiences(claims, may_be_null=is_discovered)
     problem: str | None
     if not _is_of_issuer(config, claims.get("iss")):
         problem = f"{VALIDATION_FAILED}, invalid issuer claim (iss)"
@@ -125,7 +125,9 @@ def _id_token_time_problem(claims: Mapping[str, Any], now_s: float) -> str | Non
         value = claims.get(name, 0)
         if value is None and name != "nbf":
             raise ValueError(f"failed to unmarshal claims: {name} is not a valid timestamp")
-        times[name] = _time_claim(float(value) if isinstance(value, str) and _NUMBER.fullmatch(value) else value, name)
+        times[name] = _time_claim(
+            float(value) if isinstance(value, str) and _NUMBER_PATTERN.fullmatch(value) else value, name
+        )
     if times["exp"] < now_s:
         return "oidc: token is expired" if times["exp"] else "oidc: token is expired: it has no exp"
     if now_s + CLOCK_LEEWAY_S < times["nbf"]:
@@ -133,7 +135,7 @@ def _id_token_time_problem(claims: Mapping[str, Any], now_s: float) -> str | Non
     return None
 
 
-def _audiences(claims: Mapping[str, Any], *, may_be_null: bool) -> list[str]:
+def _parse_audiences(claims: Mapping[str, Any], *, may_be_null: bool) -> list[str]:
     claim = claims.get("aud", [])
     audiences = claim if isinstance(claim, list) else [claim]
     if not all(isinstance(audience, str) or (audience is None and may_be_null) for audience in audiences):

@@ -238,7 +238,7 @@ class ExternalChecks:
             try:
                 async with timeout(2 * CALL_TIMEOUT_S + (LIST_WAIT_S if index else 0)):
                     reply = await self._dependencies.caller.call(HEALTH_CHECKS_IN_STATE, request)
-                    probed_addresses = await self._probed_nodes()
+                    probed_addresses = await self._fetch_probed_nodes()
             except (ConsulError, TimeoutError) as error:
                 index = 0
                 self._warn("Cannot list external checks", error=str(error) or "no response")
@@ -254,7 +254,7 @@ class ExternalChecks:
                 )
             await sleep(LIST_PAUSE_S)
 
-    async def _probed_nodes(self) -> dict[str, str]:
+    async def _fetch_probed_nodes(self) -> dict[str, str]:
         """Return the addresses of the nodes to probe, by node name. Raises ConsulError."""
         request = DCSpecificRequest(
             datacenter=self._settings.datacenter, node_meta_filters=PROBED_NODE_META, token=self._token()

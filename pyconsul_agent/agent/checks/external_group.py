@@ -73,12 +73,12 @@ class CheckRunnerGroup:
             )
             self._session = await self._apply_session_op("create", session)
         own_key = PREFIX + self._node.encode(errors="surrogateescape")
-        if (sessions_by_key := await self._locked_keys()).get(own_key) != self._session:
+        if (sessions_by_key := await self._fetch_locked_keys()).get(own_key) != self._session:
             entry = DirEntry(key=own_key, session=self._session)
             lock = KVSRequest(datacenter=self._datacenter, op="lock", dir_ent=entry, token=self._token())
             if not await self._caller.call(methods.KVS_APPLY, lock):
                 raise RPCError(f"the key {PREFIX.decode()}{self._node} is locked by another session")
-            if own_key not in (sessions_by_key := await self._locked_keys()):
+            if own_key not in (sessions_by_key := await self._fetch_locked_keys()):
                 raise RPCError(f"the key {PREFIX.decode()}{self._node} cannot be read")
         return tuple(key.removeprefix(PREFIX).decode(errors="surrogateescape") for key in sessions_by_key)
 
@@ -102,7 +102,7 @@ class CheckRunnerGroup:
         request = SessionRequest(datacenter=self._datacenter, op=op, session=session, token=self._token())
         return await self._caller.call(methods.SESSION_APPLY, request)
 
-    async def _locked_keys(self) -> dict[bytes, str]:
+    async def _fetch_locked_keys(self) -> dict[bytes, str]:
         """Return the locked keys and their sessions. Reports may be large, so values are read only after a change."""
         listing = KeyListRequest(datacenter=self._datacenter, prefix=PREFIX, token=self._token())
         names = await self._caller.call(methods.KVS_LIST_KEYS, listing)

@@ -23,7 +23,7 @@ T = TypeVar("T")
 READ_BYTES = 16 * 1024
 FRAME_HEADER_BYTES = 9
 FRAME_BYTES_MAX = 16 * 1024
-GOAWAY = 7
+GOAWAY_FRAME_TYPE = 7
 GOAWAY_BYTES = FRAME_HEADER_BYTES + 8
 
 
@@ -76,7 +76,7 @@ class HTTP2Client:
                 raise ConnectionLost("http2: frame too large")
             if len(frames) < size:
                 break
-            if frames[3] == GOAWAY:
+            if frames[3] == GOAWAY_FRAME_TYPE:
                 last, code = struct.unpack_from(">II", frames[:size].ljust(GOAWAY_BYTES, b"\0"), FRAME_HEADER_BYTES)
                 self.last_stream = last & 0x7FFFFFFF
                 if code:

@@ -15,7 +15,7 @@ from pyconsul_agent.env.base import Net
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import DialRefused, NetError
 
-TIMEOUT_S = 5.0
+PROBE_TIMEOUT_S = 5.0
 PORTS_MAX = 8
 ADDRESSES_MAX = 2
 FALLBACK_PORTS = (80, 443)
@@ -31,7 +31,7 @@ def node_probe(address: str, ports_of: Callable[[], Awaitable[Sequence[int]]], t
         nonlocal ports
         ports = ports or (await ports_of())[:PORTS_MAX] or FALLBACK_PORTS
         try:
-            async with timeout(TIMEOUT_S):
+            async with timeout(PROBE_TIMEOUT_S):
                 hosts = await tools.resolver.resolve(address)
         except (NetError, TimeoutError) as error:
             return Result(
@@ -63,7 +63,7 @@ async def _is_reachable(net: Net, hosts: Sequence[str], ports: Sequence[int]) ->
 
 async def _probe_tcp(net: Net, host: str, port: int) -> bool:
     try:
-        transport, _ = await net.connect(asyncio.Protocol, host, port, timeout_s=TIMEOUT_S)
+        transport, _ = await net.connect(asyncio.Protocol, host, port, timeout_s=PROBE_TIMEOUT_S)
     except NetError as error:
         return isinstance(error, DialRefused)
     transport.abort()
@@ -84,7 +84,7 @@ async def _probe_udp(net: Net, host: str) -> bool:
         return False
     try:
         socket.send(b"", peer)
-        async with timeout(TIMEOUT_S):
+        async with timeout(PROBE_TIMEOUT_S):
             return await got_reply.wait()
     except TimeoutError:
         return False

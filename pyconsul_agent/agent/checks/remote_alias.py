@@ -17,7 +17,7 @@ from pyconsul_agent.structs.methods import CATALOG_NODE_SERVICE_LIST, HEALTH_NOD
 from pyconsul_agent.structs.requests import NodeSpecificRequest
 
 MAX_STALE_S = 15.0
-RETRY_S = 1.0
+RETRY_DELAY_S = 1.0
 FAILURES_BEFORE_BACKOFF = 3
 
 
@@ -42,7 +42,7 @@ async def run_remote_alias(
 
 def retry_delay_s(failures: int) -> float:
     """Return how long to wait after the given number of consecutive failures."""
-    return RETRY_S if failures <= FAILURES_BEFORE_BACKOFF else backoff_s(failures, 1.0, ALIAS_REFRESH_S)
+    return RETRY_DELAY_S if failures <= FAILURES_BEFORE_BACKOFF else backoff_s(failures, 1.0, ALIAS_REFRESH_S)
 
 
 async def _fetch_result(

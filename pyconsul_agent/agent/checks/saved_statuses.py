@@ -1,8 +1,8 @@
 """Persists check statuses across a quick restart of the agent, so that its instances stay in query results.
 
 The file holds the status of each non-critical check, a digest of its definition, and the time of writing. It is written
-after each change, at shutdown, and every `REFRESH_S` in case the agent is killed. It includes only statuses that a run
-or a TTL update produced in the current process, so repeated restarts cannot carry one forward.
+after each change, at shutdown, and every `SAVE_INTERVAL_S` in case the agent is killed. It includes only statuses that
+a run or a TTL update produced in the current process, so repeated restarts cannot carry one forward.
 
 compat: in Consul, every check except a TTL check starts as critical.
 """
@@ -27,7 +27,7 @@ from pyconsul_agent.wire.go import gojson
 
 AGE_S_MAX = 30.0
 """The maximum age of the status file. An older file is ignored."""
-REFRESH_S = 10.0
+SAVE_INTERVAL_S = 10.0
 WRITE_INTERVAL_S = 0.25
 """The minimum interval between writes."""
 FIRST_RUN_S = 1.0
@@ -119,7 +119,7 @@ class SavedStatuses:
     async def run(self) -> None:
         """Keep the file up to date until cancelled. Checks that are registered from now on get no restored status."""
         loop = asyncio.get_running_loop()
-        self._loaded_statuses, refresh_at = {}, loop.time() + REFRESH_S
+        self._loaded_statuses, refresh_at = {}, loop.time() + SAVE_INTERVAL_S
         self._state.watch(self._wake_writer)
         try:
             while True:
@@ -128,7 +128,7 @@ class SavedStatuses:
                         await self._changed.wait()
                 self._changed.clear()
                 if await self.write(is_due=loop.time() >= refresh_at):
-                    refresh_at = loop.time() + REFRESH_S
+                    refresh_at = loop.time() + SAVE_INTERVAL_S
                 await sleep(WRITE_INTERVAL_S)
         finally:
             self._state.unwatch(self._wake_writer)

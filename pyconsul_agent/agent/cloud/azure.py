@@ -20,7 +20,7 @@ from pyconsul_agent.agent.outgoing.url import BadURL, parse
 from pyconsul_agent.errors import NetError
 from pyconsul_agent.record import Record
 
-API = Service(name="Azure Resource Manager")
+RESOURCE_MANAGER_API = Service(name="Azure Resource Manager")
 API_VERSION = "2018-10-01"
 """The Azure API version that supports listing the network interfaces of scale sets."""
 LOGIN_SERVICE = Service(name="Microsoft Entra ID")
@@ -66,21 +66,25 @@ class AzureProvider:
 
     async def __call__(self, settings: Settings) -> list[str]:
         cloud = self._cloud_urls(settings)
-        subscription = self._setting_or_env(settings, "subscription_id") or await self._own_subscription()
+        subscription = self._setting_or_env(settings, "subscription_id") or await self._fetch_own_subscription()
         first = url = f"{cloud.api}{_listing_path(subscription, settings)}?api-version={API_VERSION}"
-        session = Session(self._rest, API, partial(self._fetch_token, settings, cloud))
+        session = Session(self._rest, RESOURCE_MANAGER_API, partial(self._fetch_token, settings, cloud))
         addresses: list[str] = []
         while True:
             page = await session.page(url)
             try:
                 addresses += _addresses(page, settings)
             except PARSE_ERRORS:
-                raise NetError(f"the response from {API.name} is not a list of network interfaces") from None
+                raise NetError(
+                    f"the response from {RESOURCE_MANAGER_API.name} is not a list of network interfaces"
+                ) from None
             if not page.get("nextLink"):
                 return addresses
             url = str(page["nextLink"])
             if not _is_same_origin(url, first):  # the request would carry the access token
-                raise NetError(f"{API.name} returned a next-page link to a different host, which was not followed")
+                raise NetError(
+                    f"{RESOURCE_MANAGER_API.name} returned a next-page link to a different host, which was not followed"
+                )
 
     def _setting_or_env(self, settings: Settings, key: str) -> str:
         return next(filter(None, (settings.get(key), *map(self._environ.get, ENV_VARS[key]))), "")
@@ -126,7 +130,7 @@ class AzureProvider:
         except NetError as error:
             raise NetError(f"{error}; give this machine a managed identity, or set a client secret") from None
 
-    async def _own_subscription(self) -> str:
+    async def _fetch_own_subscription(self) -> str:
         call = self._metadata_call("instance/compute/subscriptionId", {"api-version": "2021-02-01", "format": "text"})
         try:
             return (await self._rest.fetch(METADATA_SERVICE, call)).decode(errors="replace").strip()

@@ -12,7 +12,7 @@ from pyconsul_agent.agent.cloud.settings import Settings, zone_matcher
 from pyconsul_agent.env.base import Env
 from pyconsul_agent.errors import NetError
 
-API = Service(name="the Compute Engine API")
+COMPUTE_API = Service(name="the Compute Engine API")
 ENDPOINT = "https://compute.googleapis.com"
 LIST_PARAMETERS = {
     "maxResults": "500",
@@ -31,9 +31,11 @@ class GCEProvider:
         self._credentials = GoogleCredentials(env, rest)
 
     async def __call__(self, settings: Settings) -> list[str]:
-        project = quote(settings.get("project_name") or await self._own_project(), safe=":", errors="replace")
+        project = quote(settings.get("project_name") or await self._fetch_own_project(), safe=":", errors="replace")
         url = f"{(settings.get('endpoint') or ENDPOINT).rstrip('/')}/compute/v1/projects/{project}/aggregated/instances"
-        session = Session(self._rest, API, partial(self._credentials.token, settings.get("credentials_file", "")))
+        session = Session(
+            self._rest, COMPUTE_API, partial(self._credentials.token, settings.get("credentials_file", ""))
+        )
         addresses: list[str] = []
         unreachable: set[str] = set()
         query = LIST_PARAMETERS
@@ -43,15 +45,17 @@ class GCEProvider:
                 addresses += _addresses(page, settings)
                 unreachable.update(zone.rpartition("/")[2] for zone in page.get("unreachables") or ())
             except PARSE_ERRORS:
-                raise NetError(f"the response from {API.name} is not a list of instances") from None
+                raise NetError(f"the response from {COMPUTE_API.name} is not a list of instances") from None
             if not page.get("nextPageToken"):
                 break
             query = {**LIST_PARAMETERS, "pageToken": page["nextPageToken"]}
         if not addresses and (zones := sorted(filter(zone_matcher(settings), unreachable))):
-            raise NetError(f"{API.name} found no instances, but could not list {redact_text(', '.join(zones), ())}")
+            raise NetError(
+                f"{COMPUTE_API.name} found no instances, but could not list {redact_text(', '.join(zones), ())}"
+            )
         return addresses
 
-    async def _own_project(self) -> str:
+    async def _fetch_own_project(self) -> str:
         try:
             body = await self._rest.fetch(METADATA_SERVICE, self._credentials.metadata_call("project/project-id"))
         except NetError as error:

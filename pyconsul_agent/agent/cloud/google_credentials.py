@@ -23,7 +23,7 @@ METADATA_SERVICE = Service(name="the metadata server", is_metadata=True)
 METADATA_HOST = "metadata.google.internal"
 TOKEN_SERVICE = Service(name="Google's token service")
 TOKEN_URL = "https://oauth2.googleapis.com/token"  # noqa: S105  (a URL)
-SCOPE = "https://www.googleapis.com/auth/compute.readonly"
+OAUTH_SCOPE = "https://www.googleapis.com/auth/compute.readonly"
 JWT_GRANT = "urn:ietf:params:oauth:grant-type:jwt-bearer"
 ASSERTION_S, BACKDATED_S = 3600, 10
 """The lifetime of a JWT assertion, and how far it is backdated.
@@ -114,7 +114,7 @@ def _jwt_assertion(document: Document, audience: str, now: int) -> str:
     issued_at = now - BACKDATED_S
     claims = {
         "iss": _string_field(document, "client_email"),
-        "scope": SCOPE,
+        "scope": OAUTH_SCOPE,
         "aud": audience,
         "iat": issued_at,
         "exp": issued_at + ASSERTION_S,

@@ -27,7 +27,7 @@ PAGE_BYTES_MAX = 8 * 1024 * 1024
 RESPONSE_TIMEOUT_S = 20.0
 RETRIES_MAX = 5
 """The maximum number of retries for one listing, across all causes."""
-PAUSE_S_MAX = 30.0
+RETRY_DELAY_S_MAX = 30.0
 
 
 class KubernetesProvider:
@@ -60,7 +60,7 @@ class KubernetesProvider:
                 all_addresses, continue_token = [], ""
             elif may_retry and (answer.status == 429 or (answer.status >= 500 and retry_after)):
                 await sleep(
-                    min(float(retry_after) if retry_after.isdecimal() else backoff_s(retries, 1.0), PAUSE_S_MAX)
+                    min(float(retry_after) if retry_after.isdecimal() else backoff_s(retries, 1.0), RETRY_DELAY_S_MAX)
                 )
             else:
                 raise NetError(f"error listing pods: status {answer.status}{error_reason(body)}")

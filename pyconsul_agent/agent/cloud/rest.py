@@ -29,7 +29,7 @@ FIRST_PAUSE_S, PAUSE_S_MAX = 2.0, 30.0
 
 The delays for one request add up to at least a minute, which is how long Google takes to refill a quota.
 """
-WAIT_S_MAX = 60.0
+RETRY_WAIT_S_MAX = 60.0
 """The longest `Retry-After` that a lookup waits for.
 
 If the requested delay is longer, lookups fail immediately until the remaining delay drops to this value.
@@ -88,7 +88,7 @@ class RESTClient:
         loop, retries = asyncio.get_running_loop(), 0
         while True:
             wait_s = self._not_before.get(service.name, 0.0) - loop.time()
-            if wait_s > WAIT_S_MAX:
+            if wait_s > RETRY_WAIT_S_MAX:
                 raise NetError(f"{service.name} is throttling requests for another {wait_s:.0f}s")
             await sleep(max(wait_s, 0.0))
             answer, body = await self._send(service, call)

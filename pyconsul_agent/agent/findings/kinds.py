@@ -283,17 +283,18 @@ KINDS: Mapping[str, FindingKind] = {
 UNKNOWN_KIND = FindingKind("Run `troubleshoot` on that machine.")
 """The fallback for kinds that only a later release knows."""
 
-_RENEWS = (
+_RENEWAL_ADVICE = (
     "An enrolled agent renews its certificate automatically. Check its clock, its connection to port 8300 of the "
     "servers, and its log. If the certificate comes from a file in its configuration, replace the file and "
     "reload the agent."
 )
 _OR_REMOVE = "If the machine is permanently gone, run `cluster retire` for it (this needs a leader)."
 ENROLLED_ACTIONS: Mapping[str, str] = {
-    "certificate-expired": _RENEWS,
-    "certificate-expiring": _RENEWS,
+    "certificate-expired": _RENEWAL_ADVICE,
+    "certificate-expiring": _RENEWAL_ADVICE,
     "certificate-refused": (
-        f"{_RENEWS} If the cluster was restored from a backup that predates the agent's CA, enroll the machine again."
+        f"{_RENEWAL_ADVICE} If the cluster was restored from a backup that predates the agent's CA, "
+        "enroll the machine again."
     ),
     "gossip-key-wrong": (
         "An enrolled agent fetches the key automatically once it reaches a server's port 8300. If the agent was "

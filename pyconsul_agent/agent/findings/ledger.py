@@ -49,7 +49,9 @@ class FindingTracker:
         self.reported_faults = _shareable_faults(local_faults, seen)
         all_faults = _merge_faults(local_faults, seen)
         self._shown_since = start_times = _update_start_times(self._shown_since, all_faults, now)
-        all_faults = sorted((_escalated(fault, now - start_times[_key(fault)]) for fault in all_faults), key=_rank)
+        all_faults = sorted(
+            (_escalate_if_long_silent(fault, now - start_times[_key(fault)]) for fault in all_faults), key=_rank
+        )
         self.findings = tuple(_to_finding(fault, seen, now - start_times[_key(fault)]) for fault in all_faults)
 
     @property
@@ -81,7 +83,7 @@ def _rank(fault: Fault) -> tuple[int, int, str]:
     return SEVERITIES.index(fault.severity), KIND_ORDER.get(fault.kind, len(KIND_ORDER)), fault.node
 
 
-def _escalated(fault: Fault, age_s: float) -> Fault:
+def _escalate_if_long_silent(fault: Fault, age_s: float) -> Fault:
     return replace(fault, severity=WARNING) if fault.kind == "agent-silent" and age_s >= SILENCE_WARNED_S else fault
 
 
@@ -144,7 +146,7 @@ def _merge_faults(own: Sequence[Fault], seen: Observations) -> list[Fault]:
         fault for fault in all_faults if fault.kind != "server-silent" or ("foreign-log", fault.node) not in seen_keys
     ]
     if ("no-leader", seen.node) in seen_keys and _all_report_no_leader(seen):
-        return _one_lack_of_leader(all_faults, seen)
+        return _merge_no_leader_faults(all_faults, seen)
     return all_faults
 
 
@@ -176,7 +178,7 @@ def _reported_faults(report: Report) -> Iterator[Fault]:
         )
 
 
-def _one_lack_of_leader(faults: Sequence[Fault], seen: Observations) -> list[Fault]:
+def _merge_no_leader_faults(faults: Sequence[Fault], seen: Observations) -> list[Fault]:
     """Collapse all `no-leader` faults into one for the cluster, preferring a server's wording."""
     servers = {peer.name for peer in seen.peers if peer.is_server} | ({seen.node} if seen.is_server else set())
     best = max((fault for fault in faults if fault.kind == "no-leader"), key=lambda fault: fault.node in servers)

@@ -10,7 +10,7 @@ from pyconsul_agent.structs.diagnosis import WARNING
 from pyconsul_agent.structs.observations import Observations
 from pyconsul_agent.structs.peering import PeeringState, StreamStatus
 
-LISTED_MAX = 10
+FAULTS_PER_RULE_MAX = 10
 
 
 def peering_faults(seen: Observations) -> Iterator[Fault]:
@@ -18,8 +18,8 @@ def peering_faults(seen: Observations) -> Iterator[Fault]:
 
     These are only warnings, because this cluster still works and serves the last known state of its imported services.
     """
-    yield from islice(_stream_faults(seen), LISTED_MAX)
-    for peer, user in islice(seen.server.unknown_peers.items(), LISTED_MAX):
+    yield from islice(_stream_faults(seen), FAULTS_PER_RULE_MAX)
+    for peer, user in islice(seen.server.unknown_peers.items(), FAULTS_PER_RULE_MAX):
         yield Fault(
             "peer-unknown", WARNING, "", f"{user} refers to the peer {peer}, but no peering has that name.", peer
         )

@@ -21,7 +21,7 @@ DISK_WARNED_BYTES = (256 * MIB, 1024 * MIB)
 """The bounds for the free-space warning threshold, which is otherwise a twentieth of the disk."""
 SKEW_WARNED_S = 10.0
 SKEW_CRITICAL_S = 3600.0
-LISTED_MAX = 8
+LISTED_ITEMS_MAX = 8
 """The maximum number of faults per kind, where the catalog or an agent's services could produce thousands."""
 RECOMMENDED_SERVERS = 3
 LAPSES_WARN_THRESHOLD = 3
@@ -241,7 +241,7 @@ def _check_tokens(seen: Observations) -> Iterator[Fault]:
 
 
 def _check_registrations(seen: Observations) -> Iterator[Fault]:
-    for subject, error in list(seen.refusals.items())[:LISTED_MAX]:
+    for subject, error in list(seen.refusals.items())[:LISTED_ITEMS_MAX]:
         if (
             subject == OWN_NODE
             and seen.node_denied
@@ -292,7 +292,7 @@ def _check_backups(seen: Observations) -> Iterator[Fault]:
         yield Fault(
             "trial", WARNING, seen.node, "This is a trial restore. It does not contact or admit any other machine."
         )
-    for folder in seen.set_aside[:LISTED_MAX]:
+    for folder in seen.set_aside[:LISTED_ITEMS_MAX]:
         summary = (
             f"The server's data from before the restore is in {folder}, and may contain writes that are not in the "
             "backup."
@@ -315,7 +315,8 @@ def _check_takeover(seen: Observations) -> Iterator[Fault]:
         yield Fault("removed-server-running", CRITICAL, seen.node, summary)
     if status.machines_ahead:
         summary = (
-            f"{', '.join(status.machines_ahead[:LISTED_MAX])} cannot connect, because the servers have lost a rotation "
+            f"{', '.join(status.machines_ahead[:LISTED_ITEMS_MAX])} cannot connect, "
+            "because the servers have lost a rotation "
             "or removal. They were probably reverted to older disks."
         )
         yield Fault("servers-reverted", CRITICAL, seen.node, summary)
@@ -331,7 +332,7 @@ def _check_takeover(seen: Observations) -> Iterator[Fault]:
             "still be running."
         )
         yield Fault("takeover-unconfirmed", WARNING, seen.node, summary)
-    for name in status.absent_clients[:LISTED_MAX]:
+    for name in status.absent_clients[:LISTED_ITEMS_MAX]:
         summary = "The client is enrolled, but has not joined the cluster since the restore or recovery."
         yield Fault("client-not-returned", WARNING, name, summary)
 
@@ -339,9 +340,9 @@ def _check_takeover(seen: Observations) -> Iterator[Fault]:
 def _check_state(seen: Observations) -> Iterator[Fault]:
     if seen.server.lacks_connect_ca:
         yield Fault("connect-ca-missing", CRITICAL, "", "Connect is enabled, but its CA has no root certificate.")
-    for line in seen.server.divergence[:LISTED_MAX]:
+    for line in seen.server.divergence[:LISTED_ITEMS_MAX]:
         yield Fault("divergence", WARNING, "", f"The servers' data has diverged or may diverge: {line}.", line)
-    for node, reason in list(seen.server.unattended.items())[:LISTED_MAX]:
+    for node, reason in list(seen.server.unattended.items())[:LISTED_ITEMS_MAX]:
         yield Fault(
             "check-unattended",
             WARNING,
@@ -392,10 +393,10 @@ def own_faults(seen: Observations) -> list[Fault]:
 def faults_of_peers(seen: Observations) -> list[Fault]:
     """Return the faults inferred from other members' responses or silence. Each agent derives these itself."""
     of_members = [fault for peer in seen.peers for fault in _check_peer(peer, seen.node)]
-    return [*of_members, *_unconfirmed_commits(seen), *_check_clocks(seen)]
+    return [*of_members, *_unconfirmed_commit_faults(seen), *_check_clocks(seen)]
 
 
-def _unconfirmed_commits(seen: Observations) -> Iterator[Fault]:
+def _unconfirmed_commit_faults(seen: Observations) -> Iterator[Fault]:
     """Report that no leader has confirmed that writes are committed, unless another finding already explains why."""
     if seen.has_leader_report or seen.leaderless or seen.call_errors:
         return

@@ -18,7 +18,7 @@ from pyconsul_agent.errors import NetError
 
 USER_AGENT = "pyconsul"
 """The User-Agent header. Common firewall rules, such as those on AWS, reject requests that lack one."""
-TIMEOUT_S = 10.0
+REQUEST_TIMEOUT_S = 10.0
 REPLY_BYTES_MAX = 1024 * 1024
 REASON_CHARS_MAX = 300
 _URL_CREDENTIALS = patterns.pattern(r"(?<=://)[^/]*@|\?[^\s\"]*")
@@ -53,7 +53,7 @@ class ProviderClient:
         )
         response_body = HeadBuffer(REPLY_BYTES_MAX)
         try:
-            answer = await self._make_client(tls).ask(request, response_body, timeout_s=TIMEOUT_S)
+            answer = await self._make_client(tls).ask(request, response_body, timeout_s=REQUEST_TIMEOUT_S)
         except NetError as error:
             raise NetError(_URL_CREDENTIALS.sub("", str(error))) from None
         problem = answer.problem

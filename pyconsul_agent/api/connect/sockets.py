@@ -18,7 +18,7 @@ from pyconsul_agent.hostport import endpoint
 Address = tuple[str, int] | str
 """Host and port, or the path of a Unix socket."""
 
-BACKLOG = 1024
+LISTEN_BACKLOG = 1024
 BUSY_RETRY_S = 0.01
 
 
@@ -84,7 +84,7 @@ async def listen(address: Address, mode: int | None = None) -> socket.socket:
             sock.bind(address)
             if mode is not None:
                 os.chmod(address, mode)
-        sock.listen(BACKLOG)
+        sock.listen(LISTEN_BACKLOG)
     except OSError as error:
         sock.close()
         raise listen_failure("unix" if isinstance(address, str) else "tcp", format_address(address), error) from None

@@ -31,8 +31,8 @@ POOL_TIMEOUT_S = READ_TIMEOUT_S
 """How long a call without a `timeout` waits for a free connection."""
 RATE_LIMIT_TIMEOUT_S = 30.0
 """How long a call without a `timeout` is retried while the agent responds with 429."""
-PAUSE_S = 0.02
-PAUSE_S_MAX = 1.0
+BACKOFF_BASE_S = 0.02
+BACKOFF_S_MAX = 1.0
 LAST_ATTEMPT_S = 0.1
 """The part of the timeout that is reserved for the last attempt after a 429."""
 POLL_S = 1.0
@@ -157,7 +157,7 @@ class Delivery:
     def _next_pause_s(self, left_s: float) -> float | None:
         if left_s <= LAST_ATTEMPT_S:
             return None
-        pause_s = backoff_s(self._refusal_count, PAUSE_S, PAUSE_S_MAX) * random.uniform(0.5, 1)  # noqa: S311
+        pause_s = backoff_s(self._refusal_count, BACKOFF_BASE_S, BACKOFF_S_MAX) * random.uniform(0.5, 1)  # noqa: S311
         self._refusal_count += 1
         return self._prepare_retry(min(pause_s, left_s - LAST_ATTEMPT_S))
 

@@ -10,7 +10,7 @@ from weakref import WeakValueDictionary
 
 from pyconsul_agent.api.transport import is_blocking, query_parameter
 
-RESERVED = 4
+RESERVED_CONNECTIONS = 4
 """The number of connections reserved for each of session renewals, releases and check updates."""
 IDLE_S = 5.0
 RESERVED_IDLE_S = 15.0
@@ -81,7 +81,7 @@ class Lanes:
         self.calls = Lane(limits.calls, IDLE_S, IDLE_MAX)
         self.watches = Lane(limits.watches, IDLE_S)
         # These are separate because renewals and releases hang while there is no leader, but check updates do not.
-        self.renewals, self.releases, self.checks = (Lane(RESERVED, RESERVED_IDLE_S) for _ in range(3))
+        self.renewals, self.releases, self.checks = (Lane(RESERVED_CONNECTIONS, RESERVED_IDLE_S) for _ in range(3))
         self.warned_at: float | None = None
         """The time of the last warning that the `watches` lane is full."""
         self._halved_at, self._halved_to = -math.inf, limits.watches

@@ -22,7 +22,7 @@ KEY_ALIASES = {
     "recursor": "recursors",
     "acl_datacenter": "primary_datacenter",
 }
-WIDTH = 100
+LINE_WIDTH = 100
 
 
 @functools.cache
@@ -47,7 +47,7 @@ def _explain_key(key: Key) -> str:
     default = f"default {key.default}" if key.default else "not set by default"
     change = "changes apply on reload" if key.reloads else "changes require a restart"
     text = textwrap.fill(
-        descriptions()[find_description(key.name)][1], WIDTH, initial_indent="  ", subsequent_indent="  "
+        descriptions()[find_description(key.name)][1], LINE_WIDTH, initial_indent="  ", subsequent_indent="  "
     )
     return f"{key.name} ({key.type}; {default}; {change})\n{text}"
 

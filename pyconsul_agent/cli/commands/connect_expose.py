@@ -11,12 +11,12 @@ from pyconsul_agent.cli.failures import fail_on_error
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError, call
 
-KIND = "ingress-gateway"
+INGRESS_GATEWAY_KIND = "ingress-gateway"
 
 
 def run(context: Context, arguments: Sequence[str]) -> int:
     """Expose the service in the gateway's config entry, then create the intention. Completed steps are skipped."""
-    gateway, service = (context.text(flag).removeprefix("default/") for flag in (KIND, "service"))
+    gateway, service = (context.text(flag).removeprefix("default/") for flag in (INGRESS_GATEWAY_KIND, "service"))
     if arguments:
         return context.print_error("Should have no non-flag arguments.")
     if not service:
@@ -36,7 +36,10 @@ def run(context: Context, arguments: Sequence[str]) -> int:
 def _expose(context: Context, api: API, gateway: str, service: str) -> int:
     port, protocol, hosts = context.number("port"), context.text("protocol").lower(), context.flag_values("host")
     with fail_on_error("Error fetching existing ingress gateway configuration", APIError):
-        entry = api.json(call(ConfigEntries.get, KIND, gateway), absent=404) or {"Kind": KIND, "Name": gateway}
+        entry = api.json(call(ConfigEntries.get, INGRESS_GATEWAY_KIND, gateway), absent=404) or {
+            "Kind": INGRESS_GATEWAY_KIND,
+            "Name": gateway,
+        }
     listener = _find_or_add(entry, "Listeners", "Port", port)
     if listener.setdefault("Protocol", protocol) != protocol:
         return context.print_error(
@@ -85,7 +88,7 @@ EXPOSE = Command(
     "gateway to call the service, unless an intention between them already exists.",
     run,
     (
-        Flag(KIND, "string", "Name of the gateway's service. Required."),
+        Flag(INGRESS_GATEWAY_KIND, "string", "Name of the gateway's service. Required."),
         Flag("service", "string", "Name of the service to expose. Required."),
         Flag("port", "int", "Port of the gateway's listener. Required."),
         Flag("protocol", "string", "Protocol of the listener.", default="tcp"),

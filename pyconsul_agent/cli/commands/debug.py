@@ -22,7 +22,7 @@ from pyconsul_agent.cli.http_api import API, APIError, call
 from pyconsul_agent.wire.go.gotypes import format_duration, parse_duration
 from pyconsul_agent.wire.redaction import redacted
 
-TARGETS = ("metrics", "logs", "pprof", "host", "agent", "cluster")
+CAPTURE_TARGETS = ("metrics", "logs", "pprof", "host", "agent", "cluster")
 STATIC_TARGETS = {
     "host": call(LocalAgent.host),
     "agent": call(LocalAgent.info),
@@ -64,7 +64,7 @@ class _Capture:
         self._interval = int(parse_duration(context.text("interval")))
         self._duration = int(parse_duration(context.text("duration")))
         targets = context.values["capture"]
-        self._targets = list(targets) if isinstance(targets, list) and targets else list(TARGETS)
+        self._targets = list(targets) if isinstance(targets, list) and targets else list(CAPTURE_TARGETS)
         self._directory = Path(context.text("output") or f"consul-debug-{int(time.time())}")
         self._finished = threading.Event()
         self._agent_version = self._prepare()
@@ -98,7 +98,7 @@ class _Capture:
             self._targets.remove("pprof")
             self._warn("[WARN] Unable to capture pprof. Set enable_debug to true on target agent to enable profiling.")
         for target in self._targets:
-            if target not in TARGETS:
+            if target not in CAPTURE_TARGETS:
                 raise _CannotCapture(f"target not found: {target}")
         if self._directory.exists():
             raise _CannotCapture(f"output directory already exists: {self._directory}")
@@ -256,7 +256,9 @@ DEBUG = Command(
     (
         Flag("archive", "bool", "Pack the output directory into an archive.", True),
         Flag(
-            "capture", "strings", f"What to record: {', '.join(TARGETS)}. May be given several times. Defaults to all."
+            "capture",
+            "strings",
+            f"What to record: {', '.join(CAPTURE_TARGETS)}. May be given several times. Defaults to all.",
         ),
         Flag("duration", "duration", "How long to record.", "2m0s"),
         Flag("interval", "duration", "Interval between samples of dynamic data, such as metrics.", "30s"),

@@ -33,7 +33,7 @@ from pyconsul_agent.wire.go.gotypes import parse_duration
 
 EVENT_NAME = "_rexec"
 SESSION_TTL = "15s"
-RENEW_S = 5.0
+RENEW_INTERVAL_S = 5.0
 EXIT_JOB_FAILED = 2
 SCRIPT_BYTES_MAX = 384 * 1024
 """The maximum size of a script, which must fit in one KV value after base64 encoding."""
@@ -163,7 +163,7 @@ class _Job:
         return str(self._api.json(call(Sessions.create).with_body(body))["ID"])
 
     def _renew(self) -> None:
-        while not self._finished.wait(RENEW_S):
+        while not self._finished.wait(RENEW_INTERVAL_S):
             try:
                 self._api.body(call(Sessions.renew, self._session))
             except APIError as error:

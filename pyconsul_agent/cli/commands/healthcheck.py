@@ -16,8 +16,8 @@ from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.env import address_file
 
 DEFAULT_ADDRESS = "127.0.0.1:8500"
-TIMEOUT_S = 2.0
-REQUEST = b"GET / HTTP/1.0\r\nHost: localhost\r\n\r\n"
+PROBE_TIMEOUT_S = 2.0
+PROBE_REQUEST = b"GET / HTTP/1.0\r\nHost: localhost\r\n\r\n"
 """The probe request. It needs neither a leader nor a token, so probes are not logged or counted as denials."""
 
 
@@ -39,7 +39,7 @@ def fetch_status_line(address: str, timeout_s: float) -> str:
         stream.connect(socket_address)
         if is_secure:
             return _tls_version(stream)
-        stream.sendall(REQUEST)
+        stream.sendall(PROBE_REQUEST)
         start = stream.recv(1024)
     if not start.startswith(b"HTTP/1."):
         raise ValueError("the response is not HTTP")
@@ -77,7 +77,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
 
         require_one_address(address, is_flag=bool(context.text("http-addr")))
     with fail_on_error(address, OSError, ValueError):
-        context.print_line(fetch_status_line(address, TIMEOUT_S))
+        context.print_line(fetch_status_line(address, PROBE_TIMEOUT_S))
     return 0
 
 

@@ -26,7 +26,7 @@ from pyconsul_agent.cli.http_api import API, APIError, call
 from pyconsul_agent.config.options import Options
 from pyconsul_agent.errors import ConfigError
 
-POLL_S = 1.0
+POLL_INTERVAL_S = 1.0
 REDUNDANT_VOTERS_MIN = 3
 """The minimum number of voters that can survive a restart.
 
@@ -124,7 +124,7 @@ def _prepare_server(context: Context, options: Options) -> None:
         if not has_spoken:
             context.err.write(f"Waiting up to {context.text('wait')}: {obstacle}\n")
             has_spoken = True
-        time.sleep(POLL_S)
+        time.sleep(POLL_INTERVAL_S)
     voters = [server for server in servers if server["Voter"] and server["Healthy"]]
     if len(voters) > 1 and any(server["Leader"] and server["Name"] == options.node_name for server in voters):
         try:

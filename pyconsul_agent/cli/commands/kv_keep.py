@@ -31,14 +31,15 @@ def run_keep(context: Context, arguments: Sequence[str]) -> int:
         setting = decode_body(reply.body if reply.status == 409 else expect_ok(reply).body)
     if setting["WouldErase"]:
         return context.print_error(
-            f"Error! Nothing was changed. Values are currently kept for {_keys(setting['Prefixes'])}, and the new list "
+            f"Error! Nothing was changed. Values are currently kept for {_describe_prefixes(setting['Prefixes'])}, "
+            "and the new list "
             "would erase some of them. List all prefixes that you want to keep, or confirm with -erase."
         )
     if as_json:
         context.print_json(setting)
     else:
         context.print_line(
-            f"Earlier values are kept for {_keys(setting['Prefixes'])} "
+            f"Earlier values are kept for {_describe_prefixes(setting['Prefixes'])} "
             f"({SOURCE_LABELS.get(setting['Source'], 'unknown')})."
         )
     if setting["Pending"]:
@@ -63,7 +64,7 @@ def _request_body(context: Context, arguments: Sequence[str]) -> dict[str, objec
     return {"Prefixes": prefixes, "Reset": context.on("reset"), "Erase": context.on("erase")}
 
 
-def _keys(prefixes: Sequence[str]) -> str:
+def _describe_prefixes(prefixes: Sequence[str]) -> str:
     if "" in prefixes:
         return "all keys"
     return f"keys under {', '.join(map(printable, prefixes))}" if prefixes else "no keys"

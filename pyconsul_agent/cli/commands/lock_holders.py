@@ -29,7 +29,7 @@ def run_holders(context: Context, arguments: Sequence[str]) -> int:
         )
     api, prefix, as_json = context.api(), arguments[0].strip("/"), context.wants_json()
     with fail_on_api_error(api, "key:read on the prefix", "Error reading the lock"):
-        holders = _holders(api, prefix)
+        holders = _fetch_holders(api, prefix)
     if context.on("break"):
         for holder in holders:
             with fail_on_api_error(
@@ -51,7 +51,7 @@ def run_holders(context: Context, arguments: Sequence[str]) -> int:
     return 0
 
 
-def _holders(api: API, prefix: str) -> list[Holder]:
+def _fetch_holders(api: API, prefix: str) -> list[Holder]:
     """Return the holders of the lock key under this prefix, and of the key named exactly `prefix`."""
     holders = []
     for key in dict.fromkeys(filter(None, (f"{prefix}/{SEMAPHORE_KEY}".lstrip("/"), prefix))):

@@ -17,8 +17,8 @@ from pyconsul_agent.cli.terminal import GREEN, RED, YELLOW, colorize, supports_c
 from pyconsul_agent.hostport import endpoint
 
 NOTHING_TO_SHOW = 2
-COLORS = {"alive": GREEN, "leaving": YELLOW, "left": YELLOW, "failed": RED}
-STATUS_COLUMN = re.compile(rf"^(.* {{2,}}\S+:\d+ {{2,}})({'|'.join(COLORS)})\b", re.MULTILINE)
+COLOR_BY_STATUS = {"alive": GREEN, "leaving": YELLOW, "left": YELLOW, "failed": RED}
+STATUS_COLUMN = re.compile(rf"^(.* {{2,}}\S+:\d+ {{2,}})({'|'.join(COLOR_BY_STATUS)})\b", re.MULTILINE)
 
 
 def run(context: Context, arguments: Sequence[str]) -> int:
@@ -54,7 +54,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
 
 def _colorize(table: str) -> str:
     """Return the table with each member's status colored."""
-    return STATUS_COLUMN.sub(lambda found: found[1] + colorize(found[2], COLORS[found[2]]), table)
+    return STATUS_COLUMN.sub(lambda found: found[1] + colorize(found[2], COLOR_BY_STATUS[found[2]]), table)
 
 
 def _status_matcher(pattern: str) -> Callable[[str], bool]:
@@ -82,7 +82,7 @@ def _status_name(member: Mapping[str, Any]) -> str:
     return MEMBER_STATUSES[status] if is_known else f"unknown: {status}"
 
 
-def _address(member: Mapping[str, Any]) -> str:
+def _format_address(member: Mapping[str, Any]) -> str:
     return endpoint(str(member.get("Addr", "")), member.get("Port", 0))
 
 
@@ -92,7 +92,7 @@ def _standard_rows(members: Sequence[Mapping[str, Any]]) -> list[list[str]]:
     for member in members:
         tags = member["Tags"]
         build = tags.get("build", "").partition(":")[0] if tags.get("build") else "< 0.3"
-        row = [member["Name"], _address(member), _status_name(member)]
+        row = [member["Name"], _format_address(member), _status_name(member)]
         if tags.get("role") in kinds:
             row += [kinds[tags["role"]], build, tags.get("vsn", ""), tags.get("dc", ""), tags["segment"]]
         else:
@@ -105,7 +105,7 @@ def _detailed_rows(members: Sequence[Mapping[str, Any]]) -> list[list[str]]:
     rows = [["Node", "Address", "Status", "Tags"]]
     for member in members:
         tags = ",".join(f"{key}={value}" for key, value in sorted(member["Tags"].items()))
-        rows.append([member["Name"], _address(member), _status_name(member), tags])
+        rows.append([member["Name"], _format_address(member), _status_name(member), tags])
     return rows
 
 

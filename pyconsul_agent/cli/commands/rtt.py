@@ -25,7 +25,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     api, names, wan = context.api(), list(arguments), context.on("wan")
     with fail_on_error("Unable to look up agent info", APIError):
         if len(names) == 1:
-            names.append(_own_name(api, wan))
+            names.append(_fetch_local_node_name(api, wan))
     if wan and any(name.count(".") != 1 for name in names):
         return context.print_error("Node names must be specified as <node name>.<datacenter> with -wan")
     with fail_on_error("Error getting coordinates", APIError):
@@ -43,7 +43,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     return 0
 
 
-def _own_name(api: API, wan: bool) -> str:
+def _fetch_local_node_name(api: API, wan: bool) -> str:
     config = api.json(call(LocalAgent.info))["Config"]
     return f"{config['NodeName']}.{config['Datacenter']}" if wan else str(config["NodeName"])
 

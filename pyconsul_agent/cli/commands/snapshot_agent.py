@@ -36,7 +36,7 @@ from pyconsul_agent.wire.go.gotypes import parse_duration
 ARCHIVE_NAME_PATTERN = re.compile(r"consul-\d{8}T\d{6}Z\.snap")
 """The pattern of archive names. Only matching files are ever removed."""
 NAME_FORMAT = "consul-%Y%m%dT%H%M%SZ.snap"
-RETRY_S = 10.0
+RETRY_DELAY_S = 10.0
 """The delay before a retry, unless the interval is shorter. Most failures are caused by an election."""
 NEW_CLUSTER_WAIT_S = 60.0
 
@@ -185,7 +185,7 @@ def _repeat(work: Callable[[], bool], interval_s: float) -> int:
         is_done = work()
         if not interval_s:
             return 0 if is_done else 1
-        pause_s = interval_s if is_done else min(interval_s, RETRY_S)
+        pause_s = interval_s if is_done else min(interval_s, RETRY_DELAY_S)
         time.sleep(max(pause_s - (time.monotonic() - started_at), 0))
 
 

@@ -46,8 +46,8 @@ RESPONSE_TIMEOUT_S = 20.0
 RATE_LIMIT_RETRY_S = 3.0
 """How long a request is repeated while the agent returns 429."""
 PAUSE_S = 0.25
-SETTLE_S = 6.0
-PROMOTION_S = 25.0
+SETTLE_WAIT_S = 6.0
+PROMOTION_WAIT_S = 25.0
 """The time within which new servers become voters by default, and the leader reports it."""
 TRANSIENT_KINDS = ("agent-silent", "not-observed")
 RPC_BLOCKING_KINDS = ("certificate-refused", "servers-unreachable")
@@ -170,7 +170,7 @@ def _isolation_reasons(seen: AgentObservations) -> list[str]:
     if len(faults) < len(seen.dialled):
         answering = ", ".join(address for address, dial_error in seen.dialled.items() if not dial_error)
         reason = (
-            _one_line(seen.join_error)
+            _flatten_multi_error(seen.join_error)
             or "check that it uses the same gossip key and datacenter, and that the address is not this agent's own"
         )
         faults.append(f"{answering} responds, but does not accept this agent as a member: {reason}")
@@ -188,11 +188,11 @@ def _duplicate_nodes(seen: AgentObservations, *, is_alone: bool) -> list[str]:
     if seen.name_taken_by:
         faults.append(f"the node at {seen.name_taken_by} is also named {seen.name}: rename one of them with -node")
     if not is_alone and ID_CONFLICT in seen.join_error:
-        faults.append(f"was one data directory copied from another? {_one_line(seen.join_error)}")
+        faults.append(f"was one data directory copied from another? {_flatten_multi_error(seen.join_error)}")
     return faults
 
 
-def _one_line(error: str) -> str:
+def _flatten_multi_error(error: str) -> str:
     """Flatten a Go multi-error into one line without its heading."""
     heading, *items = error.strip().split("\n\t* ")
     return "; ".join(items) or heading
@@ -418,8 +418,8 @@ def _settling_time_s(outcome: Outcome) -> float:
     """Return how long an outcome's findings may take to clear by themselves."""
     kinds = {finding["Kind"] for finding in outcome.findings}
     if "no-failure-tolerance" in kinds and outcome.seen and outcome.seen.live_servers >= 3:
-        return PROMOTION_S
-    return SETTLE_S if kinds.intersection(TRANSIENT_KINDS) else 0.0
+        return PROMOTION_WAIT_S
+    return SETTLE_WAIT_S if kinds.intersection(TRANSIENT_KINDS) else 0.0
 
 
 def _wait_until_healthy(apis: Callable[[], Iterable[API]], wait_s: float) -> Outcome:

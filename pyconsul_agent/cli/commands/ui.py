@@ -17,7 +17,7 @@ from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError, call, decode_body, expect_ok
 from pyconsul_agent.cli.recovery_token import candidate_clients
 
-CURE = "run this as root on a server, or provide a token with acl:write"
+PERMISSION_HINT = "run this as root on a server, or provide a token with acl:write"
 
 
 def run(context: Context, arguments: Sequence[str]) -> int:
@@ -40,7 +40,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
             context.err.write("This URL does not log you in: only enrolled agents create login codes.\n")
             return 0
         if answer.status == 403:
-            raise Failure(f"Error: the token is not permitted to create a login code: {CURE}")
+            raise Failure(f"Error: the token is not permitted to create a login code: {PERMISSION_HINT}")
         login = decode_body(expect_ok(answer).body)
     context.print_line(f"{address}#login={login['Code']}")
     context.err.write(
@@ -71,7 +71,7 @@ def _first_accepted_client(context: Context) -> tuple[API, Any]:
     for api in candidate_clients(context, problems, ADMIN_FILE):
         if (answer := api.reply(call(LocalAgent.info))).status != 403:
             return api, decode_body(expect_ok(answer).body)
-    raise Failure(f"Error: {'; '.join([answer.body.decode(errors='replace').strip(), *problems, CURE])}")
+    raise Failure(f"Error: {'; '.join([answer.body.decode(errors='replace').strip(), *problems, PERMISSION_HINT])}")
 
 
 UI = Command(

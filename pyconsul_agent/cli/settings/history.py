@@ -48,7 +48,7 @@ def undo_commands(
     keys = {change.name: change for change in changes if change.kind == KEY}
     trees = list(_group_by_prefix(scope, sorted(keys), 0))
     for prefix, names in trees if len(trees) <= ROLLBACKS_MAX else ():
-        if command := _verified_rollback(api, prefix, names, index):
+        if command := _find_exact_rollback_command(api, prefix, names, index):
             commands.append(command)
             covered_changes.update(keys[name] for name in names)
     for change in reversed(
@@ -79,7 +79,7 @@ def _group_by_prefix(scope: Scope, keys: list[str], depth: int) -> Iterator[tupl
             yield from _group_by_prefix(scope, names, depth + 1)
 
 
-def _verified_rollback(api: API, prefix: str, keys: list[str], index: int) -> CommandWords | None:
+def _find_exact_rollback_command(api: API, prefix: str, keys: list[str], index: int) -> CommandWords | None:
     """Return the command that rolls back exactly these keys, or None if it would do less or more."""
     try:
         plan = _client(api).kv.rollback_tree(prefix, index, dry_run=True)

@@ -23,7 +23,9 @@ PROTOBUF_HANDLERS: dict[int, Callable[[Txn, RawMessage], None]] = {
     CommandType.PEERING_SECRETS_WRITE: peering.write_secrets,
     CommandType.RESOURCE: resources.apply,
 }
-TABLES = {table.kind: table for table in (peering.PEERINGS, peering.BUNDLES, peering.SECRETS, resources.RESOURCES)}
+TABLE_BY_KIND = {
+    table.kind: table for table in (peering.PEERINGS, peering.BUNDLES, peering.SECRETS, resources.RESOURCES)
+}
 
 
 def apply(txn: Txn, kind: int, body: bytes) -> None:
@@ -38,6 +40,6 @@ def apply(txn: Txn, kind: int, body: bytes) -> None:
 
 def parse_snapshot_record(kind: int, value: Any) -> tuple[bytes, OpaqueRecord]:
     """Return the key and the row for a snapshot record. Raises DecodeError if the key cannot be determined."""
-    if kind not in TABLES:
+    if kind not in TABLE_BY_KIND:
         raise DecodeError(f"no table is defined for {type_name(kind)}")
-    return TABLES[kind].record(RawMessage(build(bytes, value)))
+    return TABLE_BY_KIND[kind].record(RawMessage(build(bytes, value)))

@@ -23,7 +23,7 @@ ROOT_PEMS, BUNDLE_CREATE_INDEX, BUNDLE_MODIFY_INDEX = 4, 6, 7
 ESTABLISHMENT, STREAM = 2, 3
 GENERATE, EXCHANGE, PROMOTE, ESTABLISH = 2, 3, 4, 5
 
-EMPTY = RawMessage()
+EMPTY_MESSAGE = RawMessage()
 
 
 def _name_key(row: RawMessage) -> bytes:
@@ -155,16 +155,16 @@ def write_secrets(txn: Txn, request: RawMessage) -> None:
         raise RPCError("the secret is empty, the peering is unknown, or this handshake step belongs to the peer")
     if step in (GENERATE, EXCHANGE) and SECRETS.find(txn, _parse_uuid(secret)):
         raise RPCError("the peering secret is already in use")
-    row = (SECRETS.get(txn, _id_key(request)) or EMPTY).replace({ID: request.text(ID)})
+    row = (SECRETS.get(txn, _id_key(request)) or EMPTY_MESSAGE).replace({ID: request.text(ID)})
     establishment, active, pending = secrets_of(row)
     if step == GENERATE:
-        row = row.replace({ESTABLISHMENT: EMPTY.replace({1: secret})})
+        row = row.replace({ESTABLISHMENT: EMPTY_MESSAGE.replace({1: secret})})
     elif step == EXCHANGE and establishment and establishment == step_secrets.text(1):
-        row = row.replace({ESTABLISHMENT: None, STREAM: EMPTY.replace({1: active, 2: secret})})
+        row = row.replace({ESTABLISHMENT: None, STREAM: EMPTY_MESSAGE.replace({1: active, 2: secret})})
     elif step == PROMOTE and secret == pending:
-        row = row.replace({STREAM: EMPTY.replace({1: secret})})
+        row = row.replace({STREAM: EMPTY_MESSAGE.replace({1: secret})})
     elif step == ESTABLISH:
-        row = row.replace({ESTABLISHMENT: None, STREAM: EMPTY.replace({1: secret})})
+        row = row.replace({ESTABLISHMENT: None, STREAM: EMPTY_MESSAGE.replace({1: secret})})
     else:
         raise RPCError("the peering secret does not match the stored secret")
     SECRETS.put(txn, row)

@@ -303,7 +303,7 @@ class Lookups:
             outcome.is_fixed, outcome.made_of = outcome.is_fixed or outcome.made_of is not None, None
             return outcome
         rcode = NXDOMAIN
-        for name in [name for name in await self._datacenters() if name != plan.datacenter][:FAILOVERS_MAX]:
+        for name in [name for name in await self._fetch_datacenters() if name != plan.datacenter][:FAILOVERS_MAX]:
             try:
                 async with timeout(FAILOVER_TIMEOUT_S):
                     rows = await self._instances(replace(plan, datacenter=name, place=""))
@@ -317,7 +317,7 @@ class Lookups:
                 return outcome
         raise Failed(rcode)
 
-    async def _datacenters(self) -> Sequence[str]:
+    async def _fetch_datacenters(self) -> Sequence[str]:
         """Return the datacenters, nearest first. Raises Failed."""
         try:
             return await self._caller.call(
@@ -331,7 +331,7 @@ class Lookups:
 
         compat: Consul returns NXDOMAIN for such a name, which also denies every name below it.
         """
-        if plan.datacenter != self.config.datacenter and plan.datacenter not in await self._datacenters():
+        if plan.datacenter != self.config.datacenter and plan.datacenter not in await self._fetch_datacenters():
             raise Failed(NXDOMAIN)
         outcome = Outcome()
         self._add_soa(outcome, query)

@@ -23,7 +23,7 @@ LOCAL, NEAREST, TAGGED = PLACES = ("local", "nearest", "tagged")
 They apply only to names with no other meaning: in `web.service.local`, `local` is a datacenter.
 """
 
-_LABEL = patterns.pattern(r"(?:\\.|[^\\.])+")
+_LABEL_PATTERN = patterns.pattern(r"(?:\\.|[^\\.])+")
 
 
 class Refuse(BaseRecord):
@@ -202,7 +202,7 @@ def _strip_domain(domain: str, name: str) -> str | None:
 
 def _split_labels(body: str) -> list[str]:
     """Split a name in presentation format into labels. A dot escaped with a backslash is not a separator."""
-    return _LABEL.findall(body) if "\\" in body else body.split(".")
+    return _LABEL_PATTERN.findall(body) if "\\" in body else body.split(".")
 
 
 def _plan_by_kind(body: str, type_: int, config: DNSConfig) -> Plan:

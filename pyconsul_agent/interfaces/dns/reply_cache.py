@@ -63,8 +63,8 @@ BYTES_MAX = 32 * 1024 * 1024
 PERMUTED_MAX = 4
 PREBUILT_INSTANCES_MAX = 64
 """Up to this many instances, their records are kept instead of their rows."""
-_SERIAL = Struct("!I")
-_PERMUTATIONS = {count: tuple(itertools.permutations(range(count))) for count in range(PERMUTED_MAX + 1)}
+_SERIAL_STRUCT = Struct("!I")
+_PERMUTATIONS_BY_COUNT = {count: tuple(itertools.permutations(range(count))) for count in range(PERMUTED_MAX + 1)}
 
 ENTRY_BYTES, ROW_BYTES, PIECE_BYTES, RECORD_BYTES = 1024, 160, 48, 256
 """The approximate memory overhead of an entry, of each instance in it, of each piece of a reply, and of a record."""
@@ -75,7 +75,7 @@ def random_indexes(draw: random.Random, count: int, wanted: int) -> Sequence[int
     if count <= 1:
         return range(min(count, wanted))
     if count <= PERMUTED_MAX:
-        orders = _PERMUTATIONS[count]
+        orders = _PERMUTATIONS_BY_COUNT[count]
         return orders[int(draw.random() * len(orders))][:wanted]
     uniform = draw.random
     places = list(range(count))
@@ -146,7 +146,7 @@ def _prebuilt_builder(instances: Instances, query: Query, grown: Callable[[int],
 
 
 def _permuted_builder(build: ReplyBuilder, instances: int, draw: random.Random, grown: Callable[[int], None]) -> Reply:
-    orders = _PERMUTATIONS[instances]
+    orders = _PERMUTATIONS_BY_COUNT[instances]
     cached_bodies: list[bytes | None] = [None] * len(orders)
     uniform, count = draw.random, len(orders)
 
@@ -264,7 +264,7 @@ class FixedReply:
         if body.count(numbers) != 1:
             return None
         offset = body.index(numbers)
-        head, tail, pack_serial, wall_ns = body[:offset], body[offset + 4 :], _SERIAL.pack, clock.wall_ns
+        head, tail, pack_serial, wall_ns = body[:offset], body[offset + 4 :], _SERIAL_STRUCT.pack, clock.wall_ns
         return lambda: head + pack_serial(wall_ns() // NANOSECONDS_PER_SECOND & 0xFFFFFFFF) + tail
 
 

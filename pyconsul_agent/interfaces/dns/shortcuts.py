@@ -47,7 +47,7 @@ from pyconsul_agent.telemetry.net_meters import STALE_S, DNSMeter
 from pyconsul_agent.wire.dns import NXDOMAIN, CannotPack, Query, Record
 from pyconsul_agent.wire.read_shortcuts import CachedReply
 
-BYTES_MAX = 64 * MIB
+CACHE_BYTES_MAX = 64 * MIB
 QUESTIONS_MAX = 16
 """The limit on prepared replies for one lookup. Questions differ in their type, flags, EDNS and letter case."""
 EAGER_QUESTIONS = 4
@@ -119,7 +119,7 @@ class DNSShortcuts:
         self._prepared = prepared
         self._general_path = general
         self._lookups = Lookups(SUSPENDING_CALLER, config, clock, draw, _NoRecursion(), log, stale=meter.record_stale)
-        self._known_lookups = ReadCache[Hashable, _KnownLookup](BYTES_MAX)
+        self._known_lookups = ReadCache[Hashable, _KnownLookup](CACHE_BYTES_MAX)
         self.in_work = 0
         self.set_config(config)
 

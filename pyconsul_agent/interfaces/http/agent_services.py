@@ -95,7 +95,7 @@ class AgentServices(Handlers):
                 "/v1/agent/services",
                 (("GET", self.services),),
                 services_access,
-                shows=self._services,
+                shows=self._live_services,
             ),
             Route("/v1/agent/service/register", (("PUT", self.register),), service),
             Route("/v1/agent/service/deregister/", (("PUT", self.deregister),), service),
@@ -106,7 +106,7 @@ class AgentServices(Handlers):
                 "/v1/agent/checks",
                 (("GET", self.checks),),
                 checks_seen,
-                shows=self._checks,
+                shows=self._live_checks,
             ),
             Route("/v1/agent/check/register", (("PUT", self.register_check),), check),
             Route("/v1/agent/check/deregister/", (("PUT", self.deregister_check),), check),
@@ -118,10 +118,10 @@ class AgentServices(Handlers):
             Route("/v1/agent/health/service/name/", (("GET", self.health_by_name),), services_access),
         ]
 
-    def _services(self) -> tuple[NodeService, ...]:
+    def _live_services(self) -> tuple[NodeService, ...]:
         return tuple(self._registry.state.live_services().values())
 
-    def _checks(self) -> tuple[HealthCheck, ...]:
+    def _live_checks(self) -> tuple[HealthCheck, ...]:
         return tuple(self._registry.state.live_checks().values())
 
     # --- services ---------------------------------------------------------------------------------------------

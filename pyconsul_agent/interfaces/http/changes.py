@@ -49,7 +49,7 @@ from pyconsul_agent.wire.go.gotime import parse_time
 from pyconsul_agent.wire.go.gotypes import parse_uint, quote
 
 EVENT_STREAM = "text/event-stream"
-HEARTBEAT = duration(15.0)
+HEARTBEAT_INTERVAL = duration(15.0)
 BUFFERED_ROWS_MAX = 1000
 """The maximum number of rows of a large commit held in memory for one reader."""
 INLINE_ROWS_MAX = 16
@@ -322,7 +322,7 @@ class Changes(ServerHandlers):
 
     async def _stream(self, asked: ChangesRequest, reply: IndexedChanges, style: RenderOptions) -> AsyncIterator[bytes]:
         """Yield one server-sent event for each change, with an ID from which the stream can be resumed."""
-        wait = min(asked.max_query_time, HEARTBEAT) if asked.max_query_time > 0 else HEARTBEAT
+        wait = min(asked.max_query_time, HEARTBEAT_INTERVAL) if asked.max_query_time > 0 else HEARTBEAT_INTERVAL
         asked = replace(asked, follows=True, newest=False, max_query_time=wait)
         while not reply.gone:
             if _is_large(reply, SLICE_ROWS):

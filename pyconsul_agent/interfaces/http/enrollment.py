@@ -18,7 +18,7 @@ from pyconsul_agent.structs.backups import BACKUP_KEY, SET_BACKUP_KEY
 from pyconsul_agent.structs.enrollment import OperatorRequest
 from pyconsul_agent.structs.methods import Method
 
-PREFIX = "/v1/operator/enrollment/"
+ROUTE_PREFIX = "/v1/operator/enrollment/"
 REMOVAL_REPEATS_MAX = 3
 
 
@@ -32,14 +32,16 @@ class EnrollmentEndpoints:
     def routes(self) -> list[Route]:
         access = checked_by_servers("acl:write")
         return [
-            Route(f"{PREFIX}backup-key", (("GET", self.backup_key), ("PUT", self.set_backup_key)), access),
-            Route(f"{PREFIX}credentials", (("POST", self.issue),), access),
-            Route(f"{PREFIX}machines", (("GET", self.machines), ("DELETE", self.remove)), access),
-            Route(f"{PREFIX}removal-plan", (("POST", self.plan_removal),), access),
-            Route(f"{PREFIX}retirement", (("POST", self.retire),), access),
-            Route(f"{PREFIX}rotation", (("POST", self.rotate),), access),
-            Route(f"{PREFIX}takeover", (("POST", self.take_over),), access),
-            Route(f"{PREFIX}tokens", (("GET", self.tokens), ("POST", self.create), ("DELETE", self.revoke)), access),
+            Route(f"{ROUTE_PREFIX}backup-key", (("GET", self.backup_key), ("PUT", self.set_backup_key)), access),
+            Route(f"{ROUTE_PREFIX}credentials", (("POST", self.issue),), access),
+            Route(f"{ROUTE_PREFIX}machines", (("GET", self.machines), ("DELETE", self.remove)), access),
+            Route(f"{ROUTE_PREFIX}removal-plan", (("POST", self.plan_removal),), access),
+            Route(f"{ROUTE_PREFIX}retirement", (("POST", self.retire),), access),
+            Route(f"{ROUTE_PREFIX}rotation", (("POST", self.rotate),), access),
+            Route(f"{ROUTE_PREFIX}takeover", (("POST", self.take_over),), access),
+            Route(
+                f"{ROUTE_PREFIX}tokens", (("GET", self.tokens), ("POST", self.create), ("DELETE", self.revoke)), access
+            ),
         ]
 
     async def backup_key(self, request: Request) -> Response:
@@ -60,7 +62,7 @@ class EnrollmentEndpoints:
 
     async def remove(self, request: Request) -> Response:
         """On an enrolled agent: begin the removal of the machine that `Subject` names."""
-        rpc_request = self._of_another_machine(request)
+        rpc_request = self._decode_removal_request(request)
         # The response may be routed through the server that is being disconnected. On a retry, the leader reports the
         # progress.
         for _ in range(REMOVAL_REPEATS_MAX):
@@ -70,7 +72,7 @@ class EnrollmentEndpoints:
 
     async def plan_removal(self, request: Request) -> Response:
         """On an enrolled agent: show what the removal of the machine `Subject` would do. It changes nothing."""
-        return await self._call_and_respond(request, enrollment.PLAN_REMOVAL, self._of_another_machine(request))
+        return await self._call_and_respond(request, enrollment.PLAN_REMOVAL, self._decode_removal_request(request))
 
     async def retire(self, request: Request) -> Response:
         """On an enrolled agent: retire the machine `Subject`, which must be gone."""
@@ -98,7 +100,7 @@ class EnrollmentEndpoints:
         """On an enrolled agent: revoke the join token whose ID is `Subject`."""
         return await self._call_and_respond(request, enrollment.TOKEN_REVOKE, _decode_request(request))
 
-    def _of_another_machine(self, request: Request) -> OperatorRequest:
+    def _decode_removal_request(self, request: Request) -> OperatorRequest:
         rpc_request = _decode_request(request)
         if rpc_request.subject.lower() == self._defaults.node_name.lower():
             raise bad_request("an agent cannot monitor its own removal: run this on another machine")

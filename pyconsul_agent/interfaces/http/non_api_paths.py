@@ -15,7 +15,7 @@ from pyconsul_agent.interfaces.http.server.message import TEXT, Request, Respons
 from pyconsul_agent.interfaces.http.ui_files import HTML, UIFiles
 from pyconsul_agent.version import REFERENCE, Presented
 
-ROBOTS = b"# http://www.robotstxt.org\nUser-agent: *\nDisallow: /\n"
+ROBOTS_TXT = b"# http://www.robotstxt.org\nUser-agent: *\nDisallow: /\n"
 UI_OFF = (
     "The web interface is off on this agent. To turn it on, start it with -ui or set ui_config { enabled = true }.\n"
 )
@@ -72,7 +72,7 @@ class NonAPIPaths:
         if path.startswith(base):
             return ui.answer(request)
         if path == "/robots.txt":
-            return Response(200, ROBOTS, TEXT, {"Accept-Ranges": "bytes", **ui.date_headers})
+            return Response(200, ROBOTS_TXT, TEXT, {"Accept-Ranges": "bytes", **ui.date_headers})
         return None
 
     async def _serve_debug(self, request: Request) -> Response:

@@ -17,15 +17,15 @@ from pyconsul_agent import patterns
 FileReader = Callable[[str], str]
 """A callable that returns a file's text, given its path in the web interface's directory."""
 
-_IMPORT = patterns.pattern(r'^import (?:\{([^}]*)\} from )?"(\.[^"]+)";$', re.MULTILINE)
-_EXPORT = patterns.pattern(r"^export (?=(?:async )?(?:function|class|const) (\w+))", re.MULTILINE)
+_IMPORT_PATTERN = patterns.pattern(r'^import (?:\{([^}]*)\} from )?"(\.[^"]+)";$', re.MULTILINE)
+_EXPORT_PATTERN = patterns.pattern(r"^export (?=(?:async )?(?:function|class|const) (\w+))", re.MULTILINE)
 _EMPTY_EXPORT = patterns.pattern(r"^export \{\};$", re.MULTILINE)
 _ANY_IMPORT_OR_EXPORT = patterns.pattern(r"^(?:import|export)\b.*", re.MULTILINE)
 _UNCLOSED_TEMPLATE = patterns.pattern(r"^[^`\n]*`(?:[^`\n]*`[^`\n]*`)*[^`\n]*$", re.MULTILINE)
 _LINE_COMMENT = patterns.pattern(r"^[ \t]*//.*\n", re.MULTILINE)
 _BLOCK_COMMENT = patterns.pattern(r"^[ \t]*/\*.*?\*/[ \t]*\n", re.MULTILINE | re.DOTALL)
 _TYPE_ANNOTATION = patterns.pattern(r"/\*\* @type \{.*?\} \*/ ?")
-_INDENTATION = patterns.pattern(r"^\s+", re.MULTILINE)
+_INDENTATION_PATTERN = patterns.pattern(r"^\s+", re.MULTILINE)
 """Matches indentation and blank lines."""
 _STYLE_IMPORT = patterns.pattern(r'^@import "([^"]+)";$', re.MULTILINE)
 
@@ -65,12 +65,12 @@ def _add(path: str, read: FileReader, names: dict[str, str], parts: list[str], a
         return f"const {{{_to_destructuring(found[1])}}}={other};" if found[1] else ""
 
     import_chain = (*above, path)
-    text = _IMPORT.sub(imported, _without_comments(read(path)))
-    exports = _EXPORT.findall(text)
-    text = _EMPTY_EXPORT.sub("", _EXPORT.sub("", text)).strip()
+    text = _IMPORT_PATTERN.sub(imported, _without_comments(read(path)))
+    exports = _EXPORT_PATTERN.findall(text)
+    text = _EMPTY_EXPORT.sub("", _EXPORT_PATTERN.sub("", text)).strip()
     if other := _ANY_IMPORT_OR_EXPORT.search(text) or _UNCLOSED_TEMPLATE.search(text):
         raise ValueError(f"{path}: cannot bundle unsupported syntax: {other[0]}")
-    text = _INDENTATION.sub("", _TYPE_ANNOTATION.sub("", text))
+    text = _INDENTATION_PATTERN.sub("", _TYPE_ANNOTATION.sub("", text))
     text = "".join(map(_without_needless_break, text.splitlines(keepends=True)))
     name = names[path] = f"m{len(names)}"
     parts.append(f"const {name} = (() => {{\n{text}\nreturn {{{', '.join(exports)}}};\n}})();\n")
@@ -100,5 +100,5 @@ def bundle_styles(entry: str, read: FileReader) -> str:
     'a { top: 0 }\n\n'
     """
     folder = posixpath.dirname(entry)
-    text = _INDENTATION.sub("", _BLOCK_COMMENT.sub("", read(entry)))
+    text = _INDENTATION_PATTERN.sub("", _BLOCK_COMMENT.sub("", read(entry)))
     return _STYLE_IMPORT.sub(lambda found: bundle_styles(posixpath.join(folder, found[1]), read), text)

@@ -37,7 +37,7 @@ SECURITY_HEADERS = {
 """The security headers for a file that is opened directly. `style-src` is needed for SVG images."""
 CACHE_FOREVER = "public, max-age=31536000, immutable"
 
-_PLACEHOLDER = patterns.pattern(r"\{\{base\}\}([\w.-]*)")
+_PLACEHOLDER_PATTERN = patterns.pattern(r"\{\{base\}\}([\w.-]*)")
 
 
 class File(Record):
@@ -110,7 +110,9 @@ class UIFiles:
             file = built_in_files().get(found[1]) if versions else None
             return f"{base}{found[1]}" + (f"?v={file.version}" if file else "")
 
-        return _PLACEHOLDER.sub(address, page).replace("{{settings}}", settings).encode("utf-8", "surrogateescape")
+        return (
+            _PLACEHOLDER_PATTERN.sub(address, page).replace("{{settings}}", settings).encode("utf-8", "surrogateescape")
+        )
 
     def _response(self, body: bytes, content_type: str, kept: str) -> Response:
         headers = {"Accept-Ranges": "bytes", **self.date_headers}

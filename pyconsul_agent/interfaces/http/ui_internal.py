@@ -46,7 +46,7 @@ from pyconsul_agent.version import REFERENCE, Presented
 from pyconsul_agent.wire.go.gojson import Ordered
 from pyconsul_agent.wire.go.gotypes import quote
 
-PREFIX = "/v1/internal/ui/"
+ROUTE_PREFIX = "/v1/internal/ui/"
 EXTERNAL_SOURCE = "external-source"
 LEADERLESS_TIMEOUT_S = 0.5
 """The timeout for a stale read on a server without a leader. A server that never joined a cluster cannot serve one."""
@@ -71,7 +71,7 @@ class InternalUI(ServerHandlers):
 
     def routes(self) -> list[Route]:
         def get(name: str, handler: Callable[[Request], Awaitable[Response]], permission: str) -> Route:
-            return Route(PREFIX + name, (("GET", handler),), checked_by_servers(permission), blocking=True)
+            return Route(ROUTE_PREFIX + name, (("GET", handler),), checked_by_servers(permission), blocking=True)
 
         return [
             get("nodes", self.nodes, "node:read"),
@@ -80,10 +80,16 @@ class InternalUI(ServerHandlers):
             get("gateway-services-nodes/", self.gateway_services, "service:read"),
             get("gateway-intentions/", self.gateway_intentions, "intention:read"),
             get("service-topology/", self.service_topology, "service:read"),
-            Route(PREFIX + "catalog-overview", (("GET", self.catalog_overview),), checked_by_servers("operator:read")),
-            Route(PREFIX + "health-summary", (("GET", self.health_summary),), ANY_VALID_TOKEN, blocking=True),
-            Route(PREFIX + "leader-history", (("GET", self.leader_history),), checked_by_servers("operator:read")),
-            Route(PREFIX + "metrics-proxy/", (("GET", self.metrics_proxy),), ANYONE),
+            Route(
+                ROUTE_PREFIX + "catalog-overview",
+                (("GET", self.catalog_overview),),
+                checked_by_servers("operator:read"),
+            ),
+            Route(ROUTE_PREFIX + "health-summary", (("GET", self.health_summary),), ANY_VALID_TOKEN, blocking=True),
+            Route(
+                ROUTE_PREFIX + "leader-history", (("GET", self.leader_history),), checked_by_servers("operator:read")
+            ),
+            Route(ROUTE_PREFIX + "metrics-proxy/", (("GET", self.metrics_proxy),), ANYONE),
         ]
 
     async def nodes(self, request: Request) -> Response:
@@ -94,7 +100,7 @@ class InternalUI(ServerHandlers):
     async def node(self, request: Request) -> Response:
         """Read a node with its services and checks; 404 if it does not exist."""
         fields = self._fields(request)
-        name = name_in_path(request, PREFIX + "node/", "Missing node name")
+        name = name_in_path(request, ROUTE_PREFIX + "node/", "Missing node name")
         reply = await self._read_with_fallback(methods.INTERNAL_NODE_INFO, NodeSpecificRequest(**fields, node=name))
         if not reply.dump:
             return Response(404)
@@ -147,7 +153,7 @@ class InternalUI(ServerHandlers):
     async def gateway_services(self, request: Request) -> Response:
         """List the services behind a gateway, with counts of their instances and checks."""
         fields = self._fields(request)
-        name = name_in_path(request, PREFIX + "gateway-services-nodes/", "Missing gateway name")
+        name = name_in_path(request, ROUTE_PREFIX + "gateway-services-nodes/", "Missing gateway name")
         rpc_request = ServiceSpecificRequest(**fields, service_name=name)
         reply = await self._read_with_fallback(methods.INTERNAL_GATEWAY_SERVICE_DUMP, rpc_request)
         rows = [
@@ -168,7 +174,7 @@ class InternalUI(ServerHandlers):
     async def gateway_intentions(self, request: Request) -> Response:
         """List the intentions whose destination is a service behind a gateway."""
         fields = self._fields(request)
-        name = name_in_path(request, PREFIX + "gateway-intentions/", "Missing gateway name")
+        name = name_in_path(request, ROUTE_PREFIX + "gateway-intentions/", "Missing gateway name")
         match = IntentionQueryMatch(type="destination", entries=(IntentionMatchEntry(name=name),))
         rpc_request = IntentionQueryRequest(**fields, match=match)
         reply = await self._read_with_fallback(methods.INTERNAL_GATEWAY_INTENTIONS, rpc_request)
@@ -177,7 +183,7 @@ class InternalUI(ServerHandlers):
     async def service_topology(self, request: Request) -> Response:
         """Return the upstreams and downstreams of a mesh service."""
         fields = self._fields(request)
-        name = name_in_path(request, PREFIX + "service-topology/", "Missing service name")
+        name = name_in_path(request, ROUTE_PREFIX + "service-topology/", "Missing service name")
         if "kind" not in request.query:
             raise HTTPError(400, "Missing service kind")
         kind = request.query.get("kind")

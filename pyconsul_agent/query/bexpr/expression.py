@@ -47,7 +47,7 @@ def parse_filter(text: str) -> Expression:
         tree = parse(text)
     except ValueError as error:
         raise SyntaxProblem(str(error)) from None
-    count = sum(1 for _ in _comparisons(tree))
+    count = sum(1 for _ in _iter_comparisons(tree))
     if count > COMPARISONS_MAX:
         raise SyntaxProblem(f"Number of match expressions ({count}) exceeds the limit ({COMPARISONS_MAX})")
     return tree
@@ -88,14 +88,14 @@ def _cached_filter(text: str, form: type) -> Filter:
     return Filter(parse_filter(text), form)
 
 
-def _comparisons(tree: Expression) -> Iterator[Match]:
+def _iter_comparisons(tree: Expression) -> Iterator[Match]:
     if isinstance(tree, Match):
         yield tree
     elif isinstance(tree, Not):
-        yield from _comparisons(tree.part)
+        yield from _iter_comparisons(tree.part)
     else:
         for part in tree.parts:
-            yield from _comparisons(part)
+            yield from _iter_comparisons(part)
 
 
 def _compile(tree: Expression, known: Mapping[str, Field], meter: _RegexBudget) -> Predicate:
@@ -148,7 +148,7 @@ def _selector_fields(selector: tuple[str, ...], known: Mapping[str, Field]) -> l
     return path
 
 
-_INTEGER = patterns.pattern(
+_INTEGER_PATTERN = patterns.pattern(
     r"[+-]?(?:0[xX](?:_?[0-9a-fA-F])+|0[bB](?:_?[01])+|0[oO](?:_?[0-7])+|0(?:_?[0-7])*|[1-9](?:_?[0-9])*)"
 )
 _INTEGER_CHARACTERS_MAX = 80
@@ -157,7 +157,7 @@ _INTEGER_CHARACTERS_MAX = 80
 def _parse_integer(text: str) -> int:
     """Parse an integer like strconv.ParseInt with base 0. Raises ValueError with Go's text."""
     problem = "invalid syntax"
-    if _INTEGER.fullmatch(text):
+    if _INTEGER_PATTERN.fullmatch(text):
         problem = "value out of range"
         number_text = text.replace("_", "")
         digits = number_text.lstrip("+-")

@@ -47,9 +47,9 @@ class Field(Record):
     attribute: str = ""
 
 
-TEXT = Field("text", EQUALITY_OPERATORS | CONTAINMENT_OPERATORS | MATCH_OPERATORS, "text", {})
-INTEGER = Field("integer", EQUALITY_OPERATORS, "integer", {})
-BOOLEAN = Field("boolean", EQUALITY_OPERATORS, "boolean", {})
+TEXT_FIELD = Field("text", EQUALITY_OPERATORS | CONTAINMENT_OPERATORS | MATCH_OPERATORS, "text", {})
+INTEGER_FIELD = Field("integer", EQUALITY_OPERATORS, "integer", {})
+BOOLEAN_FIELD = Field("boolean", EQUALITY_OPERATORS, "boolean", {})
 
 
 @cache
@@ -70,7 +70,7 @@ def _field_for_type(hint: Any) -> Field | None:
     """Return the `Field` for a type, or None if it cannot be filtered on."""
     if isinstance(hint, types.UnionType):
         (hint,) = (part for part in hint.__args__ if part is not type(None))
-    scalar_field = {str: TEXT, int: INTEGER, Duration: INTEGER, bool: BOOLEAN}.get(hint)
+    scalar_field = {str: TEXT_FIELD, int: INTEGER_FIELD, Duration: INTEGER_FIELD, bool: BOOLEAN_FIELD}.get(hint)
     if scalar_field is not None:
         return scalar_field
     origin = typing.get_origin(hint)

@@ -141,10 +141,10 @@ class Renewal:
         a server that no longer exists.
         """
         while True:
-            await run_until_first_done(self._follow_servers(), self._until_taken_over())
+            await run_until_first_done(self._follow_servers(), self._wait_for_takeover())
             self.error = ""
 
-    async def _until_taken_over(self) -> None:
+    async def _wait_for_takeover(self) -> None:
         store = self._identity_store
         # A client's trust record has no `restored` field, so detect a restore by the jump in generations.
         before = store.trust.generation

@@ -16,9 +16,9 @@ from pyconsul_agent.record import Record
 from pyconsul_agent.serf.table import node_tags
 from pyconsul_agent.wire.gossip import Address, NodeState, PushNodeState, address_text
 
-CONFIRMATIONS = 5
+CONFIRMATION_ROUNDS = 5
 """The number of checks, one per second. An agent that is being replaced has this long to announce its leave."""
-INTERVAL_S = 1.0
+CONFIRMATION_INTERVAL_S = 1.0
 
 
 class Duplicate(Record):
@@ -81,10 +81,10 @@ class DuplicateWatch:
         """Wait until another member is confirmed to have this node's ID, and return that member."""
         while True:
             duplicate = await self._suspected_duplicates.get()
-            for _ in range(CONFIRMATIONS):
+            for _ in range(CONFIRMATION_ROUNDS):
                 if not await self._confirm_duplicate(duplicate):
                     break
-                await sleep(INTERVAL_S)
+                await sleep(CONFIRMATION_INTERVAL_S)
             else:
                 return duplicate
             if self._suspected_duplicates.empty():

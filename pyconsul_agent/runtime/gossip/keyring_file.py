@@ -17,7 +17,7 @@ from pyconsul_agent.swim.keyring import Keyring, KeyringError
 
 FILE_BYTES_MAX = 64 * 1024
 """The maximum file size, which is more than 256 keys of 32 bytes need."""
-MODE = 0o600
+FILE_MODE = 0o600
 
 
 class KeyringFile:
@@ -42,7 +42,7 @@ class KeyringFile:
             return stored_keyring
         if configured is not None:
             self._files.make_dirs(self._path.rpartition("/")[0])
-            self._files.write_atomic(self._path, json.dumps(_keys_as_base64(configured)).encode(), mode=MODE)
+            self._files.write_atomic(self._path, json.dumps(_keys_as_base64(configured)).encode(), mode=FILE_MODE)
         return configured
 
     def save(self, keyring: Keyring) -> None:
@@ -54,7 +54,9 @@ class KeyringFile:
         if not self._path:
             return
         try:
-            self._files.write_atomic(self._path, json.dumps(_keys_as_base64(keyring), indent=2).encode(), mode=MODE)
+            self._files.write_atomic(
+                self._path, json.dumps(_keys_as_base64(keyring), indent=2).encode(), mode=FILE_MODE
+            )
         except OSError as error:
             self._log.error("Failed to write keyring file", path=self._path, error=str(error))
 

@@ -27,7 +27,7 @@ from pyconsul_agent.wire.known_servers import KnownServer, KnownServers
 MULTICAST_GROUP: Address = ("239.255.83.3", 8303)
 """The multicast group for searching the local network: UDP, one hop, IPv4."""
 ANY_HOST = "0.0.0.0"  # noqa: S104 -- only senders that prove cluster membership get a response
-ROUND_S = 2.0
+ROUND_TIMEOUT_S = 2.0
 """How long one round waits for responses."""
 CONTACTS_MAX = 64
 ANSWERS_PER_S_MAX = 50
@@ -175,7 +175,7 @@ class ServerSearch:
             work.close()
         try:
             if tasks:
-                await asyncio.wait(tasks, timeout=ROUND_S)
+                await asyncio.wait(tasks, timeout=ROUND_TIMEOUT_S)
         finally:
             for task in tasks:
                 task.cancel()

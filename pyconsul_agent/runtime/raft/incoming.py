@@ -40,7 +40,7 @@ from pyconsul_agent.wire.raft import RequestDecoder, decode_configuration, decod
 MESSAGE_TIMEOUT_S = 30.0
 """The time allowed to receive a message after its first byte, and the longest that a snapshot may stall."""
 WRITE_TIMEOUT_S = 30.0
-UNANSWERED_MAX = 256
+PENDING_REPLIES_MAX = 256
 """The number of pending requests at which reading from a connection pauses."""
 SNAPSHOTS_MAX = 2
 """The maximum number of snapshots received concurrently.
@@ -105,7 +105,7 @@ class IncomingConnections:
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, peer_text: str) -> None:
         """Serve requests until the connection closes. The caller has read the mode byte."""
         peer = _Peer(peer_text)
-        replies: asyncio.Queue[asyncio.Future[Reply]] = asyncio.Queue(UNANSWERED_MAX)
+        replies: asyncio.Queue[asyncio.Future[Reply]] = asyncio.Queue(PENDING_REPLIES_MAX)
         try:
             await run_until_first_done(self._read(reader, peer, replies), _write(writer, replies))
         except CONNECTION_ERRORS as error:

@@ -22,9 +22,9 @@ import zlib
 from pyconsul_agent.env.durable import fsync
 from pyconsul_agent.record import Record, replace
 
-_LAYOUT = struct.Struct(">QQQI")
-_CRC = struct.Struct(">I")
-SIZE = _LAYOUT.size + _CRC.size
+_MARK_STRUCT = struct.Struct(">QQQI")
+_CRC_STRUCT = struct.Struct(">I")
+SIZE = _MARK_STRUCT.size + _CRC_STRUCT.size
 _COMMIT_INDEX_LAYOUT = struct.Struct(">Q")
 
 
@@ -58,17 +58,20 @@ class HighWaterFile:
     def __init__(self, path: str) -> None:
         self._file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         self._high_water = HighWater()
-        data = os.pread(self._file, SIZE + _COMMIT_INDEX_LAYOUT.size + _CRC.size, 0)
+        data = os.pread(self._file, SIZE + _COMMIT_INDEX_LAYOUT.size + _CRC_STRUCT.size, 0)
         self.damaged = bool(data) and (
-            len(data) < SIZE or zlib.crc32(data[: _LAYOUT.size]) != _CRC.unpack_from(data, _LAYOUT.size)[0]
+            len(data) < SIZE
+            or zlib.crc32(data[: _MARK_STRUCT.size]) != _CRC_STRUCT.unpack_from(data, _MARK_STRUCT.size)[0]
         )
         """Whether the file was unreadable, in which case it is treated as empty."""
         self.committed = 0
         """An index that is committed and durable. A new value is written when the mark next changes."""
         if data and not self.damaged:
-            self._high_water = HighWater(*_LAYOUT.unpack_from(data))
+            self._high_water = HighWater(*_MARK_STRUCT.unpack_from(data))
             commit_bytes = data[SIZE : SIZE + _COMMIT_INDEX_LAYOUT.size]
-            if data[SIZE + _COMMIT_INDEX_LAYOUT.size :] == _CRC.pack(zlib.crc32(data[: _LAYOUT.size] + commit_bytes)):
+            if data[SIZE + _COMMIT_INDEX_LAYOUT.size :] == _CRC_STRUCT.pack(
+                zlib.crc32(data[: _MARK_STRUCT.size] + commit_bytes)
+            ):
                 (self.committed,) = _COMMIT_INDEX_LAYOUT.unpack(commit_bytes)
 
     @property
@@ -98,9 +101,14 @@ class HighWaterFile:
             self._file = -1
 
     def _write(self, reached: HighWater) -> None:
-        fields = _LAYOUT.pack(reached.index, reached.term, reached.vote_term, reached.vote)
+        fields = _MARK_STRUCT.pack(reached.index, reached.term, reached.vote_term, reached.vote)
         commit_bytes = _COMMIT_INDEX_LAYOUT.pack(self.committed)
-        data = fields + _CRC.pack(zlib.crc32(fields)) + commit_bytes + _CRC.pack(zlib.crc32(fields + commit_bytes))
+        data = (
+            fields
+            + _CRC_STRUCT.pack(zlib.crc32(fields))
+            + commit_bytes
+            + _CRC_STRUCT.pack(zlib.crc32(fields + commit_bytes))
+        )
         if os.pwrite(self._file, data, 0) != len(data):
             raise OSError("short write")
         self._high_water = reached

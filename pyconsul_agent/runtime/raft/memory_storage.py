@@ -320,7 +320,7 @@ class SimSink:
 
     def chunks(self) -> Iterable[bytes]:
         """Read the written data back in chunks."""
-        return _chunks(bytes(self.data))
+        return _split_into_chunks(bytes(self.data))
 
     async def publish(self) -> None:
         """Make the snapshot visible, and delete old snapshots."""
@@ -362,7 +362,7 @@ class SimSource:
 
     def chunks(self) -> Iterable[bytes]:
         """Read the whole snapshot in chunks."""
-        return _chunks(self._data)
+        return _split_into_chunks(self._data)
 
     async def release_space(self) -> None:
         """Do nothing, because deleted entries take no space here."""
@@ -371,7 +371,7 @@ class SimSource:
         """Close the snapshot."""
 
 
-def _chunks(data: bytes) -> Iterable[bytes]:
+def _split_into_chunks(data: bytes) -> Iterable[bytes]:
     return (data[offset : offset + CHUNK_BYTES] for offset in range(0, len(data), CHUNK_BYTES))
 
 

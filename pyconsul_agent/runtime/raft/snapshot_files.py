@@ -23,7 +23,7 @@ from pyconsul_agent.record import replace
 from pyconsul_agent.structs.raft import SnapshotMeta
 from pyconsul_agent.wire.snapshot import META_BYTES_MAX, Checksums, crc64, decode_meta, encode_meta
 
-RETAIN = 2
+SNAPSHOTS_RETAINED = 2
 CHUNK_BYTES = 256 * 1024
 FREE_SPACE_SHARE = 2
 """A received snapshot may use at most the free disk space divided by this number."""
@@ -84,7 +84,13 @@ class SnapshotFiles:
     """The snapshots in one directory."""
 
     def __init__(
-        self, directory: str, *, blocking: Worker, wall_ns: Callable[[], int], log: Log, retain: int = RETAIN
+        self,
+        directory: str,
+        *,
+        blocking: Worker,
+        wall_ns: Callable[[], int],
+        log: Log,
+        retain: int = SNAPSHOTS_RETAINED,
     ) -> None:
         self._directory = directory
         self._blocking = blocking

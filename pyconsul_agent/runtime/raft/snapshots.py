@@ -32,7 +32,7 @@ bandwidth, and a follower could fall behind again while it installs one.
 """
 FREE_SPACE_PARTS = 8
 """Neither size exceeds this fraction of the free disk space."""
-RETRY_S = 5.0
+RETRY_DELAY_S = 5.0
 
 
 class SnapshotPolicy(GoStruct):
@@ -136,7 +136,7 @@ class Snapshotter:
             await mark_reached.wait()
             mark_reached.clear()
             if self.log_bytes >= self._log_bytes_max() and not await self._try_to_take():
-                await sleep(RETRY_S)
+                await sleep(RETRY_DELAY_S)
 
     async def _try_to_take(self) -> bool:
         try:

@@ -20,7 +20,7 @@ from pyconsul_agent.wire.grpc import GRPCError, NotOffered, Status
 from pyconsul_agent.wire.protobuf import BYTES, bytes_field, parse_fields
 from pyconsul_agent.wire.raw_message import RawMessage
 
-TIMEOUT_S = 60.0
+CALL_TIMEOUT_S = 60.0
 
 
 def _decode_peerings(reply: bytes) -> IndexedPeerings:
@@ -40,7 +40,7 @@ def _decode_bundles(reply: bytes) -> IndexedMessages:
 
 
 _SERVICE = peering.PEERING_SERVICE
-_CALLS: dict[str, tuple[str, Callable[[Any], bytes], Callable[[bytes], Any]]] = {
+_GRPC_CALL_BY_METHOD: dict[str, tuple[str, Callable[[Any], bytes], Callable[[bytes], Any]]] = {
     methods.PEERING_GENERATE_TOKEN.name: (
         f"{_SERVICE}GenerateToken",
         peering.GENERATE_REQUEST.encode,
@@ -69,16 +69,16 @@ async def retry_over_grpc(
 
     Raises RPCError, or `unknown` if the server does not offer it over gRPC either.
     """
-    if method.name not in _CALLS or server is None or request.datacenter not in ("", server.datacenter):
+    if method.name not in _GRPC_CALL_BY_METHOD or server is None or request.datacenter not in ("", server.datacenter):
         raise unknown
-    path, encode, decode = _CALLS[method.name]
+    path, encode, decode = _GRPC_CALL_BY_METHOD[method.name]
     headers, wait_s = [], 0.0
     if method.is_read and request.min_query_index:
         wait_s = seconds(request.max_query_time or WAIT_DEFAULT)
         headers = [("min-query-index", str(request.min_query_index)), ("max-query-time", f"{wait_s}s")]
     try:
         calling = pool.call(server, path, encode(request), request.token, headers)
-        async with timeout(wait_s * 1.1 + TIMEOUT_S), aclosing(calling) as replies:
+        async with timeout(wait_s * 1.1 + CALL_TIMEOUT_S), aclosing(calling) as replies:
             return decode(b"".join([reply async for reply in replies]))
     except TimeoutError:
         raise RPCError(f"{server} did not respond") from None

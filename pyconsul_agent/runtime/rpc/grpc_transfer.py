@@ -15,7 +15,7 @@ from pyconsul_agent.wire.protobuf import Message, Text, number_field
 PATH = "/hashicorp.consul.internal.operator.OperatorService/TransferLeader"
 REQUEST = Message(TransferLeaderRequest, Text(1, "id"))
 SUCCESS = number_field(1, 1)
-TIMEOUT_S = 30.0
+TRANSFER_TIMEOUT_S = 30.0
 
 
 async def transfer(
@@ -34,7 +34,7 @@ async def transfer(
             raise
     try:
         async with (
-            timeout(TIMEOUT_S),
+            timeout(TRANSFER_TIMEOUT_S),
             aclosing(pool.call(target, PATH, REQUEST.encode(request), request.token)) as call,
         ):
             replies = [reply async for reply in call]

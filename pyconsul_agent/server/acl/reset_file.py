@@ -12,7 +12,7 @@ from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.wire.go.documents import decode_text
 
 FILE_NAME = "acl-bootstrap-reset"
-BYTES_MAX = 4096
+FILE_BYTES_MAX = 4096
 
 
 class ResetFile:
@@ -32,7 +32,7 @@ class ResetFile:
         if not self._path or not self._files.exists(self._path):
             return 0
         try:
-            first, *_ = decode_text(self._files.read(self._path, bytes_max=BYTES_MAX)).split() or [""]
+            first, *_ = decode_text(self._files.read(self._path, bytes_max=FILE_BYTES_MAX)).split() or [""]
             if not first.isdecimal():
                 raise ValueError("the file must contain only the reset index that the bootstrap error reported")
             return int(first)

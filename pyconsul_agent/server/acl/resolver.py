@@ -155,7 +155,7 @@ class ServerTokens:
             return caller
         if self._primary is not None:
             return self._reevaluate(await self._primary.tokens.resolve(secret))
-        return await self._when_set_up(secret)
+        return await self._resolve_after_acl_init(secret)
 
     async def resolve_promptly(self, secret: str) -> ResolvedToken:
         """Resolve a secret for a request that must keep working during an outage (see
@@ -169,7 +169,7 @@ class ServerTokens:
         """Await `work`, but cancel it and raise PermissionRevoked if the token stops satisfying `holds`."""
         return self._watch.run_while_authorized(secret, holds, work)
 
-    async def _when_set_up(self, secret: str) -> ResolvedToken:
+    async def _resolve_after_acl_init(self, secret: str) -> ResolvedToken:
         """Wait until the first leader has initialized ACLs, then resolve the secret. Raises NoLeader on timeout."""
         try:
             async with timeout(self._wait_timeout_s):

@@ -73,9 +73,9 @@ class VisibleRows(Generic[RowT]):
         )
 
     def lookup_in_steps(self, index: str, key: bytes) -> Steps[list[RowT]]:
-        return in_slices(self._candidates(index, key), self._visible_rows, LARGE_ROW_COUNT)
+        return in_slices(self._lookup_candidates(index, key), self._visible_rows, LARGE_ROW_COUNT)
 
-    def _candidates(self, index: str, key: bytes) -> list[RowT]:
+    def _lookup_candidates(self, index: str, key: bytes) -> list[RowT]:
         if not self._hides_all:
             return self._table.lookup(index, key)
         first = self._table.first(index, key)
@@ -107,7 +107,7 @@ class _VisibleKeys(VisibleRows[Any]):
 
 class _VisibleInstances(VisibleRows[ServiceRow]):
     def lookup_in_steps(self, index: str, key: bytes) -> Steps[list[ServiceRow]]:
-        rows = self._candidates(index, key)
+        rows = self._lookup_candidates(index, key)
         visible_rows = yield from in_slices(rows, self._visible_rows, LARGE_ROW_COUNT)
         if len(visible_rows) < len(rows):
             self._view.hidden_services.update(row.service.service for row in rows)

@@ -10,7 +10,7 @@ from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.structs.connect_ca import RATE_LIMITED
 
-WAIT_MAX_S = 0.5
+SIGNING_WAIT_MAX_S = 0.5
 
 
 class SigningLimiter:
@@ -23,7 +23,10 @@ class SigningLimiter:
 
     @asynccontextmanager
     async def wait_turn(self, per_second: float, concurrent: int) -> AsyncIterator[None]:
-        """Wait for a turn to sign. A limit of 0 is disabled. Raises RPCError if the wait would exceed `WAIT_MAX_S`."""
+        """Wait for a turn to sign. A limit of 0 is disabled.
+
+        Raises RPCError if the wait would exceed `SIGNING_WAIT_MAX_S`.
+        """
         if per_second > 0:
             await self._pace(1 / per_second)
         elif concurrent > 0:
@@ -38,14 +41,14 @@ class SigningLimiter:
     async def _pace(self, interval_s: float) -> None:
         now = asyncio.get_running_loop().time()
         slot_at = max(now, self._last_slot_at + interval_s)
-        if slot_at - now > WAIT_MAX_S:
+        if slot_at - now > SIGNING_WAIT_MAX_S:
             raise RPCError(RATE_LIMITED)
         self._last_slot_at = slot_at
         await sleep(slot_at - now)
 
     async def _wait_for_slot(self, limit: int) -> None:
         try:
-            async with timeout(WAIT_MAX_S):
+            async with timeout(SIGNING_WAIT_MAX_S):
                 while self._running_count >= limit:
                     self._slot_freed.clear()
                     await self._slot_freed.wait()

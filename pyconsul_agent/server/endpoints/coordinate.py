@@ -29,7 +29,7 @@ from pyconsul_agent.structs.requests import (
 DIMENSIONS = 8
 BATCH_ROWS = 128
 BATCHES_MAX = 5
-PERIOD_S = 5.0
+UPDATE_PERIOD_S = 5.0
 
 
 class Coordinates(StoreService):
@@ -77,7 +77,7 @@ class Coordinates(StoreService):
     async def run(self) -> None:
         """Flush periodically until cancelled."""
         while True:
-            await sleep(PERIOD_S)
+            await sleep(UPDATE_PERIOD_S)
             if self._pending_updates:
                 await self.flush()
 

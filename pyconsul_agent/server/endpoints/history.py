@@ -51,7 +51,7 @@ from pyconsul_agent.structs.requests import TxnRequest
 if TYPE_CHECKING:
     from pyconsul_agent.server.history.rollback import Plan
 
-DISABLED = "the server keeps no journal (history.enabled is false)"
+HISTORY_DISABLED_MESSAGE = "the server keeps no journal (history.enabled is false)"
 OTHER_HISTORY = "the position belongs to another history: the cluster was rebuilt or recovered, or its journal was lost"
 UNKNOWN_HISTORY = "the server cannot verify that the position belongs to its history: its journal starts at a snapshot"
 ERASE_WAIT_S = 20.0
@@ -150,7 +150,7 @@ class History(RPCService):
     async def _local_changes(self, request: ChangesRequest, caller: ResolvedToken) -> IndexedChanges:
         """Return the selected changes from this server's journal. A blocking request waits for the first one."""
         if self._journal_and_reader is None:
-            return self._blocking.finish(IndexedChanges(gone=DISABLED, disabled=True))
+            return self._blocking.finish(IndexedChanges(gone=HISTORY_DISABLED_MESSAGE, disabled=True))
         journal, reader = self._journal_and_reader
         if request.actor not in ("", UNKNOWN) and ":" not in request.actor and not caller.authorizer.acl_read():
             raise PermissionDenied("Permission denied: searching by token needs acl:read")
@@ -317,7 +317,7 @@ class History(RPCService):
     async def _collect_changes(self, plan: Plan, asked: ChangesRequest, through: int) -> str:
         """Add all changes under the prefix to the plan. Return the reason if some are missing, and "" otherwise."""
         if self._journal_and_reader is None:
-            return DISABLED
+            return HISTORY_DISABLED_MESSAGE
         journal, reader = self._journal_and_reader
         if reason := self._not_of_this_log(journal, asked):
             return reason

@@ -18,7 +18,7 @@ from pyconsul_agent.structs.requests import KeyringRequest, KeyringResponses
 from pyconsul_agent.wire import msgpack
 from pyconsul_agent.wire.go.gotypes import base64_problem
 
-OPERATIONS = {"list": "list-keys", "install": "install-key", "use": "use-key", "remove": "remove-key"}
+SERF_QUERY_BY_OPERATION = {"list": "list-keys", "install": "install-key", "use": "use-key", "remove": "remove-key"}
 
 
 class KeyPool(Protocol):
@@ -60,7 +60,7 @@ class Keyrings(RPCService):
             raise RPCError("Reading keyring denied by ACLs" if is_read else "Modifying keyring denied due to ACLs")
         if request.local_only and request.operation != "list":
             raise RPCError("argument error: LocalOnly can only be used for List operations")
-        if request.operation not in OPERATIONS:
+        if request.operation not in SERF_QUERY_BY_OPERATION:
             raise RPCError(f"unknown keyring operation {request.operation!r}")
         if request.local_only or request.forwarded or self._wan is None:
             return KeyringResponses(responses=(await self._run_in_pool(self._lan, request, wan=False),))
@@ -80,7 +80,9 @@ class Keyrings(RPCService):
             return replace(response, error=problem)
         key = b"" if request.operation == "list" else base64.b64decode(request.key)
         try:
-            outcome = await pool.key_operation(OPERATIONS[request.operation], key, relay_factor=request.relay_factor)
+            outcome = await pool.key_operation(
+                SERF_QUERY_BY_OPERATION[request.operation], key, relay_factor=request.relay_factor
+            )
         except ValueError as error:
             return replace(response, error=str(error))
         return replace(

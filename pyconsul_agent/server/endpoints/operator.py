@@ -110,7 +110,7 @@ class RaftOperator(RPCService):
         tags = {member.tags.get("id", ""): member for member in self._members.members()}
         server_states = self._server_states() if self._presented_version.raft_last_index else {}
         servers = []
-        for server in self._servers():
+        for server in self._raft_servers():
             member = tags.get(server.id)
             servers.append(
                 RaftServer(
@@ -125,14 +125,14 @@ class RaftOperator(RPCService):
             )
         return RaftConfigurationResponse(servers=tuple(servers), index=0)
 
-    def _servers(self) -> tuple[Server, ...]:
+    def _raft_servers(self) -> tuple[Server, ...]:
         configuration, _ = self._membership.configuration()
         return tuple(configuration.servers or ())
 
     @rpc_handler(methods.OPERATOR_RAFT_REMOVE_PEER_BY_ADDRESS)
     async def remove_by_address(self, request: RaftRemovePeerRequest) -> Empty:
         """Remove the server with that address."""
-        for server in self._servers():
+        for server in self._raft_servers():
             if server.address == request.address:
                 return await self._remove_server(server)
         raise RPCError(f'address "{request.address}" was not found in the Raft configuration')
@@ -140,7 +140,7 @@ class RaftOperator(RPCService):
     @rpc_handler(methods.OPERATOR_RAFT_REMOVE_PEER_BY_ID)
     async def remove_by_id(self, request: RaftRemovePeerRequest) -> Empty:
         """Remove the server with that ID."""
-        for server in self._servers():
+        for server in self._raft_servers():
             if server.id == request.id:
                 return await self._remove_server(server)
         raise RPCError(f'id "{request.id}" was not found in the Raft configuration')
@@ -148,7 +148,7 @@ class RaftOperator(RPCService):
     @rpc_handler(methods.OPERATOR_RAFT_TRANSFER_LEADER)
     async def transfer_leader(self, request: TransferLeaderRequest) -> Empty:
         """Transfer leadership to another voter, and reply once this server has stepped down."""
-        voters = [server.id for server in self._servers() if server.suffrage == Suffrage.VOTER]
+        voters = [server.id for server in self._raft_servers() if server.suffrage == Suffrage.VOTER]
         if request.id and request.id not in voters:
             raise RPCError(f'id "{request.id}" is not a voter in the Raft configuration')
         if len(voters) < 2:

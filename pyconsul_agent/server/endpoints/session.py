@@ -94,7 +94,7 @@ class Sessions(StoreService):
                 return ""  # an unknown session cannot be authorized, so write nothing
             _authorize_write(caller, existing_session)
         if request.op == "create":
-            session = replace(session, id=self._fresh_id())
+            session = replace(session, id=self._generate_session_id())
             if self._ensure_node_registered is not None:
                 await self._ensure_node_registered(session.node)
         result = await propose(
@@ -118,7 +118,7 @@ class Sessions(StoreService):
             await self._verify_leadership()
         return session or find_session(self._store, session_id)
 
-    def _fresh_id(self) -> str:
+    def _generate_session_id(self) -> str:
         for _ in range(ID_TRIES_MAX):
             session_id = self._new_uuid()
             if sessions.get(self._store, WatchSet(), session_id)[1] is None:

@@ -31,7 +31,7 @@ from pyconsul_agent.wire.go.gojson_reader import decode, parse
 
 RECORD_FILE = "backup.json"
 REPLACED_KEY_FILE = f"{backup.KEY_FILE}.old"
-POLL_S = 1.0
+POLL_INTERVAL_S = 1.0
 
 
 class BackupKeys:
@@ -105,7 +105,7 @@ class BackupKeys:
                     self.failure = format_os_error(error)
                 else:
                     stored_key, self.failure = key, ""
-            await sleep(POLL_S)
+            await sleep(POLL_INTERVAL_S)
 
     def _derive_key(self, seed: str) -> BackupKey:
         """Derive the backup key from the seed, as 0.3.0 does.
@@ -119,9 +119,9 @@ class BackupKeys:
         return self._derived_key[1]
 
     def _key_in_state(self) -> BackupKey:
-        return self._of_this_cluster(self._stored_key.get())
+        return self._own_cluster_key_or_empty(self._stored_key.get())
 
-    def _of_this_cluster(self, key: BackupKey | None) -> BackupKey:
+    def _own_cluster_key_or_empty(self, key: BackupKey | None) -> BackupKey:
         """Return the key, or version 0 if there is none or it belongs to another cluster."""
         return key if key is not None and key.cluster == self._cluster else BackupKey()
 
@@ -136,7 +136,7 @@ class BackupKeys:
         path = self._path(RECORD_FILE)
         try:
             record = decode(BackupKey, parse(self._files.read(path))) if self._files.exists(path) else None
-            return self._of_this_cluster(record)
+            return self._own_cluster_key_or_empty(record)
         except (OSError, ValueError, DecodeError):  # the error is not logged, because it might contain a key
             self._log.warn("cannot read the stored backup key, using the one in the cluster's state", path=path)
             return BackupKey()

@@ -51,7 +51,7 @@ NONCE_BYTES = 16
 NONCES_MAX = RPCLimits().connections_max
 REPLICATION_LOOKS, REPLICATION_LOOK_S = 100, 0.05
 """How many times, and how often, a server polls for the row that the leader has written."""
-MARKING_S_MAX = 2.0
+MARKING_TIMEOUT_S = 2.0
 NOT_CAUGHT_UP_ERROR = "this server has not caught up with the cluster yet"
 TRIAL_RESTORE_REFUSAL = "this server is running a trial restore and does not admit machines"
 MISSING_NONCE_REFUSAL = (
@@ -287,7 +287,7 @@ class GrantService:
         machine = self._machine_by_key(admission.name, admission.fingerprint)
         if machine is not None and not machine.signs_nonce and self._raft.leader_address:
             with suppress(RPCError, RaftError, TimeoutError):
-                async with timeout(MARKING_S_MAX):
+                async with timeout(MARKING_TIMEOUT_S):
                     await self._remote(ADMIT, admission)
 
     async def _admit(self, admission: AdmitRequest) -> GrantReply:

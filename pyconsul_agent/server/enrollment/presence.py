@@ -19,12 +19,12 @@ from pyconsul_agent.server.enrollment.rows import EnrollmentRows
 from pyconsul_agent.structs.enrollment import GENERATION_TAG, SERVER, UNDECIDED_ERROR, Machine
 from pyconsul_agent.structs.member import Member, MemberStatus
 
-OBSERVATION_S = 1.0
-STEP_S_MAX = 3.0
+OBSERVATION_INTERVAL_S = 1.0
+COUNTED_STEP_S_MAX = 3.0
 """The maximum time counted between two observations. A longer gap means that this server itself was paused."""
 ARRIVAL_GRACE_S = 30.0
 """How long a machine that has not been seen yet may need to appear in gossip."""
-PROBES = 2
+PROBE_ATTEMPTS = 2
 
 
 class MachineObservation(MutableRecord):
@@ -53,10 +53,10 @@ class PresenceTracker:
     def observe(self) -> None:
         """Note which machines gossip reports alive. Call it at least every OBSERVATION_S."""
         elapsed_s = self._clock.monotonic() - self._observed_at
-        if elapsed_s < OBSERVATION_S:
+        if elapsed_s < OBSERVATION_INTERVAL_S:
             return
         self._observed_at += elapsed_s
-        counted_s = min(elapsed_s, STEP_S_MAX) if self._raft.leader_address else 0.0
+        counted_s = min(elapsed_s, COUNTED_STEP_S_MAX) if self._raft.leader_address else 0.0
         old_sightings, self._sightings = self._sightings, {}
         now = self._clock.wall_ns() // 10**9
         for machine in self._rows.machines():
@@ -107,7 +107,7 @@ class PresenceTracker:
             return False
         if not supports(member, Capability.REPORTS):  # Consul agents do not respond to these probes
             return member.status is MemberStatus.ALIVE
-        for _ in range(PROBES):
+        for _ in range(PROBE_ATTEMPTS):
             if await self._lan.reports.responds(member):
                 return True
         if self.is_alive(machine):
@@ -119,7 +119,7 @@ class PresenceTracker:
     def servers_lacking(self, capability: Capability) -> list[str]:
         """Return the enrolled servers that lack a capability, or did when they were last seen."""
         servers = (machine for machine in self._rows.machines() if machine.role == SERVER)
-        return [server.name for server in servers if not self._supports(server, capability)]
+        return [server.name for server in servers if not self._has_capability(server, capability)]
 
     def require_on_all_servers(self, capability: Capability) -> None:
         """Raise Unsupported if an enrolled server, present or not, lacks a capability that 0.4.0 added."""
@@ -127,7 +127,7 @@ class PresenceTracker:
             feature = capability.value.description
             raise Unsupported(f"{feature} needs a release later than 0.3.0 on all servers: upgrade {', '.join(names)}")
 
-    def _supports(self, server: Machine, capability: Capability) -> bool:
+    def _has_capability(self, server: Machine, capability: Capability) -> bool:
         member = self._lan.member(server.name)
         if member is not None and GENERATION_TAG in member.tags:
             return supports(member, capability)

@@ -27,7 +27,7 @@ from pyconsul_agent.server.enrollment.rows import EnrollmentRows
 from pyconsul_agent.structs import enrollment
 from pyconsul_agent.structs.enrollment import CONSUL, SERVER, Machine, OperatorRequest, Retired, Trust
 
-BATCH_MAX = 64
+MACHINES_PER_BATCH_MAX = 64
 """How many machines one round of `clean_up` retires or updates."""
 NOTED_AFTER_S = 60.0
 """How long a machine must be absent before its last contact time is written to its row."""
@@ -130,7 +130,7 @@ class Retirement(RPCService):
             return False
 
     async def _retire_overdue(self) -> None:
-        overdue = [machine for machine in self._rows.machines() if self._is_overdue(machine)][:BATCH_MAX]
+        overdue = [machine for machine in self._rows.machines() if self._is_overdue(machine)][:MACHINES_PER_BATCH_MAX]
         verdicts = await asyncio.gather(*map(self._is_gone, overdue))
         gone_machines = [machine for machine, is_gone in zip(overdue, verdicts, strict=True) if is_gone]
         if not gone_machines:
@@ -151,7 +151,7 @@ class Retirement(RPCService):
             last_contact = presence.last_contact(machine)
             if presence.absent_s(machine) >= NOTED_AFTER_S and last_contact > machine.last_contact:
                 rows.append(replace(machine, last_contact=last_contact, release=presence.release(machine)))
-        return rows[:BATCH_MAX]
+        return rows[:MACHINES_PER_BATCH_MAX]
 
     async def _note_last_contacts(self) -> None:
         if self._unrecorded_absences():

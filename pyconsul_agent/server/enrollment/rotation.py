@@ -88,7 +88,7 @@ class Rotation(RPCService):
         """Return the current stage, and each machine's progress."""
         if not self._is_ready():
             raise NoLeader
-        return self._progress()
+        return self._build_progress()
 
     @rpc_handler(enrollment.ROTATE)
     async def rotate(self, request: OperatorRequest) -> Progress:
@@ -104,14 +104,14 @@ class Rotation(RPCService):
                     raise RPCError("a removal is in progress: try again when it has finished")
                 now, token_bytes = self._agreed_time.estimate_s(), self._env.token_bytes
                 await self._machines.publish(stages.begin_rotation(trust, now, token_bytes, gossip=not is_ca, ca=is_ca))
-        return self._progress()
+        return self._build_progress()
 
     async def _rotate_admin(self) -> Progress:
         async with self._machines.lock_for_change() as trust:
             self._presence.require_on_all_servers(Capability.ADMIN_ROTATION)
             await self._machines.publish(replace(trust, admin_salt=self._env.token_bytes(grants.SECRET_BYTES).hex()))
         self._log.info("admin.token replaced")
-        return self._progress()
+        return self._build_progress()
 
     @rpc_handler(enrollment.PLAN_REMOVAL)
     async def plan_removal(self, request: OperatorRequest) -> RemovalPlan:
@@ -158,7 +158,7 @@ class Rotation(RPCService):
         is_thorough = self._rows.trust().removal == SERVER
         revoked_ids = tuple(token_id for token_id in valid_token_ids if self._rows.join_token(token_id) is None)
         peerings = active_peerings(self._store) if is_thorough else ()
-        progress = self._progress(with_tokens=is_thorough)
+        progress = self._build_progress(with_tokens=is_thorough)
         return replace(progress, knew_backup_key=is_thorough, revoked_tokens=revoked_ids, exposed_peerings=peerings)
 
     async def advance(self) -> None:
@@ -173,7 +173,9 @@ class Rotation(RPCService):
             return
         if trust.stage:
             is_late = now - stage_started_at > (REMOVAL_STAGE_S_MAX if trust.removal else STAGE_S_MAX)
-            live_machines = (machine for machine in self._progress().machines if machine.is_alive and not machine.ends)
+            live_machines = (
+                machine for machine in self._build_progress().machines if machine.is_alive and not machine.ends
+            )
             if not is_late and not all(machine.is_current for machine in live_machines):
                 return
         elif self._identity_store.now < due_at or self._agreed_time.certain_s() < due_at:
@@ -277,7 +279,7 @@ class Rotation(RPCService):
             )
         return generation_in(trust, self._lan.member(machine.name)) >= trust.generation
 
-    def _progress(self, *, with_tokens: bool = False) -> Progress:
+    def _build_progress(self, *, with_tokens: bool = False) -> Progress:
         trust = self._rows.trust()
         machines = tuple(
             MachineProgress(

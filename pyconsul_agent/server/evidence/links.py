@@ -19,7 +19,7 @@ RETRY_INTERVAL_S = 1.0
 """The interval between checks of a new or failed link."""
 INTERVAL_S = 5.0
 """The interval between checks of a working link."""
-TIMEOUT_S = 3.0
+PROBE_TIMEOUT_S = 3.0
 RESULT_TTL_S = 15.0
 """How long the result of a link check stays valid."""
 
@@ -71,10 +71,10 @@ class LinkProbe:
             return
         server, problem = ServerAddress(info.name, info.address, info.port, info.datacenter), ""
         try:
-            async with timeout(TIMEOUT_S):
+            async with timeout(PROBE_TIMEOUT_S):
                 await self._pool.probe(server, STATUS_PING, Empty())
         except TimeoutError:
-            problem = f"no response in {TIMEOUT_S:g} s"
+            problem = f"no response in {PROBE_TIMEOUT_S:g} s"
         except ConsulError as error:
             problem = strip_error_prefixes(str(error)) or type(error).__name__
         self._results[peer.id] = _Result(self._now(), problem)

@@ -51,11 +51,11 @@ class Block(NamedTuple):
 
     def rows(self) -> Sequence[Row]:
         """Unpack the rows, in the current format. Raises DecodeError."""
-        rows: Sequence[Row] = _unpacked(self.packed)
+        rows: Sequence[Row] = _unpack_block(self.packed)
         return [*map(upgrade_row, rows)] if rows and is_of_first_format(rows[0]) else rows
 
 
-def _unpacked(data: bytes) -> Any:
+def _unpack_block(data: bytes) -> Any:
     try:
         return msgpack.unpackb(data, use_list=False, unicode_errors="surrogateescape")
     except (ValueError, msgpack.UnpackException) as error:
@@ -98,11 +98,11 @@ def _build_block(rows: Sequence[Row], last: int, *, closes: bool) -> Block:
 def encode(blocks: Iterable[Block]) -> bytes:
     """Return the bytes of these blocks as they are stored in a file."""
     return b"".join(
-        _framed(_BLOCK_HEADER.pack(block.last, block.forms, block.closes) + block.packed) for block in blocks
+        _encode_frame(_BLOCK_HEADER.pack(block.last, block.forms, block.closes) + block.packed) for block in blocks
     )
 
 
-def _framed(body: bytes) -> bytes:
+def _encode_frame(body: bytes) -> bytes:
     return _FRAME_HEADER.pack(len(body), zlib.crc32(body)) + body
 
 
@@ -132,14 +132,14 @@ def decode(data: bytes) -> list[Block]:
 def scrub_segment(data: bytes, keeps: KeepPredicate | None) -> bytes:
     """Rewrite a segment with only the values that `keeps` allows, and drop its unreadable tail. Raises DecodeError."""
     return encode(
-        _build_block(without_values(_unpacked(block.packed), keeps), block.last, closes=block.closes)
+        _build_block(without_values(_unpack_block(block.packed), keeps), block.last, closes=block.closes)
         for block in decode(data)
     )
 
 
 def encode_checksummed(value: object) -> bytes:
     """Encode a plain value with a length and a checksum, for index and metadata files."""
-    return _framed(msgpack.packb(value))
+    return _encode_frame(msgpack.packb(value))
 
 
 def checksummed_size(frame: bytes) -> int:
@@ -157,4 +157,4 @@ def decode_checksummed(data: bytes) -> Any:
     body = data[_FRAME_HEADER.size :]
     if data[: _FRAME_HEADER.size] != _FRAME_HEADER.pack(len(body), zlib.crc32(body)):
         raise DecodeError("the block's checksum does not match")
-    return _unpacked(body)
+    return _unpack_block(body)

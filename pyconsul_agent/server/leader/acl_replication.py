@@ -36,7 +36,7 @@ from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.methods import Method
 from pyconsul_agent.wire import msgpack
 
-INTERVAL_S = 1.0
+REPLICATION_INTERVAL_S = 1.0
 """The minimum time between replication rounds."""
 BACKOFF_MAX_S = 64.0
 FETCH_ROWS = 512
@@ -65,7 +65,7 @@ class ReplicatedKind(Record, kw_only=True):
     """The name of the status field that reports this kind's replicated index."""
 
 
-POLICIES = ReplicatedKind(
+POLICY_KIND = ReplicatedKind(
     name="policies",
     key="id",
     rows="policies",
@@ -78,7 +78,7 @@ POLICIES = ReplicatedKind(
     set=lambda rows: (CommandType.ACL_POLICY_SET, ACLPolicyBatchSetRequest(policies=tuple(rows))),
     delete=lambda ids: (CommandType.ACL_POLICY_DELETE, ACLPolicyBatchDeleteRequest(policy_ids=tuple(ids))),
 )
-ROLES = ReplicatedKind(
+ROLE_KIND = ReplicatedKind(
     name="roles",
     key="id",
     rows="roles",
@@ -91,7 +91,7 @@ ROLES = ReplicatedKind(
     set=lambda rows: (CommandType.ACL_ROLE_SET, ACLRoleBatchSetRequest(roles=tuple(rows), allow_missing_links=True)),
     delete=lambda ids: (CommandType.ACL_ROLE_DELETE, ACLRoleBatchDeleteRequest(role_ids=tuple(ids))),
 )
-TOKENS = ReplicatedKind(
+TOKEN_KIND = ReplicatedKind(
     name="tokens",
     key="accessor_id",
     rows="tokens",
@@ -130,7 +130,7 @@ class ACLReplication:
         self._call_remote = remote
         self._log = log
         self._primary = primary
-        self._kinds = (POLICIES, ROLES, TOKENS) if with_tokens else (POLICIES, ROLES)
+        self._kinds = (POLICY_KIND, ROLE_KIND, TOKEN_KIND) if with_tokens else (POLICY_KIND, ROLE_KIND)
         self._secret = secret
         self._wall_ns = wall_ns
         self._running_count = 0
@@ -160,7 +160,7 @@ class ACLReplication:
                         self._log.warn(
                             "ACL replication error (will retry if still leader)", kind=kind.name, error=str(error)
                         )
-                await sleep(backoff_s(failures, INTERVAL_S, BACKOFF_MAX_S))
+                await sleep(backoff_s(failures, REPLICATION_INTERVAL_S, BACKOFF_MAX_S))
         finally:
             self._adjust_running_count(-1)
 
@@ -194,7 +194,7 @@ class ACLReplication:
         ids_to_fetch = sorted(
             key for key, row in remote_rows.items() if key not in local_rows or local_rows[key].hash != row.hash
         )
-        if kind is not TOKENS:
+        if kind is not TOKEN_KIND:
             for rows in _batches(_rows_with_name_conflicts(local_rows, remote_rows)):
                 await propose(self._proposer, *kind.set(rows))
         for offset in range(0, len(ids_to_fetch), FETCH_ROWS):
@@ -217,7 +217,10 @@ class ACLReplication:
         primary.
         """
         tables = self._store.tables
-        for kind, field, table in ((POLICIES, "policies", tables.acl_policies), (ROLES, "roles", tables.acl_roles)):
+        for kind, field, table in (
+            (POLICY_KIND, "policies", tables.acl_policies),
+            (ROLE_KIND, "roles", tables.acl_roles),
+        ):
             links = {link.id for row in rows for link in getattr(row, field, None) or ()}
             if any(table.get(row_id(link)) is None for link in links):
                 await self._replicate_once(kind, 0, secret)

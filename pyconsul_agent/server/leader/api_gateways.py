@@ -17,7 +17,7 @@ from pyconsul_agent.structs.config_kinds import entry_kind
 from pyconsul_agent.structs.config_requests import ConfigEntryRequest
 from pyconsul_agent.xds.api_routes import rule_problems
 
-BATCH_MAX = 64
+CONCURRENT_WRITES_MAX = 64
 
 
 async def reconcile_gateways(store: Store, proposer: Proposer, clock: Clock, datacenter: str) -> None:
@@ -34,8 +34,10 @@ async def reconcile_gateways(store: Store, proposer: Proposer, clock: Clock, dat
     writes = await run_paced(pending_writes(store.tables, to_go_time(clock.wall_ns()), rule_problems))
     for _, group in groupby(writes, key=lambda write: entry_kind(write.entry)):
         of_kind = list(group)
-        for start in range(0, len(of_kind), BATCH_MAX):
-            results = await asyncio.gather(*map(apply, of_kind[start : start + BATCH_MAX]), return_exceptions=True)
+        for start in range(0, len(of_kind), CONCURRENT_WRITES_MAX):
+            results = await asyncio.gather(
+                *map(apply, of_kind[start : start + CONCURRENT_WRITES_MAX]), return_exceptions=True
+            )
             for result in results:
                 if result is not None:
                     raise result

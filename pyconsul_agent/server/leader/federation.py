@@ -202,10 +202,12 @@ class Federation:
 def same_gateways(one: Sequence[CheckServiceNode] | None, other: Sequence[CheckServiceNode] | None) -> bool:
     """Return whether two lists of instances are equal apart from their indexes."""
     one, other = one or (), other or ()
-    return len(one) == len(other) and all(_same_instance(left, right) for left, right in zip(one, other, strict=True))
+    return len(one) == len(other) and all(
+        _is_same_instance(left, right) for left, right in zip(one, other, strict=True)
+    )
 
 
-def _same_instance(one: CheckServiceNode, other: CheckServiceNode) -> bool:
+def _is_same_instance(one: CheckServiceNode, other: CheckServiceNode) -> bool:
     if one.node is None or other.node is None or one.service is None or other.service is None:
         return False
     left_checks, right_checks = one.checks or (), other.checks or ()

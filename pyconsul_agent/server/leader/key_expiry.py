@@ -22,7 +22,7 @@ from pyconsul_agent.wire.msgpack import decode, encode
 from pyconsul_agent.wire.raft import decode_chunk_info, single_chunk_extensions
 
 IDLE_POLL_S = 1.0
-POLL_S = 0.2
+POLL_INTERVAL_S = 0.2
 EXPIRY_MARGIN_S = 0.1
 """Extra time before an expired key is deleted.
 
@@ -65,7 +65,7 @@ class KeyReaper:
         """Delete keys as they expire, until cancelled."""
         while True:
             if not await self._delete_batch():
-                await sleep(POLL_S if self._store.expiries.rows else IDLE_POLL_S)
+                await sleep(POLL_INTERVAL_S if self._store.expiries.rows else IDLE_POLL_S)
 
     async def record_time(self) -> None:
         """Write to the log how much time has passed, so that long timers continue after a restart."""

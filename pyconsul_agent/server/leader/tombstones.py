@@ -16,7 +16,7 @@ from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.system import TombstoneRequest
 
-TTL_S = 15 * 60.0
+TOMBSTONE_TTL_S = 15 * 60.0
 GRANULARITY_S = 30.0
 REAPED_PER_COMMAND = 4096
 """The approximate number of tombstones reaped per command.
@@ -32,7 +32,7 @@ class TombstoneTimer:
     Has no side effects.
     """
 
-    def __init__(self, ttl_s: float = TTL_S, granularity_s: float = GRANULARITY_S) -> None:
+    def __init__(self, ttl_s: float = TOMBSTONE_TTL_S, granularity_s: float = GRANULARITY_S) -> None:
         self._ttl_s = ttl_s
         self._granularity_s = granularity_s
         self._expiry_bins: dict[int, int] = {}

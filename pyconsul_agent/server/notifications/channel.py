@@ -37,7 +37,7 @@ from pyconsul_agent.wire.go.gotime import format_time
 PostMessage = Callable[[Receiver, Message], Awaitable[None]]
 """A function that posts a message to a receiver with a timeout. It raises DeliveryError."""
 
-POLL_S = 1.0
+POLL_INTERVAL_S = 1.0
 UNRECORDED_PAUSE_S = 10.0
 WRITE_OUTAGE_S_MIN = 15.0
 """The minimum duration of a write outage before it is reported. This is longer than an ordinary election."""
@@ -92,7 +92,7 @@ class Channel:
     def observe(self, detections: Sequence[Detection], findings: Sequence[Finding]) -> None:
         """Update the notification timers with the current problems."""
         self._detections = detections
-        open_problems = [incident.problem for incident in self._incidents() if not incident.resolved_at]
+        open_problems = [incident.problem for incident in self._receiver_incidents() if not incident.resolved_at]
         unconfirmed_keys = unconfirmed_resolutions(
             self.receiver, open_problems, detections, findings, self._sender.store
         )
@@ -114,16 +114,16 @@ class Channel:
     async def record(self) -> None:
         """As the leader, open, escalate and resolve incidents. Raises ConsulError."""
         async with self._write_lock:
-            for incident in self._incidents():
+            for incident in self._receiver_incidents():
                 owned_incident = incident.owned_by(self.receiver)
                 if (
                     new_incident := owned_incident if incident.resolved_at else self._updated_incident(owned_incident)
                 ) != incident:
                     await self._table.put(self.receiver, new_incident)
-            open_keys = {incident.problem.key for incident in self._incidents() if not incident.resolved_at}
+            open_keys = {incident.problem.key for incident in self._receiver_incidents() if not incident.resolved_at}
             for episode in self._episodes.due():
                 problem = episode.detection.problem
-                if problem.key not in open_keys and len(self._incidents()) < INCIDENTS_MAX:
+                if problem.key not in open_keys and len(self._receiver_incidents()) < INCIDENTS_MAX:
                     await self._table.put(self.receiver, self._new_incident(problem, self._now() - episode.bad_since))
 
     def _updated_incident(self, incident: Incident) -> Incident:
@@ -145,11 +145,11 @@ class Channel:
             return replace(incident, problem=replace(stored_problem, down=()))  # so that its next total outage is sent
         return incident
 
-    def _incidents(self) -> list[Incident]:
+    def _receiver_incidents(self) -> list[Incident]:
         return self._table.for_receiver(self.receiver)
 
     def _find_incident(self, incident_id: str) -> Incident | None:
-        return next((incident for incident in self._incidents() if incident.id == incident_id), None)
+        return next((incident for incident in self._receiver_incidents() if incident.id == incident_id), None)
 
     def _new_incident(self, problem: Problem, age_s: float = 0.0) -> Incident:
         return Incident(id=self._sender.env.uuid(), problem=problem, since=self._timestamp_ago(age_s))
@@ -179,10 +179,10 @@ class Channel:
             if pending_incidents and self._now() >= self._paused_until and self._rate.take(self._now()):
                 await self._deliver(outbox, outbox.ordered(pending_incidents))
             else:
-                await sleep(POLL_S)
+                await sleep(POLL_INTERVAL_S)
 
     def _stored_incidents(self) -> Sequence[Incident]:
-        return self._incidents() if self._sender.is_leading() else ()
+        return self._receiver_incidents() if self._sender.is_leading() else ()
 
     def _in_memory_incidents(self) -> Sequence[Incident]:
         return () if self.write_outage is None else (self.write_outage,)

@@ -10,9 +10,9 @@ from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.errors import ConsulError, DeliveryError
 from pyconsul_agent.server.protocols import Proposer
 
-POLL_S = 1.0
+POLL_INTERVAL_S = 1.0
 COMMIT_TIMEOUT_S = 10.0
-RETRY_S = 10.0
+RETRY_DELAY_S = 10.0
 FIRST_CALL_S_MAX = 60.0
 """A server makes its first call only after an interval or this time, so that a crash loop does not look healthy."""
 
@@ -35,12 +35,12 @@ class Heartbeat:
         """Call the URL after each interval, until cancelled."""
         called_at, longest_s = self._now(), FIRST_CALL_S_MAX
         while True:
-            await sleep(POLL_S)
+            await sleep(POLL_INTERVAL_S)
             if not (self.url and self._raft.is_leader):
                 self.error = ""
             elif self._now() - called_at >= min(self.interval_s, longest_s):
                 called_at = self._now()
-                longest_s = float("inf") if await self._beat() else RETRY_S
+                longest_s = float("inf") if await self._beat() else RETRY_DELAY_S
 
     async def _beat(self) -> bool:
         """Commit an entry, and then call the URL. Return whether both succeeded."""

@@ -27,7 +27,7 @@ RESOLVE_AFTER_S = 300.0
 """How long a restarted server must run before the incident is resolved."""
 WINDOW_S, WINDOW_PERIOD_S = 10, 600
 """In a crash loop on a disk that cannot hold the file, only a crash at the start of each period is reported."""
-RETRY_S = 60.0
+RETRY_DELAY_S = 60.0
 REASON_CHARACTERS_MAX = 300
 
 
@@ -73,7 +73,7 @@ class FatalErrorNotifier:
                 resolution=f"The server {self._sender.name} is running again.",
             )
             while not (has_leader() and await self._post_to_receivers(RESOLVED, incident)):
-                await sleep(RETRY_S)
+                await sleep(RETRY_DELAY_S)
             await self._remove_marker(f"{self._data_dir}/{name}")
 
     def _build_incident(self, incident_id: str, wall_s: int, ending: str) -> Incident:

@@ -21,7 +21,7 @@ from pyconsul_agent.structs.diagnosis import Finding
 from pyconsul_agent.structs.member import Member, MemberStatus
 from pyconsul_agent.structs.notifications import TEST, Problem, Receiver, ReceiverResult
 
-INTERVAL_S = 1.0
+POLL_INTERVAL_S = 1.0
 ORPHANS_KEPT_S = 3600.0
 """How long the leader keeps incidents for unknown receivers, in case its configuration is about to be reloaded."""
 
@@ -94,7 +94,7 @@ class Notifier:
     async def _track_problems(self) -> None:
         raft = self._raft
         while True:
-            await sleep(INTERVAL_S)
+            await sleep(POLL_INTERVAL_S)
             findings = self._sources.findings()
             self._track_write_outage(findings)
             # Without a leader the catalog is not updated, and a server that is catching up has outdated state.
@@ -131,7 +131,7 @@ class Notifier:
             if receiver := find_receiver(list(channels), incident.receiver_name, settings_id, incident.url_id):
                 channels[receiver].write_outage = incident
         while True:
-            await sleep(INTERVAL_S)
+            await sleep(POLL_INTERVAL_S)
             incidents = {
                 channel.receiver.settings_id: channel.write_outage.owned_by(channel.receiver)
                 for channel in self._channel_tasks

@@ -41,7 +41,7 @@ from pyconsul_agent.wire.subscribe import INSTANCE
 
 SERVICES_MAX = 20_000
 INSTANCES_MAX = 50_000
-BYTES_MAX = 128 * 1024 * 1024
+IMPORTED_BYTES_MAX = 128 * 1024 * 1024
 """The maximum total size of the instances imported from one peer."""
 WRITES_PER_BATCH = 64
 WRITES_PER_S, WRITES_BURST = 2_000.0, 20_000.0
@@ -93,7 +93,7 @@ class Importer:
         await self._delete_empty_nodes(self._stored_nodes())
 
     async def _import_services(self, resources: Sequence[Resource]) -> None:
-        sizes = await self._known_sizes()
+        sizes = await self._measure_imported_services()
         services: dict[str, list[Instance]] = {}
         for resource in resources:
             parts = [value for number, kind, value in parse_fields(resource.payload) if (number, kind) == (1, BYTES)]
@@ -108,8 +108,8 @@ class Importer:
                 break
             services[resource.name.lower()] = await run_paced(self._decode_instances(parts, resource.name))
         counts, lengths = zip((0, 0), *sizes.values(), strict=True)
-        if len(sizes) > SERVICES_MAX or sum(counts) > INSTANCES_MAX or sum(lengths) > BYTES_MAX:
-            limits = f"{SERVICES_MAX} services, {INSTANCES_MAX} instances or {BYTES_MAX >> 20} MiB"
+        if len(sizes) > SERVICES_MAX or sum(counts) > INSTANCES_MAX or sum(lengths) > IMPORTED_BYTES_MAX:
+            limits = f"{SERVICES_MAX} services, {INSTANCES_MAX} instances or {IMPORTED_BYTES_MAX >> 20} MiB"
             raise StreamError(f"the peer exports more than {limits}")
         tables = self._store.tables
         old_nodes = {
@@ -128,7 +128,7 @@ class Importer:
                 yield
         return instances
 
-    async def _known_sizes(self) -> dict[str, tuple[int, int]]:
+    async def _measure_imported_services(self) -> dict[str, tuple[int, int]]:
         """Return the sizes of the imported services, including those imported by earlier streams.
 
         Otherwise a peer could exceed its limits by reconnecting.

@@ -47,7 +47,7 @@ from pyconsul_agent.wire.go.gotypes import quote
 if TYPE_CHECKING:
     from pyconsul_agent.server.notifications.notifier import Notifier
 
-INTERVAL_S = 1.0
+POLL_INTERVAL_S = 1.0
 
 
 class ProblemMonitor(RPCService):
@@ -91,7 +91,7 @@ class ProblemMonitor(RPCService):
     async def run(self) -> None:
         """Store the losses while this server is the leader, until cancelled."""
         while True:
-            await sleep(INTERVAL_S)
+            await sleep(POLL_INTERVAL_S)
             if self.raft.leader_id:
                 self._expectations.clean_up(is_leading=self.raft.is_leader)
             try:

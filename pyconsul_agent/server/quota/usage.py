@@ -11,7 +11,7 @@ from pyconsul_agent.structs.slices import SLICE_ROWS, Steps
 
 PREFIX_SEGMENTS = 2
 PREFIX_CHARACTERS_MAX = 40
-LISTED_MAX = 3
+LISTED_PREFIXES_MAX = 3
 WRITERS_MAX = 256
 
 
@@ -46,7 +46,7 @@ class Usage:
                 yield
         parts = [
             f"{prefix or 'top-level keys'} ({size_text(size)}{self._describe_writer(True, prefix)})"
-            for prefix, size in sizes.most_common(LISTED_MAX)
+            for prefix, size in sizes.most_common(LISTED_PREFIXES_MAX)
         ]
         parts += [
             f"{table.name} ({len(table):,} rows{self._describe_writer(False, table.name)})"

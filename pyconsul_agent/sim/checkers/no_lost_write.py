@@ -4,17 +4,17 @@ from __future__ import annotations
 
 from pyconsul_agent.sim.history import AppliedEntry, AppliedLog, History, Operation, Violation
 
-VERBS = {"put": "set", "cas": "cas", "acquire": "lock", "release": "unlock"}
+KV_VERB_BY_OPERATION = {"put": "set", "cas": "cas", "acquire": "lock", "release": "unlock"}
 
 
 def check(history: History, truth: AppliedLog) -> None:
     """Raise Violation if a write was lost, applied twice, or applied despite being rejected."""
     writes_by_value: dict[str, list[AppliedEntry]] = {}
     for _, entry, request in truth.key_writes():
-        if request.op in VERBS.values():
+        if request.op in KV_VERB_BY_OPERATION.values():
             writes_by_value.setdefault((request.dir_ent.value or b"").decode("utf-8", "replace"), []).append(entry)
     for operation in history.operations:
-        if operation.f in VERBS:
+        if operation.f in KV_VERB_BY_OPERATION:
             _check_write(operation, writes_by_value.get(operation.value, []))
     _check_deletes(history, truth)
 

@@ -58,7 +58,7 @@ class FaultRates(Record, kw_only=True):
 DEFAULT_FAULT_RATES = FaultRates()
 
 
-START_S = 100.0
+CLOCK_START_S = 100.0
 CALM_LATENCY_S = CALM_SYNC_S = 0.02
 """The maximum network and disk latency after healing, well below the 150 ms leader lease timeout."""
 
@@ -78,7 +78,7 @@ class Simulation:
         config: RaftConfig | None = None,
     ) -> None:
         self.rng = random.Random(seed)  # noqa: S311
-        self.now = START_S
+        self.now = CLOCK_START_S
         self.fault_rates = weather
         self.config = config or RaftConfig(
             heartbeat_timeout_s=0.3,
@@ -111,7 +111,7 @@ class Simulation:
     @property
     def elapsed_s(self) -> float:
         """The virtual time since the simulation started, in seconds."""
-        return self.now - START_S
+        return self.now - CLOCK_START_S
 
     # -- time ---------------------------------------------------------------------------------------------------
     def at(self, delay: float, action: Callable[[], None]) -> None:

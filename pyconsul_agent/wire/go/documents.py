@@ -50,7 +50,7 @@ def _decode_text(data: bytes, doubts: list[str] | None) -> str:
     try:
         return data.decode("utf-8")
     except UnicodeDecodeError as error:
-        return _of_code_page(data, error.start, doubts)
+        return _decode_code_page(data, error.start, doubts)
 
 
 def _decode_as(data: bytes, encoding: str) -> str:
@@ -61,7 +61,7 @@ def _decode_as(data: bytes, encoding: str) -> str:
         raise DecodeError(f"line {line}: not valid {encoding[:6].upper()} text") from None
 
 
-def _of_code_page(data: bytes, at: int, doubts: list[str] | None) -> str:
+def _decode_code_page(data: bytes, at: int, doubts: list[str] | None) -> str:
     """Decode non-UTF-8 data as `CODE_PAGE`. Raises DecodeError if it is binary or partly UTF-8."""
     problem = f"line {data.count(10, 0, at) + 1}: byte 0x{data[at]:02x} is not UTF-8"
     if not data.decode("utf-8", "ignore").isascii():
@@ -89,7 +89,7 @@ def _word_at(text: str, at: int) -> str:
 # --- values --------------------------------------------------------------------------------------------------------
 
 _BEGINS_AS_JSON = patterns.pattern(r"(?:\s|#[^\n]*|//[^\n]*|/\*.*?\*/)*+\{", re.DOTALL)
-_COMMENT = patterns.pattern(r'("(?:[^"\\\n]|\\.)*+")|#[^\n]*|//[^\n]*|/\*.*?\*/', re.DOTALL)
+_COMMENT_PATTERN = patterns.pattern(r'("(?:[^"\\\n]|\\.)*+")|#[^\n]*|//[^\n]*|/\*.*?\*/', re.DOTALL)
 _TRAILING_COMMA = patterns.pattern(r'("(?:[^"\\\n]|\\.)*+")|,(?=\s*+[}\]])')
 
 
@@ -147,7 +147,7 @@ def _parse_lenient_json(text: str, pairs: Any) -> Any:
     try:
         return _parse_single_value(text, pairs)
     except Malformed:
-        return _parse_single_value(_TRAILING_COMMA.sub(_blank_out, _COMMENT.sub(_blank_out, text)), pairs)
+        return _parse_single_value(_TRAILING_COMMA.sub(_blank_out, _COMMENT_PATTERN.sub(_blank_out, text)), pairs)
 
 
 def _parse_single_value(text: str, pairs: Any) -> Any:

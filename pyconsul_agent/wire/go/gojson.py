@@ -245,14 +245,14 @@ def _escape(match: re.Match[bytes]) -> bytes:
     return _ESCAPES[match.group()]
 
 
-_SURROGATE = patterns.pattern("[\ud800-\udfff]")
+_SURROGATE_PATTERN = patterns.pattern("[\ud800-\udfff]")
 
 
 def _replace_invalid_utf8(text: str) -> str:
     """Replace each invalid UTF-8 byte in `text` with U+FFFD."""
     if text.isascii():
         return text
-    return _SURROGATE.sub("\ufffd", text)
+    return _SURROGATE_PATTERN.sub("\ufffd", text)
 
 
 def _format_float(value: float) -> str:
@@ -317,7 +317,7 @@ def _render_key(item: bytes) -> str:
 
 # --- pretty ---------------------------------------------------------------------------------------------------
 
-_TOKEN = patterns.pattern(rb'"[^"\\]*(?:\\.[^"\\]*)*"|[{}\[\],:]|[^"{}\[\],:]+')
+_TOKEN_PATTERN = patterns.pattern(rb'"[^"\\]*(?:\\.[^"\\]*)*"|[{}\[\],:]|[^"{}\[\],:]+')
 
 
 def indent(compact: bytes) -> bytes:
@@ -328,7 +328,7 @@ def indent(compact: bytes) -> bytes:
 def _indent_piece(compact: bytes, depth: int) -> tuple[bytes, int]:
     """Indent a piece that starts at `depth`. Return it with the depth at its end."""
     parts: list[bytes] = []
-    tokens = _TOKEN.findall(compact)
+    tokens = _TOKEN_PATTERN.findall(compact)
     position, count = 0, len(tokens)
     while position < count:
         token = tokens[position]

@@ -52,7 +52,7 @@ def scan(text: str, pairs: Callable[[list[tuple[str, Any]]], Any] | None = None)
 def _replace_surrogates(value: Any) -> Any:
     """Replace lone surrogates, which escapes can produce, with U+FFFD, as Go does."""
     if isinstance(value, str):
-        return value if value.isascii() else _SURROGATE.sub("\ufffd", value)
+        return value if value.isascii() else _SURROGATE_PATTERN.sub("\ufffd", value)
     if isinstance(value, list):
         return [_replace_surrogates(item) for item in value]
     if isinstance(value, dict):
@@ -60,7 +60,7 @@ def _replace_surrogates(value: Any) -> Any:
     return value
 
 
-_SURROGATE = patterns.pattern("[\ud800-\udfff]")
+_SURROGATE_PATTERN = patterns.pattern("[\ud800-\udfff]")
 
 
 def _reject_constant(name: str) -> NoReturn:
@@ -244,7 +244,7 @@ def decode(form: type[T], value: Any, *, lenient: bool = False, snake: bool = Tr
 
     Raises ValueError with Go's message.
     """
-    record: T = _decode_struct(form, _RULES[lenient, snake], value, "")
+    record: T = _decode_struct(form, _DECODE_RULES_BY_MODE[lenient, snake], value, "")
     return record
 
 
@@ -253,7 +253,9 @@ class _DecodeRules(NamedTuple):
     snake: bool
 
 
-_RULES = {(lenient, snake): _DecodeRules(lenient, snake) for lenient in (False, True) for snake in (False, True)}
+_DECODE_RULES_BY_MODE = {
+    (lenient, snake): _DecodeRules(lenient, snake) for lenient in (False, True) for snake in (False, True)
+}
 
 
 def go_type_name(value: Any) -> str:

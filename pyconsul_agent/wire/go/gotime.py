@@ -23,7 +23,7 @@ from pyconsul_agent.wire.go.gotypes import quote
 
 _BINARY_LAYOUT = struct.Struct(">Bqih")
 _EPOCH = datetime.datetime(1970, 1, 1)
-_RFC3339 = patterns.pattern(r"(\d{4}-\d\d-\d\d)T(\d\d:\d\d:\d\d)(?:\.(\d+))?(?:Z|([+-])(\d\d):(\d\d))")
+_RFC3339_PATTERN = patterns.pattern(r"(\d{4}-\d\d-\d\d)T(\d\d:\d\d:\d\d)(?:\.(\d+))?(?:Z|([+-])(\d\d):(\d\d))")
 
 
 def encode_time(value: GoTime) -> bytes:
@@ -52,7 +52,7 @@ def format_time(value: GoTime) -> str:
 
 def parse_time(text: str) -> GoTime:
     """Parse an RFC 3339 time. Raises ValueError."""
-    match = _RFC3339.fullmatch(text)
+    match = _RFC3339_PATTERN.fullmatch(text)
     try:
         if match is None:
             raise ValueError

@@ -29,7 +29,7 @@ _DURATION_UNITS = {
 }
 _DURATION_PART = patterns.pattern(r"([0-9]*)(?:\.([0-9]*))?([^0-9.]*)")
 """Matches the integer part, fraction and unit. It matches at any position, possibly with zero length."""
-_INTEGER = patterns.pattern(r"[+-]?[0-9]+")
+_INTEGER_PATTERN = patterns.pattern(r"[+-]?[0-9]+")
 INTEGER_CHARACTERS_MAX = 40
 """The maximum length of an integer. Longer ones are always out of range, so they are not converted."""
 DURATION_MAX = (1 << 63) - 1
@@ -150,7 +150,7 @@ _FALSE_SPELLINGS = {"0", "f", "F", "FALSE", "false", "False"}
 
 def parse_int(text: str) -> int:
     """Parse like strconv.Atoi. Raises ValueError with Go's message."""
-    if not _INTEGER.fullmatch(text):
+    if not _INTEGER_PATTERN.fullmatch(text):
         raise ValueError(f"strconv.Atoi: parsing {quote(text)}: invalid syntax")
     if len(text) > INTEGER_CHARACTERS_MAX or not -(1 << 63) <= (value := int(text)) < 1 << 63:
         raise ValueError(f"strconv.Atoi: parsing {quote(text)}: value out of range")

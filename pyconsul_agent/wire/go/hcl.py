@@ -95,9 +95,9 @@ def position(text: str, offset: int) -> str:
 
 
 _SPACE_OR_COMMENT = patterns.pattern(r"(?:[ \t\r\n]+|\#[^\n]*|//[^\n]*|/\*.*?\*/)*", re.DOTALL)
-_IDENTIFIER = patterns.pattern(r"[^\W\d][\w.\-]*")
-_NUMBER = patterns.pattern(r"-?(?:0[xX][0-9a-fA-F]+|\d+(?:\.\d*)?(?:[eE][+-]?\d+)?|\.\d+(?:[eE][+-]?\d+)?)")
-_HEREDOC = patterns.pattern(r"<<(-?)([^\W_][\w]*|_\w+)[ \t]*\r?\n")
+_IDENTIFIER_PATTERN = patterns.pattern(r"[^\W\d][\w.\-]*")
+_NUMBER_PATTERN = patterns.pattern(r"-?(?:0[xX][0-9a-fA-F]+|\d+(?:\.\d*)?(?:[eE][+-]?\d+)?|\.\d+(?:[eE][+-]?\d+)?)")
+_HEREDOC_PATTERN = patterns.pattern(r"<<(-?)([^\W_][\w]*|_\w+)[ \t]*\r?\n")
 _PLAIN_CHARACTERS = patterns.pattern(r'[^"\\$\n]+')
 _ESCAPE_PATTERN = patterns.pattern(
     r"\\(?:([abfnrtv\\\"])|([0-7]{3})|x([0-9a-fA-F]{2})|u([0-9a-fA-F]{4})|U([0-9a-fA-F]{8}))"
@@ -162,7 +162,7 @@ class _Parser:
     def key(self) -> str:
         if self.text[self.at] == '"':
             return self.string()
-        match = _IDENTIFIER.match(self.text, self.at)
+        match = _IDENTIFIER_PATTERN.match(self.text, self.at)
         if match is None:
             raise self.fail(f"illegal character {describe_character(self.text[self.at])}, expected a key")
         self.at = match.end()
@@ -180,10 +180,10 @@ class _Parser:
             return self.list(depth + 1)
         if self.text.startswith("<<", self.at):
             return self.heredoc()
-        match = _NUMBER.match(self.text, self.at)
+        match = _NUMBER_PATTERN.match(self.text, self.at)
         if match is not None:
             return self.number(match)
-        match = _IDENTIFIER.match(self.text, self.at)
+        match = _IDENTIFIER_PATTERN.match(self.text, self.at)
         if match is not None and match.group() in ("true", "false"):
             self.at = match.end()
             return match.group() == "true"
@@ -272,7 +272,7 @@ class _Parser:
 
     def heredoc(self) -> str:
         start = self.at
-        match = _HEREDOC.match(self.text, self.at)
+        match = _HEREDOC_PATTERN.match(self.text, self.at)
         if match is None:
             raise self.fail("malformed heredoc")
         end = re.compile(rf"^([ \t]*){re.escape(match.group(2))}[ \t]*\r?$", re.MULTILINE).search(

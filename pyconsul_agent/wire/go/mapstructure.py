@@ -167,7 +167,7 @@ class _Decoder:
                 self._outcome.unused.append(f"{path}.{key}".lstrip("."))
             elif item is not None:
                 if form is Expectation and field.attribute == "status":
-                    item = _weak_list(item, field_path)  # a single status code is treated as a one-element list
+                    item = _coerce_to_list(item, field_path)  # a single status code is treated as a one-element list
                 try:
                     values[field.attribute] = self.convert(field.hint, item, field_path, depth + 1)
                 except _Problems as error:
@@ -210,7 +210,7 @@ def unwrap_single(value: Any) -> Any:
 # --- weak types ---------------------------------------------------------------------------------------------------
 
 
-def _weak_list(value: Any, path: str) -> list[Any]:
+def _coerce_to_list(value: Any, path: str) -> list[Any]:
     return value if isinstance(value, list) else [] if value == {} else [value]
 
 
@@ -248,7 +248,7 @@ def _decode_text(value: Any, path: str) -> str:
     if isinstance(value, bool):
         return "1" if value else "0"
     if isinstance(value, int):
-        return str(value) if abs(value) <= INTEGER_MAX else _out_of_range(path)
+        return str(value) if abs(value) <= INTEGER_MAX else _raise_out_of_range(path)
     if isinstance(value, float):
         return format(value, "f").rstrip("0").rstrip(".")
     if value == []:
@@ -256,7 +256,7 @@ def _decode_text(value: Any, path: str) -> str:
     raise _unconvertible_error(value, path, "string")
 
 
-def _out_of_range(path: str) -> Any:
+def _raise_out_of_range(path: str) -> Any:
     raise _Problems(f"cannot parse '{path}': value out of range")
 
 
@@ -265,7 +265,7 @@ def _decode_integer(value: Any, path: str) -> int:
         return int(value)
     if isinstance(value, str):
         try:
-            value = int(value, 0) if len(value) <= 24 else _out_of_range(path)
+            value = int(value, 0) if len(value) <= 24 else _raise_out_of_range(path)
         except ValueError:
             raise _Problems(
                 f"cannot parse '{path}' as int: strconv.ParseInt: parsing \"{value}\": invalid syntax"
@@ -273,7 +273,7 @@ def _decode_integer(value: Any, path: str) -> int:
     if not isinstance(value, int | float):
         raise _unconvertible_error(value, path, "int")
     if abs(value) > INTEGER_MAX:
-        _out_of_range(path)
+        _raise_out_of_range(path)
     return int(value)
 
 
@@ -290,7 +290,7 @@ def _decode_float(value: Any, path: str) -> float:
     try:
         return float(value)
     except OverflowError:
-        return cast(float, _out_of_range(path))
+        return cast(float, _raise_out_of_range(path))
 
 
 def _decode_bool(value: Any, path: str) -> bool:
@@ -350,7 +350,7 @@ _WEAK_RULES = _DecodeRules(
         GoTime: _decode_time,
         bytes: _decode_bytes,
     },
-    listed=_weak_list,
+    listed=_coerce_to_list,
     mapped=_merge_blocks,
     opaque=convert_untyped,
     unset=lambda form: {},
@@ -382,7 +382,7 @@ def _decode_file_integer(value: Any, path: str) -> int:
     is_integral = isinstance(value, int) or (isinstance(value, float) and value.is_integer())
     if isinstance(value, bool) or not is_integral:
         raise _Problems(unconvertible_message(path, value, "int"))
-    return int(value) if abs(value) <= INTEGER_MAX else cast(int, _out_of_range(path))
+    return int(value) if abs(value) <= INTEGER_MAX else cast(int, _raise_out_of_range(path))
 
 
 def _decode_file_bool(value: Any, path: str) -> bool:

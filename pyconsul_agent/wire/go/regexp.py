@@ -113,7 +113,7 @@ def re2_syntax_error(text: str) -> str | None:
     return None
 
 
-_SURROGATE = patterns.pattern("[\ud800-\udfff]")
+_SURROGATE_PATTERN = patterns.pattern("[\ud800-\udfff]")
 
 
 def _encode_utf8(text: str) -> bytes:
@@ -121,13 +121,13 @@ def _encode_utf8(text: str) -> bytes:
     try:
         return text.encode()
     except UnicodeEncodeError:
-        return _SURROGATE.sub("\ufffd", text).encode()
+        return _SURROGATE_PATTERN.sub("\ufffd", text).encode()
 
 
 def _compile(text: str, size: int, width: int, groups: bool) -> Regexp:
     import re2
 
-    if invalid := _SURROGATE.search(text):
+    if invalid := _SURROGATE_PATTERN.search(text):
         raise BadRegexp(f"error parsing regexp: invalid UTF-8: `{text[invalid.start() :]}`")
     if size > SIZE_MAX:
         raise BadRegexp(_too_large_message(text))

@@ -12,7 +12,7 @@ from pyconsul_agent.cli.failures import Failure
 from pyconsul_agent.cli.http_api import call
 from pyconsul_agent.wire.go.gotypes import quote
 
-TYPES: dict[str, Any] = {
+TOKEN_TYPES: dict[str, Any] = {
     "default": "default",
     "agent": "agent",
     "master": "agent_master",
@@ -28,24 +28,28 @@ def _set(context: Context, arguments: Sequence[str]) -> None:
     if not arguments:
         raise Failure("Error! Missing TYPE and TOKEN arguments")
     if len(arguments) == 1:
-        raise Failure("Error! Missing TOKEN argument" if arguments[0] in TYPES else "Error! MISSING TYPE argument")
+        raise Failure(
+            "Error! Missing TOKEN argument" if arguments[0] in TOKEN_TYPES else "Error! MISSING TYPE argument"
+        )
     if len(arguments) > 2:
         raise Failure(f"Error! Too many arguments: expected 2 got {len(arguments)}")
     kind, source = arguments
-    if kind not in TYPES:
+    if kind not in TOKEN_TYPES:
         raise Failure("Unknown token type")
     # compat: Consul treats a file's trailing newline as part of the secret.
     secret = read_nonempty_input(context, source, "Error! ").strip()
     if not secret.isprintable():  # such as the whole output of `acl token create`
         raise Failure("Error! The token contains line breaks or control characters; pass only the SecretID")
-    context.api().perform(f"Failed to set ACL token {quote(kind)}", call(LocalAgent.set_token, TYPES[kind], secret))
+    context.api().perform(
+        f"Failed to set ACL token {quote(kind)}", call(LocalAgent.set_token, TOKEN_TYPES[kind], secret)
+    )
     context.print_line(f"ACL token {quote(kind)} set successfully")
 
 
 SET = command(
     "acl set-agent-token [options] TYPE TOKEN",
     "Sets a token for one agent's own use. It survives a restart only with acl.enable_token_persistence. "
-    f"TOKEN is a secret, @FILE, or - for standard input. TYPE is one of: {', '.join(TYPES)}.",
+    f"TOKEN is a secret, @FILE, or - for standard input. TYPE is one of: {', '.join(TOKEN_TYPES)}.",
     _set,
     shared_flags=(CONNECTION, SERVERS),
 )

@@ -96,7 +96,7 @@ def templates_from_flags(context: Context, name_flag: str, file_flag: str) -> li
     if name := context.text(name_flag):
         if bad := [text for text in context.flag_values("var") if ":" not in text]:
             raise Failure(f"Malformed -var argument: {quote(bad[0])}, expected the form name:web")
-        rows.append(_templated_policy(name, dict(text.split(":", 1) for text in context.flag_values("var"))))
+        rows.append(_build_templated_policy(name, dict(text.split(":", 1) for text in context.flag_values("var"))))
     if path := context.text(file_flag):
         text, warnings = file_text(path), list[str]()
         with fail_on_error(path, DecodeError):
@@ -106,7 +106,7 @@ def templates_from_flags(context: Context, name_flag: str, file_flag: str) -> li
                 if _is_templated_policy_key(key)
             ]
             file_policies = [
-                _templated_policy(name, use)
+                _build_templated_policy(name, use)
                 for name, template_blocks in _block_items(blocks)
                 for use in _block_objects(template_blocks)
             ]
@@ -136,7 +136,7 @@ def _block_items(value: object) -> list[tuple[str, Any]]:
     return [item for row in _block_objects(value) for item in row.items()]
 
 
-def _templated_policy(name: str, values: Row) -> Row:
+def _build_templated_policy(name: str, values: Row) -> Row:
     return {"TemplateName": name, "TemplateVariables": variables(values)}
 
 

@@ -23,7 +23,7 @@ Row = dict[str, Any]
 
 INPUT_BYTES_MAX = 16 * 1024 * 1024
 UUID_CHARACTERS = 36
-FORMATS = ("pretty", "json")
+OUTPUT_FORMATS = ("pretty", "json")
 
 FORMAT_FLAG = Flag("format", "string", "Output format: pretty or json.", "pretty")
 OUTPUT_FLAGS = (FORMAT_FLAG, Flag("meta", "bool", "Also show the hash and the raft indexes."))
@@ -42,7 +42,7 @@ def command(
 
     def run(context: Context, arguments: Sequence[str]) -> int:
         # compat: Consul validates the format only after the request, when a new token's secret would be lost.
-        if FORMAT_FLAG in flags and context.text("format") not in FORMATS:
+        if FORMAT_FLAG in flags and context.text("format") not in OUTPUT_FORMATS:
             return context.print_error(f"Unknown format: {context.text('format')}")
         work(context, arguments)
         return 0

@@ -54,28 +54,28 @@ def _format_token(token: Row, meta: bool) -> str:
     )
 
 
-def _expanded_text(token: Row, meta: bool) -> str:
+def _format_expanded_token(token: Row, meta: bool) -> str:
     blocks = [_format_token(token, meta)]
     for title, layout, field in (
         ("Role", roles.DETAIL_LAYOUT, "ExpandedRoles"),
         ("Policy", policies.DETAIL_LAYOUT, "ExpandedPolicies"),
     ):
         blocks += [f"{title}:\n{indent(layout.lines(row, meta).rstrip(), '   ')}\n" for row in token[field] or ()]
-    return "\n".join([*blocks, format_labeled(pick_fields(token, *_DEFAULTS.split()), 23)])
+    return "\n".join([*blocks, format_labeled(pick_fields(token, *_AGENT_DEFAULT_FIELDS.split()), 23)])
 
 
-_DEFAULTS = "AgentACLDefaultPolicy AgentACLDownPolicy ResolvedByAgent"
-_FIELDS = (
+_AGENT_DEFAULT_FIELDS = "AgentACLDefaultPolicy AgentACLDownPolicy ResolvedByAgent"
+_TOKEN_FIELDS = (
     f"CreateIndex ModifyIndex AccessorID SecretID Description {grants.FIELDS} "
     "Local AuthMethod? ExpirationTime? CreateTime"
 )
-DETAIL_LAYOUT = Layout(f"{_FIELDS} Hash? Rules?", _format_token)
+DETAIL_LAYOUT = Layout(f"{_TOKEN_FIELDS} Hash? Rules?", _format_token)
 EXPANDED_LAYOUT = Layout(
-    f"ExpandedPolicies ExpandedRoles NamespaceDefaultPolicyIDs NamespaceDefaultRoleIDs {_DEFAULTS} "
+    f"ExpandedPolicies ExpandedRoles NamespaceDefaultPolicyIDs NamespaceDefaultRoleIDs {_AGENT_DEFAULT_FIELDS} "
     f"{DETAIL_LAYOUT.fields}",
-    _expanded_text,
+    _format_expanded_token,
 )
-LIST_LAYOUT = Layout(f"{_FIELDS} Hash Legacy", _format_token, separator="\n")
+LIST_LAYOUT = Layout(f"{_TOKEN_FIELDS} Hash Legacy", _format_token, separator="\n")
 
 
 def _bootstrap(context: Context, arguments: Sequence[str]) -> None:

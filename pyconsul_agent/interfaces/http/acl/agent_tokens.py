@@ -12,7 +12,7 @@ from pyconsul_agent.interfaces.http.server.routes import Route
 from pyconsul_agent.structs.acl_requests import AgentToken
 from pyconsul_agent.wire.go.gotypes import quote
 
-PREFIX = "/v1/agent/token/"
+ROUTE_PREFIX = "/v1/agent/token/"
 
 
 class AgentTokens:
@@ -23,11 +23,11 @@ class AgentTokens:
         self._defaults = defaults
 
     def routes(self) -> list[Route]:
-        return [Route(PREFIX, (("PUT", self.put),), needs_on_node("agent:write", self._defaults.node_name))]
+        return [Route(ROUTE_PREFIX, (("PUT", self.put),), needs_on_node("agent:write", self._defaults.node_name))]
 
     async def put(self, request: Request) -> Response:
         """Set one of the agent's tokens; an empty token clears it."""
-        name = request.path.removeprefix(PREFIX)
+        name = request.path.removeprefix(ROUTE_PREFIX)
         body = decode_body(request, AgentToken)
         if name not in TOKEN_KIND_BY_NAME:
             raise HTTPError(404, f"Token {quote(name)} is unknown")

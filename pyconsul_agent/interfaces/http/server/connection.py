@@ -59,7 +59,7 @@ EOF_GRACE_S = 0.5
 EOF_READ_GRACE_S = 10.0
 """How long a read may take after the client's EOF. The longer limit is for a non-blocking read."""
 PIPELINED_MAX = 16
-_CONTINUE = Response(100)
+_CONTINUE_RESPONSE = Response(100)
 """A placeholder in the queue for a `100 Continue` that must wait for earlier responses."""
 
 Recorder = Callable[[Request], Callable[[int], None]]
@@ -358,7 +358,7 @@ class Connection(TimedProtocol):
 
     def send_continue(self) -> None:
         if self._busy or self._request_queue:
-            self._request_queue.append(_CONTINUE)
+            self._request_queue.append(_CONTINUE_RESPONSE)
         elif self._transport is not None:
             self._transport.write(CONTINUE)
 
@@ -507,7 +507,7 @@ class Connection(TimedProtocol):
                 response.close = True  # HTTP/1.0 has no chunks: the body ends with the connection
             keep_alive = item.keep_alive and not response.close
             accept_encoding, method = item.headers.get("accept-encoding", ""), item.method
-        elif item is _CONTINUE and self._transport is not None:
+        elif item is _CONTINUE_RESPONSE and self._transport is not None:
             self._transport.write(CONTINUE)
             return True
         if self._transport is None or self._closing:
@@ -566,7 +566,7 @@ class Connection(TimedProtocol):
         if self._close_timer is not None:
             self._close_timer.cancel()
 
-    def _timed_out(self) -> None:
+    def _on_timeout(self) -> None:
         reader = self._reader
         if self._closing or (self._busy and (reader is None or reader.between or reader.head is not self._in_progress)):
             # A pipelined request is waiting for the server, so the delay is not the client's fault.

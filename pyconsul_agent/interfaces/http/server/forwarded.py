@@ -41,7 +41,7 @@ HandlerFactory = Callable[[Caller], Mapping[str, Handler]]
 """Creates the GET handlers of the routes with plain reads, by pattern, for a caller."""
 
 SUPPORTED_PARAMETERS = CACHED_PARAMETERS | {"consistent"}
-BYTES_MAX = 48 * MIB
+CACHE_BYTES_MAX = 48 * MIB
 REQUEST_BYTES = 2048
 """The approximate memory of a parsed request and its RPC."""
 REPLY_BYTES_MAX = 512 * 1024
@@ -137,7 +137,7 @@ class ForwardedReads:
         self._cache = cache
         self._date_header = date
         self._clients = BoundedCache[bytes, _HeaderBlock](HEADER_BLOCKS_MAX)
-        self._queries = ReadCache[Hashable, _CachedQuery](BYTES_MAX, trial_bytes_max=BYTES_MAX // 4)
+        self._queries = ReadCache[Hashable, _CachedQuery](CACHE_BYTES_MAX, trial_bytes_max=CACHE_BYTES_MAX // 4)
 
     def clear(self) -> None:
         """Release all cached responses."""

@@ -38,16 +38,17 @@ from pyconsul_agent.structs.requests import IndexedDirEntries
 from pyconsul_agent.wire.go import gojson
 from pyconsul_agent.wire.read_shortcuts import decode_key_reply, encode_key_call, split_key_call
 
-ROUTE = "/v1/kv/"
+KV_ROUTE = "/v1/kv/"
 ENTRIES_MAX = 512
 """The limit on recent requests."""
 BODY_BYTES_MAX = 8 * 1024
 """The largest response body that this fast path handles. Longer responses are left to `forwarded`."""
 
 _PATH_SEGMENT = rb"[\w~@:,=+-][\w.~@:,=+-]*+"
-_PARAMETER = rb"(?:raw|stale|consistent|dc|token)(?:=[\w-]*+)?"
+_PARAMETER_PATTERN = rb"(?:raw|stale|consistent|dc|token)(?:=[\w-]*+)?"
 _KEY_REQUEST_LINE = re.compile(
-    rb"GET /v1/kv/(%b(?:/%b)*+/?)(?=(?:\?%b(?:&%b)*+)? )" % (_PATH_SEGMENT, _PATH_SEGMENT, _PARAMETER, _PARAMETER)
+    rb"GET /v1/kv/(%b(?:/%b)*+/?)(?=(?:\?%b(?:&%b)*+)? )"
+    % (_PATH_SEGMENT, _PATH_SEGMENT, _PARAMETER_PATTERN, _PARAMETER_PATTERN)
 )
 _NUMERIC_HEADERS = re.compile(rb"(\r\n(?:X-Consul-Index|X-Consul-Lastcontact): )\d+")
 _SAMPLE_ENTRY = DirEntry(lock_index=1, key=b"k", flags=2, value=b"v", session="s", create_index=3, modify_index=4)
@@ -137,7 +138,7 @@ class KeyReads:
         answer = self._render_response(data, read, read_result, fast_reads.last_contact() if form.stale else 0)
         if answer is None:
             return DECLINED
-        pipeline.cache_hits[ROUTE] = pipeline.cache_hits.get(ROUTE, 0) + 1
+        pipeline.cache_hits[KV_ROUTE] = pipeline.cache_hits.get(KV_ROUTE, 0) + 1
         if recent is None or form.closes:
             self._response_batch.add(done, answer)
             return PENDING
@@ -167,7 +168,7 @@ class KeyReads:
             if outcome != read.reply:
                 read.reply, read.decoded = outcome, decode_key_reply(outcome)
             if read.decoded is not None and (answer := self._render_response(data, read, *read.decoded)) is not None:
-                self._pipeline.measure(ROUTE, 404 if isinstance(read.decoded[0], int) else 200, began)
+                self._pipeline.measure(KV_ROUTE, 404 if isinstance(read.decoded[0], int) else 200, began)
                 done(answer)
                 return
             read.reply, read.decoded = b"", None  # release the reply, which may be large
@@ -203,7 +204,7 @@ class KeyReads:
     def _build_shape(self, head: Head, raw_target: str) -> _RequestShape | None:
         target = head.target = self._pipeline.locate(raw_target, "GET")
         is_closing, head.keep_alive = not head.keep_alive, True  # the call is the same either way
-        read = None if self._pipeline.blocks_any_of(ROUTE) else self._forwarded_reads.plain_read(head)
+        read = None if self._pipeline.blocks_any_of(KV_ROUTE) else self._forwarded_reads.plain_read(head)
         if read is None or read.method is not KVS_GET or not isinstance(target, Target) or target.query is None:
             return None
         raw = "raw" in target.query

@@ -29,14 +29,14 @@ from pyconsul_agent.structs.methods import Method
 from pyconsul_agent.wire import netrpc
 from pyconsul_agent.wire.write_shortcuts import FALSE, TRUE, WriteTemplate, encode_write, template_of
 
-ROUTE = "/v1/kv/"
+KV_ROUTE = "/v1/kv/"
 SHAPES_MAX = 512
 
 _PATH_SEGMENT = rb"[\w~@:,=+-][\w.~@:,=+-]*+"
-_PARAMETER = rb"(?:flags|dc|token|cas|acquire|release)=[\w-]*+"
+_PARAMETER_PATTERN = rb"(?:flags|dc|token|cas|acquire|release)=[\w-]*+"
 _REQUEST_HEAD = re.compile(
     rb"PUT /v1/kv/(%b(?:/%b)*+/?)((?:\?%b(?:&%b)*+)? (?:[^\r]++\r\n)++\r\n)"
-    % (_PATH_SEGMENT, _PATH_SEGMENT, _PARAMETER, _PARAMETER)
+    % (_PATH_SEGMENT, _PATH_SEGMENT, _PARAMETER_PATTERN, _PARAMETER_PATTERN)
 )
 
 
@@ -115,7 +115,7 @@ class KeyWrites:
                 outcome = RPCError(netrpc.call_failed(netrpc.decoder_failed("the result is not a boolean")))
             response = self._pipeline.error_response(form.sample, outcome)
             status, parts = response.status, self._render_response(form.sample, response)
-        self._pipeline.measure(ROUTE, status, began, "PUT")
+        self._pipeline.measure(KV_ROUTE, status, began, "PUT")
         done(self._date_header().join(parts))
 
     def _for_general_path(self, data: bytes, form: _RequestShape) -> Head:
@@ -138,7 +138,7 @@ class KeyWrites:
             return None
         # Templates are shared by all keys and clients, so the sample request has no client address. If
         # `allow_write_http_from` is set, it rejects that request.
-        if pipeline.blocks_any_of(ROUTE) or pipeline.refuse(target, "PUT", "") is not None:
+        if pipeline.blocks_any_of(KV_ROUTE) or pipeline.refuse(target, "PUT", "") is not None:
             return None
         sample, responses = Request("PUT", target.path, target.query, head.headers, b"", ""), {}
         for encoded, caller in ((TRUE, _RecordingCaller(True)), (FALSE, _RecordingCaller(False))):

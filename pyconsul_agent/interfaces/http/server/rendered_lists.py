@@ -16,7 +16,7 @@ from pyconsul_agent.wire.go import gojson
 
 T = TypeVar("T")
 
-BYTES_MAX = 64 * MIB
+CACHE_BYTES_MAX = 64 * MIB
 LIST_BYTES_MAX = 12 * MIB
 SUMMARIZED_ROW_BYTES = 2048
 """The approximate memory of an instance with its node and its checks."""
@@ -26,7 +26,7 @@ class RenderedLists:
     """One pipeline's rendered lists and summaries. A key only says where to look, and need not be unique."""
 
     def __init__(self) -> None:
-        self._cache = ReadCache[Hashable, Any](BYTES_MAX)
+        self._cache = ReadCache[Hashable, Any](CACHE_BYTES_MAX)
 
     def pieces(self, key: Hashable, rows: Sequence[Any], convert: gojson.Render | None) -> Iterator[bytes]:
         """Return the compact JSON of a list that is not empty, in pieces. `convert` must be a pure function."""

@@ -42,14 +42,14 @@ class TimedProtocol(asyncio.Protocol, ABC):
         self._deadline_slot = 0
 
     @abstractmethod
-    def _timed_out(self) -> None:
+    def _on_timeout(self) -> None:
         """Called when the deadline has passed."""
 
     def on_deadline(self) -> None:
         """Called at the registered deadline. Time out, or register the real deadline if it was postponed."""
         self._deadline_slot, self._registered_deadline = 0, NEVER
         if self._now() >= self._deadline:
-            self._timed_out()
+            self._on_timeout()
         elif self._deadline != NEVER:
             self._register_deadline()
 

@@ -59,7 +59,7 @@ from pyconsul_agent.wire.go.gotypes import format_duration, quote
 
 NAME_PATTERN = patterns.pattern(r"[A-Za-z0-9\-_]{1,128}")
 NO_TOKENS = "Token replication is required for auth methods to function"
-GLOBAL = "global"
+GLOBAL_LOCALITY = "global"
 
 
 class AuthMethods(ACLService):
@@ -116,9 +116,9 @@ class AuthMethods(ACLService):
         if ttl and not LIFETIME_MIN <= ttl <= max_ttl:
             limit, word = (max_ttl, "more") if ttl > max_ttl else (LIFETIME_MIN, "less")
             raise RPCError(f"MaxTokenTTL {format_duration(ttl)} cannot be {word} than {format_duration(limit)}")
-        if method.token_locality not in ("", "local", GLOBAL):
+        if method.token_locality not in ("", "local", GLOBAL_LOCALITY):
             raise RPCError("Invalid Auth Method: TokenLocality should be one of 'local' or 'global'")
-        if method.token_locality == GLOBAL and not self._place.is_primary:
+        if method.token_locality == GLOBAL_LOCALITY and not self._place.is_primary:
             raise RPCError("Invalid Auth Method: TokenLocality 'global' can only be used in the primary datacenter")
         return method
 
@@ -227,7 +227,7 @@ class Logins(ACLService):
             service_identities=rights.services or None,
             node_identities=rights.nodes or None,
             templated_policies=rights.templated or None,
-            local=method.token_locality != GLOBAL,
+            local=method.token_locality != GLOBAL_LOCALITY,
             auth_method=method.name,
             expiration_ttl=method.max_token_ttl,
         )

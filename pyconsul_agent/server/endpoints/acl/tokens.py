@@ -251,7 +251,7 @@ class Tokens(ACLService):
         if token.auth_method and token.auth_method != existing_token.auth_method:
             raise RPCError(f"Cannot change AuthMethod of {accessor}")
         if token.expiration_ttl or (
-            token.expiration_time and not _same_time(token.expiration_time, existing_token.expiration_time)
+            token.expiration_time and not _is_same_time(token.expiration_time, existing_token.expiration_time)
         ):
             raise RPCError(f"Cannot change expiration time of {accessor}")
         if token.rules and token.rules != existing_token.rules:
@@ -382,7 +382,7 @@ def _expiration(token: ACLToken, now_ns: int, most: Duration, *, reworded: bool)
     return expires_at
 
 
-def _same_time(one: GoTime, other: GoTime | None) -> bool:
+def _is_same_time(one: GoTime, other: GoTime | None) -> bool:
     return one.is_zero or (other is not None and unix_ns(one) == unix_ns(other))
 
 
