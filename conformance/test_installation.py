@@ -177,7 +177,7 @@ def test_wheel_works_with_either_client_and_without_dependencies(clone, tmp_path
 
 
 @pytest.mark.parametrize("variant", ["newest", *(in_full(name, id=name) for name in ("floors", "not-linux"))])
-def test_package_works_with_extras(variant, clone, tmp_path):
+def test_package_with_all_extras_runs_agent_cluster_and_examples(variant, clone, tmp_path):
     """On conda-forge's newest Python from wheels alone; with the oldest versions that pyproject.toml allows; without
     the calls that only Linux has, with 127.0.0.1 alone and 256 descriptors.
     """

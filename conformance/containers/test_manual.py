@@ -128,7 +128,7 @@ def test_compose_file_starts_cluster(round_):
 
 
 @pytest.mark.long
-def test_secure_compose_starts_after_plain_one_with_working_login():
+def test_ui_login_works_in_secure_compose_started_after_plain_compose():
     with composed("compose.yml") as plain:
         run([*plain, "down"])
         with composed("compose.secure.yml"):

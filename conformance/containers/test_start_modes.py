@@ -74,7 +74,7 @@ def inside(*words):
 
 
 @pytest.mark.parametrize(("flags", "words", "uid", "code"), AGENTS)
-def test_agent_becomes_leader_responds_and_exits(flags, words, uid, code, run):
+def test_agent_container_runs_as_expected_user_and_stops_with_expected_code(flags, words, uid, code, run):
     assert run(f"-d --name {NAME} {flags}", words)[0] == 0
     wait_for(lambda: "cluster leadership acquired" in docker("logs", NAME), "it leads")
     assert inside("pyconsul", "healthcheck").returncode == 0
@@ -85,7 +85,7 @@ def test_agent_becomes_leader_responds_and_exits(flags, words, uid, code, run):
 
 
 @pytest.mark.parametrize(("flags", "words", "text", "code"), COMMANDS)
-def test_command_prints_output_and_exits(flags, words, text, code, run):
+def test_container_command_gives_expected_output_and_exit_code(flags, words, text, code, run):
     if NAME in words:
         run(f"-d --name {NAME} --entrypoint python3", "-m http.server -d /config 80")
         probe = "import socket; socket.create_connection(('127.0.0.1', 80))"

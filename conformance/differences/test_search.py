@@ -20,7 +20,7 @@ def register(**members):
 
 
 @pytest.mark.parametrize("exception", EXCEPTIONS, ids=lambda each: each.line[:40])
-def test_known_difference_quotes_manual(exception):
+def test_known_difference_quote_appears_once_in_manual(exception):
     """It ends when its line does."""
     assert (ROOT / "docs" / exception.page).read_text().count(exception.line) == 1
 
@@ -35,7 +35,7 @@ def test_known_difference_matches_only_its_own_case():
     assert not explanation(Difference("state", ".Address", "a", "b", read), [register(), register(Node="N1")])
 
 
-def test_topology_exception_covers_only_listed_services():
+def test_topology_exception_covers_only_connect_native_services():
     """A native caller lacks its upstreams; another caller may not."""
     read = replace(read_of("/v1/internal/ui/service-topology/web?kind="), route="internal/ui/service-topology")
     [found] = compare(Reply(200, {"Upstreams": []}), Reply(200, {"Upstreams": [{"Name": "db"}]}), read)
@@ -44,7 +44,7 @@ def test_topology_exception_covers_only_listed_services():
         assert bool(explanation(replace(found, instances=[native]), [register()])) is is_covered
 
 
-def test_wildcard_exception_excludes_registered_mesh_services():
+def test_ingress_wildcard_exception_excludes_services_with_instance_and_proxy():
     """Only its proxy, or only its instance, is not enough for an ingress gateway's `*`."""
     entry = {"Kind": "ingress-gateway", "Name": "in", "Listeners": [{"Services": [{"Name": "*"}]}]}
     read = replace(read_of("/v1/health/ingress/web"), route="health/ingress")
@@ -86,7 +86,7 @@ def test_shrinking_keeps_relevant_steps_and_fields():
 
 
 @pytest.mark.parametrize("family", FAMILIES)
-def test_seed_steps_are_reproducible_and_saved(family):
+def test_seeded_sequence_is_reproducible_and_round_trips_through_text(family):
     """With their tokens and placeholders."""
     reads = [read_of("A:web.virtual"), read_of("/v1/kv/a", SECRETS[0])]
     text = sequences.Saved("about", True, Writer(7, family).sequence(), reads).text()

@@ -177,7 +177,7 @@ def through(agent: Agent, name: str, server: str) -> None:
     assert addresses("moving.node.consul") == ["10.3.0.2"], f"{name}: has moved, with the next question"
 
 
-def test_dnsmasq_forwards(agent: Agent) -> None:
+def test_names_resolve_through_dnsmasq(agent: Agent) -> None:
     """dnsmasq, told to send `consul` and the reverse zone to us."""
     with running(
         program("dnsmasq"), "--keep-in-foreground", "--conf-file=/dev/null", "--no-resolv", "--no-hosts", "--no-poll",
@@ -212,7 +212,7 @@ stub-zone:
 """
 
 
-def test_unbound_forwards(agent: Agent) -> None:
+def test_names_resolve_through_unbound(agent: Agent) -> None:
     """unbound, which asks in random letter case and takes no reply that does not repeat it."""
     with tempfile.TemporaryDirectory(prefix="unbound-") as folder:
         conf = Path(folder) / "unbound.conf"
@@ -301,7 +301,7 @@ def register(agent: Agent, number: int) -> None:
     assert answer.status == 200, answer
 
 
-def test_haproxy_follows_a_service(agent: Agent) -> None:
+def test_haproxy_backends_track_healthy_instances_via_srv(agent: Agent) -> None:
     """A server template of haproxy is filled from SRV answers."""
 
     def follows(step: str, *numbers: int) -> None:
@@ -328,7 +328,7 @@ def test_haproxy_follows_a_service(agent: Agent) -> None:
 # --- visibility -----------------------------------------------------------------------------------------------------
 
 
-def test_changes_appear_in_next_response(agent: Agent) -> None:
+def test_catalog_change_appears_in_next_dns_response(agent: Agent) -> None:
     """Whatever was acknowledged over HTTP is in the next answer, on whichever way that is made."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
         client.settimeout(5)

@@ -148,7 +148,7 @@ def test_cli_recordings_omit_help_text(consul, tmp_path):
 
 
 @pytest.mark.long
-def test_failed_scenario_is_reported_and_others_continue(consul, tmp_path):
+def test_recorder_lists_unrecorded_scenario_and_records_the_rest(consul, tmp_path):
     for name in ("flags.json", "keygen.json"):
         copy(f"cli/{name}", tmp_path / "1.16/cli" / name)
     code, output = record(consul, "cli", "--golden", tmp_path)

@@ -47,7 +47,7 @@ def hand_out(tls, machines):
     assert all(is_written_through(machine) for machine in machines)
 
 
-def test_manual_setup_and_rotation_of_certificates_ca_and_gossip_key(lan):
+def test_documented_manual_setup_and_secret_rotation_leave_cluster_working(lan):
     desk = lan.add("desk", "10.0.0.100")
     with whole("by-hand") as page:
         page.run("quickstart", desk)

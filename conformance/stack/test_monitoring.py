@@ -116,7 +116,7 @@ def logged(cluster, text):
     return sum(server.log().count(text) for server in cluster.servers)
 
 
-def test_idling_and_restarts_keep_counters_and_raise_no_false_alert(enrolled):
+def test_counters_survive_idling_and_restarts_without_false_alerts(enrolled):
     seen, host = start_prometheus(enrolled), enrolled.client
     host.start("web", sys.executable, "-m", "http.server", "--bind=127.0.0.1", "8080")
     service = {"Name": "web", "Port": 8080, "Check": {"TCP": "127.0.0.1:8080", "Interval": "5s"}}

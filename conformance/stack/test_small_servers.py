@@ -58,7 +58,7 @@ def give_small_disk(server, size_bytes):
 
 
 @pytest.mark.parametrize(("disk_bytes", "resource"), [(200 * MIB, "disk space"), (2000 * MIB, "memory")])
-def test_small_servers_survive_rewrites_and_leaks_with_vault_readable(lan, limit_memory, disk_bytes, resource):
+def test_small_servers_accept_rewrites_but_refuse_unbounded_growth(lan, limit_memory, disk_bytes, resource):
     def prepare_server(server):
         give_small_disk(server, disk_bytes)
         limit_memory(server)

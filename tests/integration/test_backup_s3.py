@@ -147,7 +147,7 @@ def test_missing_ca_file_fails_before_cluster_init(tmp_path):
     assert not (tmp_path / "enrollment.json").exists()
 
 
-def test_missing_credentials_are_reported():
+def test_missing_credentials_raise_net_error():
     with store() as server, pytest.raises(NetError, match="no credentials were found"):
         run_async(bucket_at(server.url).sizes("s1", []))
 

@@ -204,7 +204,7 @@ def test_crashed_handlers_are_logged_and_rerun(agent):
         assert max(map(len, agent.out.splitlines())) < 20_000, "its output is cut in the log"
 
 
-def test_corrupt_definition_files_are_reported_and_quarantined(agent):
+def test_corrupt_definition_files_are_logged_and_moved_aside(agent):
     agent.start()
     agent.wait_leader()
     for name in ("good", "bad", "worse"):

@@ -138,7 +138,7 @@ def test_invalid_utf8_key_is_stored_raw_and_replaced_in_output(agent):
     assert ask("PUT", "/v1/agent/service/deregister/a%EF%BF%BD")[0] == 200
 
 
-def test_last_duplicate_key_wins(agent):
+def test_last_duplicate_json_field_wins(agent):
     assert ask("PUT", REGISTER, b'{"Name":"first","ID":"twice","name":"second"}')[0] == 200
     assert json.loads(ask("GET", "/v1/agent/service/twice")[2])["Service"] == "second"
     ask("PUT", "/v1/agent/service/deregister/twice")
@@ -178,7 +178,7 @@ def test_unknown_transfer_encoding_is_rejected(agent):
     assert exchange(b"PUT /v1/kv/x HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: gzip\r\n\r\n")[0] == 501
 
 
-def test_reading_stops_after_request_with_bare_newlines(agent):
+def test_request_with_bare_newlines_cannot_smuggle_second_request(agent):
     lines = b"PUT /v1/kv/lf HTTP/1.1\nHost: x\nContent-Length: 1\n\nx"
     status, headers, body = exchange(lines + b"PUT /v1/kv/smuggled HTTP/1.1\r\nHost: x\r\nContent-Length: 0\r\n\r\n")
     assert (status, headers["connection"], body) == (200, "close", b"true")

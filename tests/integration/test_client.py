@@ -78,7 +78,7 @@ async def soon(values, wanted):
     raise AssertionError("a watch has no end")
 
 
-async def test_keys_are_watched_across_a_restart(running):
+async def test_kv_watches_continue_across_agent_restart(running):
     async with Consul(URL) as consul:
         async with running():
             for number in range(20):
@@ -182,7 +182,7 @@ async def test_lost_registration_is_restored(running):
             assert await soon(consul.watch_instances("web"), lambda instances: not instances) == []
 
 
-async def test_errors_describe_their_cause():
+async def test_client_misuse_and_unreachable_agent_raise_descriptive_errors():
     async with Consul(f"http://{HOST}:1") as consul:
         with pytest.raises(ConsulError, match=f"http://{HOST}:1 did not respond: "):
             await consul.kv.get("a")
@@ -202,7 +202,7 @@ async def test_errors_describe_their_cause():
         consul.registered("web", ttl=0)
 
 
-async def test_non_consul_server_is_reported(web):
+async def test_response_from_non_consul_server_raises_api_error(web):
     async with Consul(f"{HOST}:{web}") as consul:
         with pytest.raises(APIError, match="expected JSON in the response with status 200"):
             await consul.kv.get("a")
@@ -269,7 +269,7 @@ async def test_invalid_instance_address_does_not_hide_others(consul):
         assert [row["port"] for row in await client.resolver().resolve("web.service.consul")] == [2]
 
 
-async def test_mutual_tls_is_verified(running, tmp_path, monkeypatch):
+async def test_client_configures_mutual_tls_from_environment(running, tmp_path, monkeypatch):
     async def put():
         async with Consul(f"https://{HOST}:8501") as consul:
             return await consul.kv.put("a", "1")
@@ -303,7 +303,7 @@ async def test_mutual_tls_is_verified(running, tmp_path, monkeypatch):
 
 
 @pytest.mark.process
-async def test_token_is_sent_and_denial_ends_watch(tmp_path):
+async def test_token_permits_write_and_anonymous_watch_raises_permission_denied(tmp_path):
     acl = {"enabled": True, "default_policy": "deny", "tokens": {"master": TOKEN}}
     async with (
         real(tmp_path, acl=acl, primary_datacenter="dc1"),

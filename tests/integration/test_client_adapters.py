@@ -115,7 +115,7 @@ def trusting(ca):
     return context
 
 
-def test_host_survives_redirect_and_tag_selects_instance(send, instance):
+def test_redirect_keeps_consul_host_name_and_tagged_instance(send, instance):
     other, tagged = instance(), instance(tags=["v2"])
     assert str(send("GET", "http://v2.web.service.dc1.consul/old").url) == "http://v2.web.service.dc1.consul/new"
     assert (other, tagged) == ([], [("GET", "v2.web.service.dc1.consul", path, b"") for path in ("/old", "/new")])
@@ -285,7 +285,7 @@ def settings_of(client, **config):
     return Settings()
 
 
-def test_settings_are_typed_and_nested_and_yield_to_earlier_sources(client, monkeypatch):
+def test_settings_source_parses_nested_keys_and_environment_overrides_it(client, monkeypatch):
     assert settings_of(client).color == "none"
     keys = {"shop/": "", "shop/Color": "\ufeffblue", "shop/zones": '["a"]', "shop/database/host": "db", "shop/x": "1"}
     for key, value in {**keys, "shop/database/port": "null", "shopping/color": b"\xff"}.items():
@@ -296,7 +296,7 @@ def test_settings_are_typed_and_nested_and_yield_to_earlier_sources(client, monk
     assert settings_of(client).color == "red"
 
 
-def test_settings_nest_deeply_and_strip_trailing_newline(client):
+def test_settings_source_reads_deep_keys_and_trims_single_line_values(client):
     keys = {"debug": "true\n", "color": "a\nb\n", "databases": "", "databases/a": "", "databases/a/host": "db\r\n"}
     for key, value in keys.items():
         client.kv.put(f"shop/{key}", value)

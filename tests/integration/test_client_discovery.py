@@ -267,7 +267,7 @@ def test_failing_watch_backs_off_and_warns_once(caplog):
 
 
 @pytest.mark.parametrize(("version", "is_told"), [("1.10.11", False), ("1.16.4", True)])
-async def test_denied_token_is_reported_and_shares_no_table(port, version, is_told):
+async def test_denied_token_cannot_use_instances_discovered_with_another_token(port, version, is_told):
     async with Agent(acl=ACL, present_version=version) as agent:
         await agent.service("web", port=port)
         blind = await agent.client.acl.create_token()

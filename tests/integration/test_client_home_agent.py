@@ -64,7 +64,7 @@ async def test_stale_registration_copy_is_removed(agents):
         assert await eventually(lambda: has_no_services(other))
 
 
-async def test_same_id_on_other_host_is_untouched(agents):
+async def test_service_with_same_id_on_other_host_is_left_unchanged(agents):
     home, other = agents
     await other.service("web", id="web", address="10.0.0.2", port=80)
     async with client_of(agents) as client:

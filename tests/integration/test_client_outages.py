@@ -94,7 +94,7 @@ def test_hung_agent_does_not_block_startup(monkeypatch, caplog):
 
 
 @pytest.mark.consul(acl=ACL)
-def test_invalid_token_stops_only_first_worker(consul, caplog):
+def test_denied_registration_raises_in_first_worker_but_only_logs_in_others(consul, caplog):
     denied = WebService("web", url=consul.url, token=consul.client.acl.create_token().secret)
     with pytest.raises(PermissionDenied), denied.running():
         pass

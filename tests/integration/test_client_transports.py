@@ -268,7 +268,7 @@ async def test_anyio_cancellation_closes_all_connections(server):
     await until(lambda: not server.open)
 
 
-async def test_use_from_other_event_loop_is_reported(server):
+async def test_use_from_other_event_loop_raises_consul_error(server):
     async with aclosing(Consul(server.url)) as consul:
         await consul.send("GET", "/first")
         with ThreadPoolExecutor(1) as pool, pytest.raises(ConsulError, match="another event loop"):
@@ -318,6 +318,6 @@ def test_truncated_upload_is_not_reported_as_leader_loss():
     )
 
 
-def test_limits_must_be_positive():
+def test_zero_call_limit_raises_value_error():
     with pytest.raises(ValueError, match="calls limit"):
         Limits(calls=0)

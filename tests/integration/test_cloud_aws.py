@@ -103,7 +103,7 @@ def test_denial_and_missing_region_errors_hide_secrets():
             found(url, KEYS)
 
 
-def test_example_and_flag_join_tagged_server(tmp_path):
+def test_client_joins_tagged_ec2_server_without_leaking_credentials(tmp_path):
     server = Agent(tmp_path, own("127.0.219.1"), "server", "-server", "-bootstrap")
 
     def answer(path, headers, body):

@@ -60,7 +60,7 @@ def test_full_disk_stops_server_without_data_loss(tmp_path, small_disk):
         agent.close()
 
 
-def test_full_disk_at_startup_is_reported(tmp_path, small_disk):
+def test_agent_refuses_to_start_on_full_disk(tmp_path, small_disk):
     fill(small_disk)
     agent = Agent(tmp_path, own("127.0.185.2"), "n1", "-server", "-bootstrap").start()
     try:

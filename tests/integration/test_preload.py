@@ -92,7 +92,7 @@ def use_everything(agent, token):
 
 
 @pytest.mark.parametrize("is_enrolled", [False, True], ids=["plain", "enrolled"])
-def test_running_agents_import_nothing_and_survive_package_removal(tmp_path, is_enrolled):
+def test_preloaded_agents_keep_working_after_package_is_removed(tmp_path, is_enrolled):
     package = tmp_path / "installed"
     shutil.copytree(ROOT / "pyconsul_agent", package / "pyconsul_agent")
     settings = 'connect { enabled = true } telemetry { prometheus_retention_time = "1m" }'

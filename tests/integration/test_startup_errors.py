@@ -57,7 +57,7 @@ def test_invalid_option_gives_one_line_error(make, words, text):
     agent.assert_refused(text)
 
 
-def test_flag_error_precedes_usage(make):
+def test_unknown_flag_error_is_first_line_of_stderr(make):
     agent = make("127.0.2.11", "n1", "-servr").start()
     assert agent.wait() == 1
     agent.assert_clean()
@@ -135,7 +135,7 @@ def test_corrupt_data_dir_gives_one_line_error(make, name, content, text):
     agent.start().assert_refused(text)
 
 
-def test_corrupt_log_is_reported_and_not_served(make):
+def test_agent_refuses_to_start_with_corrupt_raft_log(make):
     agent = make("127.0.2.11", "n1", *SERVER).start()
     agent.wait_leader()
     for number in range(50):

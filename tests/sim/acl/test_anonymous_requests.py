@@ -229,7 +229,7 @@ class Walk:
 
 @pytest.mark.heavy
 @pytest.mark.parametrize("caches_queries", [True, False])
-def test_anonymous_requests_neither_write_nor_scale_with_hidden_rows(caches_queries):
+def test_anonymous_requests_write_nothing_and_cost_no_more_with_hidden_rows(caches_queries):
     async def scenario(site):
         walk = await Walk.start(site)
         walk.server._query_cache._is_enabled = caches_queries

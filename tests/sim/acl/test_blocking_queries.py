@@ -66,7 +66,7 @@ async def waits(api, secret):
 @pytest.mark.heavy_variants
 @pytest.mark.parametrize("at_client", [False, True])
 @pytest.mark.parametrize("end", ["deleted", "expired", "changed"])
-def test_blocking_queries_and_streams_end_with_token(end, at_client):
+def test_blocking_queries_and_streams_end_when_token_loses_access(end, at_client):
     async def scenario(site):
         server = await site.server(**ON)
         api = await site.client(server, acl=TTLS, **ON) if at_client else server

@@ -41,7 +41,7 @@ OPEN_METHODS = {
 """Those that need no token, or go by a secret in the request or in a stored query."""
 
 
-def test_endpoints_declare_access_and_only_listed_accept_unknown_token():
+def test_only_allowlisted_routes_and_rpc_methods_accept_unknown_token():
     async def scenario(site):
         api = await site.server(connect={"enabled": True})
         served = set()
@@ -165,7 +165,7 @@ def test_blocking_query_rechecks_permissions_after_wait():
     simulate(scenario)
 
 
-def test_prefix_is_listed_if_it_has_readable_key():
+def test_key_listing_shows_only_prefixes_with_readable_key():
     async def scenario(site):
         api = await site.server()
         for key in ("a/mine", "b/theirs"):

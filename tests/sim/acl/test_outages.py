@@ -177,7 +177,7 @@ def test_client_policy_cache_honors_ttl():
     simulate(scenario)
 
 
-def test_missing_policy_of_cached_role_is_not_outage():
+def test_policy_removed_from_cached_role_does_not_trigger_down_policy():
     async def scenario(site):
         server = await site.server()
         client = await site.client(server, acl={"role_ttl": "1h", "down_policy": "allow"})

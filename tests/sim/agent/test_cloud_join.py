@@ -66,7 +66,7 @@ def test_client_waits_for_provider_and_finds_replaced_servers():
     simulate(scenario)
 
 
-def test_static_address_joins_despite_provider_failure_and_wan_joins():
+def test_provider_failure_blocks_neither_static_join_nor_later_wan_join():
     async def scenario(site):
         cloud = Cloud(site)
         first = cloud.start("a", "10.0.0.11", server=True, bootstrap=True, retry_join=[], retry_join_wan=[STRING])

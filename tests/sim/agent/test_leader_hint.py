@@ -62,7 +62,7 @@ async def until_hint_is_leader(site):
         ("GET /v1/kv/a?index=1", "KVS.Get", False),
     ],
 )
-def test_only_stale_and_blocking_reads_go_to_the_first_server(line, method, at_leader):
+def test_client_calls_leader_directly_except_for_stale_and_blocking_reads(line, method, at_leader):
     async def scenario(site):
         await until_hint_is_leader(site)
         put_first(site, site.follower)

@@ -17,7 +17,7 @@ OFTEN = {"interval": "20s", "retain": 3}
 
 
 @pytest.mark.heavy
-def test_first_backup_is_prompt_encrypted_and_not_repeated_on_restart():
+def test_first_backup_is_encrypted_and_retaken_on_restart_only_if_damaged():
     async def scenario(site):
         node = await site.found()
         await asyncio.sleep(6)
@@ -57,7 +57,7 @@ def test_damaged_key_file_is_preserved():
 
 
 @pytest.mark.heavy
-def test_disk_failure_is_reported_and_spares_backups_and_raft_space():
+def test_disk_failure_raises_backup_failing_finding_and_keeps_old_backups():
     async def scenario(site):
         node = await site.found(backup=OFTEN)
         files, disk = site.files(node), node.host.disk

@@ -117,7 +117,7 @@ def test_cluster_with_quorum_is_not_restored_or_split():
 
 
 @pytest.mark.long
-def test_backup_with_old_ca_is_rejected_or_reports_absent_machines():
+def test_backup_with_outdated_ca_is_refused_while_newer_server_runs():
     async def scenario(site):
         first = await site.found(backup=OFTEN)
         second, _ = [await site.join(await site.token(role)) for role in ("server", "client")]

@@ -33,7 +33,7 @@ async def story(api, query=""):
 
 
 @pytest.mark.parametrize("power_loss", [False, True])
-def test_restore_keeps_journal_records_actor_and_ends_streams(power_loss):
+def test_restore_is_journaled_with_actor_and_invalidates_earlier_positions(power_loss):
     async def scenario(site):
         api = await site.server(history=ALL_VALUES)
         accessor = (await api.ok("GET /v1/acl/token/self"))["AccessorID"]
@@ -145,7 +145,7 @@ def test_agent_replaces_restored_instances_within_seconds(role):
     enrollment_support.simulate(scenario)
 
 
-def test_restore_fails_if_backup_fails_unless_skipped():
+def test_failed_pre_restore_backup_aborts_restore_without_skip_backup_flag():
     async def scenario(site):
         node = await site.found()
         snapshot = await site.snapshot()
@@ -161,7 +161,7 @@ def test_restore_fails_if_backup_fails_unless_skipped():
 
 
 @pytest.mark.heavy
-def test_client_gets_backup_name_and_followers_keep_rows_without_values():
+def test_restore_names_its_backup_and_only_leader_keeps_replaced_values():
     async def scenario(site):
         _, follower, _, client = await site.whole(history=ALL_VALUES, backup={"interval": "10s", "retain": 1})
         leader, snapshot = site.cluster.leader, await site.snapshot()

@@ -106,7 +106,7 @@ def test_rejected_upload_is_reported_and_retried_with_backoff(operation):
     simulate(scenario)
 
 
-def test_hung_store_is_reported_and_blocks_nothing():
+def test_hung_s3_upload_raises_finding_without_blocking_backups_or_shutdown():
     async def scenario(site):
         store, node = await founded(site, retain=10)
         store.hung = {"copy"}
@@ -155,7 +155,7 @@ def test_damaged_local_backup_does_not_affect_remote_copy():
 
 
 @pytest.mark.long
-def test_shared_bucket_survives_failover_and_client_sees_failures():
+def test_shared_bucket_mirrors_all_servers_and_upload_failures_reach_client():
     async def scenario(site):
         store, add = Store(site), site.add
         site.add = lambda *given, **named: store.serve(add(*given, **named))

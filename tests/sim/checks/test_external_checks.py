@@ -96,7 +96,7 @@ async def attendance(run, query=""):
 
 
 @pytest.mark.heavy
-def test_last_run_is_reported_with_one_write_per_minute():
+def test_last_check_run_is_written_to_kv_once_per_minute():
     async def scenario(run, target):
         await register(run, NodeMeta=EXTERNAL, Checks=[http("a", "1s"), {"CheckID": "by hand"}])
         await register(run, Node="other", Check=http("unmarked"))
@@ -194,7 +194,7 @@ def test_partitioned_runner_stops_and_resumes():
     with_target(scenario)
 
 
-def test_documented_permissions_suffice_and_denials_are_isolated():
+def test_runner_with_documented_permissions_updates_only_writable_checks():
     async def scenario(site):
         server = await site.server()
         rights = rule("key_prefix", "_external-checks/", "write") + rule("session", "client", "write")

@@ -199,7 +199,7 @@ def test_detects_non_monotonic_reads():
         linearizable.check(history(newer, older), truth(*WRITES))
 
 
-def test_stale_read_must_return_once_written_value():
+def test_checker_rejects_stale_read_of_value_never_written():
     linearizable.check(history(put("2", 2, 6, 5, 7), read("1", 5, 8, 9, 8, mode="stale")), truth(*WRITES))
     with pytest.raises(Violation, match="not linearizable"):
         linearizable.check(history(read("3", 5, 8, 9, 8, mode="stale")), truth(*WRITES))

@@ -105,7 +105,7 @@ def test_future_dated_leaf_is_replaced_after_clock_correction(is_client_ahead_to
     simulate(scenario)
 
 
-def test_future_dated_leaf_replaces_valid_one_only_on_expiry():
+def test_future_dated_leaf_is_not_served_until_current_leaf_expires():
     async def scenario(site):
         server = await site.server(connect=ON)
         client = await site.client(server)

@@ -3,7 +3,7 @@
 from tests.sim.single import send, with_agents
 
 
-def test_listing_all_kinds_is_filtered_by_token_on_any_agent():
+def test_config_entry_listing_is_acl_filtered_on_servers_and_clients():
     async def scenario(run):
         kinds = ["service-defaults", "service-resolver"]
         for kind in kinds:

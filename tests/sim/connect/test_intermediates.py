@@ -139,7 +139,7 @@ def test_vault_caps_leaf_ttl_at_intermediate_expiry():
     simulate(scenario)
 
 
-def test_sealed_vault_is_retried_and_invalid_config_ignored():
+def test_ca_initializes_after_vault_unseals_and_rejects_invalid_config():
     async def scenario(site):
         vault = await vault_of(site)
         vault.sealed = True

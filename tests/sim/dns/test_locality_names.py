@@ -20,7 +20,7 @@ FLAGS = {"servers": 1, "ports": {"dns": DNS_PORT}}
 
 
 @pytest.mark.parametrize("presented", [REFERENCE, DEFAULT])
-def test_consul_names_take_precedence(presented):
+def test_locality_names_parse_without_shadowing_consul_names(presented):
     names = {
         "web.service.local": ServiceLookup("web", "", "local"),
         "v1.web.service.tagged": ServiceLookup("web", "v1", "tagged"),
@@ -160,7 +160,7 @@ def test_nearest_fails_over_to_another_datacenter_and_returns():
 
 
 @pytest.mark.heavy
-def test_prepared_query_nxdomain_requires_failover_response():
+def test_prepared_query_gets_servfail_when_failover_datacenter_is_down():
     async def scenario(run):
         far = run.cluster.add(
             "far", "10.0.1.11", server=True, bootstrap=True, datacenter="dc2", retry_join_wan=["10.0.0.11"]
@@ -179,7 +179,7 @@ def test_prepared_query_nxdomain_requires_failover_response():
     run_example(scenario, **FLAGS)
 
 
-def test_recursor_reverse_nxdomain_requires_catalog_lookup(monkeypatch):
+def test_reverse_lookup_gets_servfail_not_recursor_nxdomain_without_servers(monkeypatch):
     async def deny(recursor, data, query, peer, *, tcp):
         return data[:2] + bytes([0x81, 0x80 | dns.NXDOMAIN]) + data[4:]
 

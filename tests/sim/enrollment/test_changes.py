@@ -91,7 +91,7 @@ def test_promotion_survives_restore_of_older_snapshot():
     simulate(scenario)
 
 
-def test_servers_control_extra_certificate_names():
+def test_certificates_use_https_names_of_servers_not_of_clients():
     async def scenario(site):
         server = await site.found(enrollment={"https_names": ["consul.service.consul", "192.0.2.7"]})
         client = await site.join(await site.token(), enrollment={"https_names": ["bank.example"]})

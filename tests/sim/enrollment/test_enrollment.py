@@ -109,7 +109,7 @@ def test_client_token_cannot_enroll_server():
     simulate(scenario)
 
 
-def test_wrong_secret_writes_nothing_and_request_is_bound_to_server(monkeypatch):
+def test_enrollment_rejects_wrong_secret_unknown_key_and_csr_for_other_server(monkeypatch):
     async def scenario(site):
         server = await site.found()
         client = await site.join(await site.token())

@@ -40,7 +40,7 @@ def test_clone_does_not_change_catalog(is_stopped_early):
     simulate(scenario)
 
 
-def test_unused_join_token_is_reported():
+def test_enrolled_agent_logs_why_join_token_is_ignored():
     async def scenario(site):
         await site.found()
         client = await site.join(await site.token())

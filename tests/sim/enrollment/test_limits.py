@@ -34,7 +34,7 @@ def sent(monkeypatch):
     return calls
 
 
-def test_secret_goes_only_to_verified_server_and_keys_stay_local(sent):
+def test_join_secret_goes_only_to_verified_server_and_private_key_stays_local(sent):
     async def scenario(site):
         server = await site.found()
         token = await site.token()

@@ -38,7 +38,7 @@ async def started_at_once(site):
 
 
 @pytest.mark.heavy
-def test_prepared_machines_start_and_init_file_creates_one_cluster():
+def test_reused_init_file_cannot_create_second_cluster():
     async def scenario(site):
         prepared, (first, *others) = await started_at_once(site)
         assert prepared.authority.key not in [each["Key"] for each in site.grant(first)["Trust"]["Authorities"]]

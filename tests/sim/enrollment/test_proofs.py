@@ -120,7 +120,7 @@ def test_restored_state_is_readable_by_0_3_0():
     simulate(scenario)
 
 
-def test_newer_format_is_rejected_in_file_state_and_archive():
+def test_newer_enrollment_format_is_rejected_wherever_it_is_stored():
     async def scenario(site):
         server = await site.found(**QUIET)
         await server.server._enrolling._rows.put(Trust(format=2))

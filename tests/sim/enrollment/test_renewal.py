@@ -119,7 +119,7 @@ def test_renewal_succeeds_on_full_disk_and_is_saved_later():
 
 
 @pytest.mark.heavy
-def test_finding_prefers_rejection_over_network_errors(monkeypatch):
+def test_renewal_finding_lists_rejection_before_network_errors(monkeypatch):
     async def fail(self, host, *_, **__):
         raise RPCError("refused") if host == "10.0.0.2" else NetError("i/o timeout")
 

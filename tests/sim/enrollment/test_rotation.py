@@ -250,7 +250,7 @@ def test_removed_leader_gets_no_new_secret_and_loses_ca(stubborn):
 
 
 @pytest.mark.heavy
-def test_removing_leader_returns_response():
+def test_request_to_remove_leader_gets_response_over_slow_link():
     async def scenario(site):
         leader, second, *_ = await site.whole()
         assert site.cluster.leader is leader

@@ -28,7 +28,7 @@ def test_findings_are_filtered_by_token_and_marked_partial():
 
 
 @pytest.mark.heavy
-def test_recovery_token_is_private_persistent_and_agent_local(monkeypatch):
+def test_recovery_token_survives_restart_and_works_only_on_its_own_agent(monkeypatch):
     modes, write = {}, SimFiles.write_atomic
 
     def noted(files, path, data, **how):

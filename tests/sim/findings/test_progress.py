@@ -70,7 +70,7 @@ def run(scenario, *, is_enrolled=False, **layout):
     simulate(whole)
 
 
-def test_hung_disk_on_single_server_stalls_commits():
+def test_hung_disk_on_single_server_raises_critical_stall_findings():
     async def scenario(idle):
         idle.leader.host.disk.sync_delay_s = math.inf
         await idle.found("commits-stalled", "critical")
@@ -100,7 +100,7 @@ def test_hung_follower_disk_removes_failure_tolerance():
 
 
 @pytest.mark.parametrize(("delay_s", "is_slow"), [(0.5, False), (2.0, True)])
-def test_uniformly_slow_disks_are_reported_from_one_second(delay_s, is_slow):
+def test_uniformly_slow_disks_raise_warning_only_above_threshold(delay_s, is_slow):
     async def scenario(idle):
         for node in idle.site.cluster.servers:
             node.host.disk.sync_delay_s = delay_s
@@ -132,7 +132,7 @@ def test_one_way_follower_connect_failure_lowers_tolerance(servers, tolerance):
     run(scenario, servers=servers)
 
 
-def test_client_fails_over_from_unreachable_server_and_is_reported():
+def test_client_avoids_unreachable_server_and_raises_link_broken_finding():
     async def scenario(idle):
         in_use = idle.site.cluster.nodes[idle.client.agent.delegate.servers_to_call()[0].name]
         api, now = API(idle.site.env.net, idle.client), idle.site.world.loop.time
@@ -246,7 +246,7 @@ def test_lazy_connect_ca_is_not_reported_missing():
     simulate(scenario)
 
 
-def test_disk_probe_file_stays_small():
+def test_oversized_disk_probe_file_is_truncated():
     async def scenario(idle):
         files, path = idle.site.files(idle.client), f"{DATA_DIR}/{PROBE_FILE}"
         files.append(path, bytes(PROBE_BYTES_MAX))
@@ -256,7 +256,7 @@ def test_disk_probe_file_stays_small():
     run(scenario, servers=1)
 
 
-def test_agent_is_reported_while_returning_429():
+def test_http_connection_limit_raises_critical_limit_reached_finding():
     async def scenario(idle):
         held = [await open_stream(idle.site.env.net, idle.client.ip, HTTP_PORT) for _ in range(5)]
         for _, writer in held:
@@ -273,7 +273,7 @@ def test_agent_is_reported_while_returning_429():
 
 
 @pytest.mark.parametrize("mode", ["enforcing", "permissive"])
-def test_rate_limit_is_reported_only_when_rejecting(mode):
+def test_rate_limit_raises_limit_reached_finding_only_in_enforcing_mode(mode):
     async def scenario(idle):
         written = [await idle.oracle.write(idle.leader) for _ in range(60)]
         await asyncio.sleep(6)
@@ -284,7 +284,7 @@ def test_rate_limit_is_reported_only_when_rejecting(mode):
     run(scenario, servers=1, limits={"request_limits": {"mode": mode, "write_rate": 2}})
 
 
-def test_file_descriptor_exhaustion_is_reported(monkeypatch):
+def test_file_descriptor_exhaustion_raises_critical_finding(monkeypatch):
     async def scenario(idle):
         with monkeypatch.context() as patch:
             patch.setattr(
@@ -296,7 +296,7 @@ def test_file_descriptor_exhaustion_is_reported(monkeypatch):
     run(scenario, servers=1)
 
 
-def test_repeated_event_loop_lag_is_reported():
+def test_event_loop_lag_raises_warning_only_when_repeated():
     async def scenario(idle):
         idle.client.process.stall(2.5)
         await asyncio.sleep(10)
@@ -366,7 +366,7 @@ def test_repeated_elections_are_reported_until_leader_is_stable():
 
 
 @pytest.mark.heavy
-def test_failing_client_renewal_is_reported(monkeypatch):
+def test_refused_client_renewal_raises_renewal_failing_warning(monkeypatch):
     async def refuse(*_, **__):
         raise RPCError("refused by the test")
 

@@ -67,7 +67,7 @@ def test_denied_stream_is_reported_until_served_or_abandoned():
     simulate(scenario)
 
 
-def test_proxy_waiting_for_ca_is_reported():
+def test_proxy_waiting_for_ca_raises_proxy_not_served_finding():
     async def scenario(site):
         server = await site.server(connect={"enabled": False})
         api = await site.client(server, **ON)

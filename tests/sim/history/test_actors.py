@@ -78,7 +78,7 @@ def test_writes_of_deleted_token_are_searchable_after_restart():
     simulate(scenario)
 
 
-def test_leader_tasks_are_named_and_tokens_require_acl_read():
+def test_history_names_leader_tasks_but_hides_token_actors_without_acl_read():
     async def scenario(site):
         api = await site.server()
         session = (await api.ok("PUT /v1/session/create", {"TTL": "10s"}))["ID"]
@@ -217,7 +217,7 @@ def test_acl_rows_include_rules_but_not_auth_method_config():
     simulate(scenario)
 
 
-def test_changes_are_selected_by_time_and_deleted_keys_are_found():
+def test_changes_can_be_filtered_by_time_range_and_operation():
     async def scenario(site):
         api = await site.server()
         for line in ("PUT /v1/kv/a", "PUT /v1/kv/b", "DELETE /v1/kv/a", "PUT /v1/kv/c"):

@@ -98,7 +98,7 @@ async def restore_without(site, leader, absent, writes):
 
 
 @pytest.mark.heavy
-def test_new_leader_returns_commits_skipped_before_restore():
+def test_new_leader_lists_changes_it_missed_by_installing_snapshot():
     async def scenario(site):
         async def keys(query):
             page = await third.ok(f"GET /v1/changes?kind=kv&{query}")
@@ -154,7 +154,7 @@ def test_new_leader_returns_all_parts_of_skipped_large_commit(monkeypatch):
 
 
 @pytest.mark.heavy
-def test_concurrent_requests_cannot_drop_prefixes_without_consent():
+def test_only_one_concurrent_update_of_retained_prefixes_succeeds():
     async def scenario(site):
         api = await site.server()
         await joined(site, api, "second")  # a commit now takes a round trip, so the requests overlap
@@ -200,7 +200,7 @@ def test_value_retention_setting_is_replicated_and_persistent():
     simulate(scenario)
 
 
-def test_retention_setting_survives_restore_without_one():
+def test_retained_prefixes_survive_restore_of_snapshot_without_them():
     async def scenario(site):
         api = await site.server()
         saved = (await api.ask("GET /v1/snapshot")).body

@@ -28,7 +28,7 @@ def told(rows):
     return [(row["Op"], row.get("Key") or row.get("CheckID") or row.get("ServiceID") or row["Node"]) for row in rows]
 
 
-def test_rows_reflect_commits_and_wake_only_matching_readers():
+def test_change_rows_match_commits_and_wake_only_matching_readers():
     async def scenario(site):
         server = await site.server()
         api = await site.client(server)
@@ -108,7 +108,7 @@ def test_hidden_rows_do_not_leak_by_content_count_or_wakeup():
 
 
 @pytest.mark.parametrize("from_files", [False, True])
-def test_large_deletion_is_returned_whole_and_stream_resumes(monkeypatch, from_files):
+def test_large_delete_is_never_split_across_pages_and_stream_resumes_inside_it(monkeypatch, from_files):
     if from_files:
         monkeypatch.setattr(journal, "TAIL_BYTES", 0)
         monkeypatch.setattr(blocks, "BLOCK_BYTES", 1000)

@@ -124,7 +124,7 @@ def test_rollback_does_not_overwrite_concurrent_write(monkeypatch):
 
 
 @pytest.mark.heavy
-def test_forget_reaches_server_that_was_down():
+def test_forgotten_values_are_erased_on_server_that_was_down():
     async def scenario(site):
         first = await site.server(history=ALL_VALUES)
         others = [await site.agent(name, server=True, retry_join=[first.node.ip], history=ALL_VALUES) for name in "bc"]
@@ -252,7 +252,7 @@ def test_busy_key_or_prefix_evicts_own_history_first(busy_key):
     simulate(scenario)
 
 
-def test_unwritable_journal_reports_error_and_coverage():
+def test_journal_write_error_sets_failing_gauge_until_disk_recovers():
     async def scenario(site):
         api = await site.server()
         keeper = api.node.server._core.history
@@ -292,7 +292,7 @@ def test_deleted_journal_file_leaves_no_silent_gap(which):
     simulate(scenario)
 
 
-def test_position_survives_restarts_but_is_bound_to_cluster():
+def test_history_position_survives_restart_but_gets_410_after_wipe():
     async def scenario(site):
         api = await site.server()
         stream = await Stream.open(site, api, f"index={await present(api)}&kind=kv&history")
@@ -318,7 +318,7 @@ def test_position_survives_restarts_but_is_bound_to_cluster():
     simulate(scenario)
 
 
-def test_unknown_history_is_not_reported_as_foreign():
+def test_history_position_is_unverifiable_after_journal_is_deleted():
     async def scenario(site):
         api = await site.server()
         await api.ask("GET /v1/snapshot")

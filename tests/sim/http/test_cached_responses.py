@@ -42,7 +42,7 @@ def test_cached_bytes_match_handler_and_track_changes(path, place):
     example(scenario)
 
 
-def test_age_increases_during_outage():
+def test_age_header_increases_during_server_outage():
     async def scenario(site):
         line = await site.line(site.client)
         assert (await line.warm(HEALTH)).headers["age"] == "0"

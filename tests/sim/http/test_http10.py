@@ -12,7 +12,7 @@ KEEP = b"Connection: Keep-Alive\r\n"
 
 
 @pytest.mark.parametrize("place", ["leader", "client"])
-def test_keep_alive_header_is_sent(place):
+def test_http10_keep_alive_request_gets_keep_alive_header(place):
     async def scenario(site):
         line = await site.line(site.place(place))
         for _ in range(WARM):
@@ -36,7 +36,7 @@ def test_snapshot_is_unchunked_and_closes_connection(header):
     example(scenario)
 
 
-def test_no_interim_response_is_sent():
+def test_http10_request_gets_no_100_continue():
     async def scenario(site):
         line = await site.line(site.leader)
         line.writer.write(b"PUT /v1/kv/b HTTP/1.0\r\nExpect: 100-continue\r\nContent-Length: 1\r\n\r\nx")

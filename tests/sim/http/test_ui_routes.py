@@ -61,7 +61,7 @@ def test_node_without_services_wakes_summary_query():
     with_agents(scenario, "")
 
 
-def test_summary_flags_hidden_data_and_history_requires_permission():
+def test_ui_summary_and_history_routes_honor_token_permissions():
     async def scenario(site):
         api = await site.server()
         await api.ok("PUT /v1/catalog/register", {**WEB, "Check": {"Name": "up", "Status": "critical"}})

@@ -126,7 +126,7 @@ def test_outage_is_reported_only_after_delay():
 
 
 @pytest.mark.heavy
-def test_receiver_failure_and_leader_loss_are_reported():
+def test_failing_receiver_raises_finding_and_survivor_notifies_of_leader_loss():
     async def scenario(watched):
         site, receiver = watched.site, watched.receiver
         receiver.status = 500
@@ -168,7 +168,7 @@ def test_stalled_leader_is_reported_without_stored_incident():
 
 
 @pytest.mark.heavy
-def test_critical_to_warning_is_not_recovery():
+def test_resolution_message_says_when_service_is_still_warning():
     async def scenario(watched):
         await watched.set("fail")
         await watched.until("service", "web", ["firing"])

@@ -79,7 +79,7 @@ def test_restarting_service_without_checks_is_one_incident():
 
 
 @pytest.mark.heavy
-def test_edited_receiver_keeps_incident_and_is_notified_of_last_instance():
+def test_incident_keeps_its_id_after_receiver_is_edited():
     async def scenario(office):
         office.response = "429 Too Many Requests\r\nRetry-After: 20"
         await office.set(office.n4, "web", "fail")
@@ -403,7 +403,7 @@ def test_short_lived_instance_is_reported_with_check_output():
     simulate(scenario)
 
 
-def test_server_without_missing_service_tracking_is_reported(monkeypatch):
+def test_server_unable_to_track_missing_services_is_listed_as_problem(monkeypatch):
     monkeypatch.setattr("pyconsul_agent.serf.consul.ANNOUNCED", ())
 
     async def scenario(site):

@@ -45,7 +45,7 @@ def test_peering_is_not_active_when_updates_cannot_be_stored():
     simulate(scenario)
 
 
-def test_new_leader_counts_stored_imports():
+def test_restarted_leader_lists_stored_imports_while_peer_is_down():
     async def scenario(east, west):
         await exporting(east, west)
         east.leader.kill()
@@ -61,7 +61,7 @@ def test_new_leader_counts_stored_imports():
 
 
 @pytest.mark.heavy
-def test_follower_shows_leader_state_and_dialer_reports_leaderless_peer():
+def test_dialer_state_is_failing_when_peer_has_no_leader():
     async def scenario(east, west):
         for _ in range(2):
             east.add(server=True)

@@ -183,7 +183,7 @@ def test_disconnected_leader_lists_stored_imports():
 
 
 @pytest.mark.parametrize("deleter", ["acceptor", "dialer"])
-def test_outage_is_reported_and_deletion_delivered_afterwards(deleter):
+def test_peering_fails_during_partition_and_deletion_reaches_peer_afterwards(deleter):
     async def scenario(east, west):
         for site, other in ((east, west), (west, east)):
             await site.register("db")

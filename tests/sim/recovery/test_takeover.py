@@ -58,7 +58,7 @@ def test_drill_cluster_captures_no_clients_after_power_loss(clock_s):
 
 
 @pytest.mark.heavy
-def test_servers_count_as_lost_only_after_confirmation():
+def test_client_joins_restored_server_only_after_takeover_is_confirmed():
     async def scenario(site):
         server, client, archive = await small(site)
         server.kill(power_loss=True)

@@ -46,7 +46,7 @@ def test_restore_is_unhealthy_until_confirmed_and_clients_rejoin():
 
 
 @pytest.mark.heavy
-def test_waiting_client_is_reported_first_and_retired_servers_stay_out():
+def test_recovery_lists_waiting_client_first_and_stops_retired_servers():
     async def scenario(site):
         first, *lost = await site.whole(**QUIET)
         client = await site.join(await site.token())
@@ -131,7 +131,7 @@ def test_wiped_founder_is_advised_to_enroll():
     simulate(scenario)
 
 
-def test_future_dated_backup_warns_on_restore():
+def test_restoring_future_dated_backup_warns_it_may_not_be_newest():
     async def scenario(site):
         server = await site.found()
         await asyncio.sleep(5)
@@ -285,7 +285,7 @@ def test_client_ahead_of_reverted_server_is_reported_until_takeover():
 
 
 @pytest.mark.heavy
-def test_expired_ephemeral_token_is_listed_without_machines():
+def test_expired_ephemeral_token_without_machines_stays_listed():
     async def scenario(site):
         await site.found(**QUIET)
         await site.token(TTL=60, RetireAfter=60)

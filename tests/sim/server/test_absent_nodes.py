@@ -60,7 +60,7 @@ def test_server_removed_by_autopilot_regains_vote_and_keeps_lock(ttl):
     run_example(scenario)
 
 
-def test_server_with_only_health_checked_sessions_is_marked_left():
+def test_health_checked_sessions_do_not_keep_removed_server_in_catalog():
     async def scenario(run):
         await with_session(run, run.nodes["client1"])
         await run.session((holder := run.follower()).name)

@@ -77,7 +77,7 @@ def test_plain_write_clears_expiry():
     simulate(scenario)
 
 
-def test_invalid_or_denied_expiry_writes_and_reveals_nothing():
+def test_expiry_api_rejects_invalid_durations_and_enforces_acls():
     async def scenario(site):
         api = await site.server()
         for text in ("", "30", "0s", "-1s", "10ms", "1d", "99999h", "1s&expire-after=2s"):
@@ -201,7 +201,7 @@ def test_no_key_expires_early_under_faults(seed, monkeypatch):
 
 
 @pytest.mark.heavy
-def test_new_leader_resumes_timer():
+def test_key_expires_on_schedule_after_leader_failover():
     async def scenario(run):
         old = run.cluster.leader
         await run.put(old.name, "a?expire-after=60s", "v")

@@ -316,7 +316,7 @@ def test_large_gzip_response_is_not_rendered_twice(place, monkeypatch):
     example(scenario)
 
 
-def test_requests_are_cached_only_on_repeat_without_trial_budget(monkeypatch):
+def test_without_trial_budget_request_is_cached_only_when_repeated(monkeypatch):
     monkeypatch.setattr("pyconsul_agent.env.read_cache.TRIAL_ENTRY_BYTES_MAX", 2**40)
 
     async def scenario(site):

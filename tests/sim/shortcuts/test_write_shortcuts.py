@@ -209,7 +209,7 @@ def test_in_flight_write_fails_when_raft_stops(general, fast):
 
 
 @BOTH_PATHS
-def test_write_survives_disconnect_and_next_one_is_queued(general, fast):
+def test_write_commits_after_client_disconnect_and_next_write_succeeds(general, fast):
     async def scenario(site):
         gone, other = await warm_line(site, fast), await site.line(site.leader)
         slow_followers(site)

@@ -33,7 +33,7 @@ def test_connection_limit_is_logged_again_after_quiet_period():
     assert named == ["a", "b", "a"]
 
 
-def test_deleted_service_token_warns_only_if_service_remains():
+def test_sync_denied_by_deleted_service_token_warns_only_after_delay():
     async def scenario(site):
         api = await site.server(connect={"enabled": True})
         token = (await api.ok("PUT /v1/acl/token", {"ServiceIdentities": [{"ServiceName": "web"}]}))["SecretID"]

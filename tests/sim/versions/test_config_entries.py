@@ -54,7 +54,7 @@ def test_reference_version_rejects_newer_fields():
         ({"RequestHeaders": {"Remove": ["a"]}}, "IngressService.RequestHeaders"),
     ],
 )
-def test_empty_nomad_blocks_work_with_older_servers(service, part):
+def test_empty_blocks_sent_by_nomad_do_not_count_as_newer_fields(service, part):
     listener = {"Port": 80, "Services": [{"Name": "api", **service}]}
     assert first_newer_part(decode_entry({"Kind": "ingress-gateway", "Name": "in", "Listeners": [listener]})) == part
 

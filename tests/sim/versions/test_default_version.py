@@ -30,7 +30,7 @@ def test_stored_features_are_on_by_default_and_off_in_reference_version():
     assert not VersionGate(PRESENTABLE_VERSIONS["1.16.4"]).refusal("locality", "x")
 
 
-def test_newer_parameter_is_honored_or_rejected():
+def test_default_version_never_silently_ignores_newer_query_parameters():
     async def scenario(run):
         for name in ("web", "db"):
             await register(run, Service={"Service": name})

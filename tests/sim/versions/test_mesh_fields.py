@@ -149,5 +149,5 @@ def test_unconvertible_match_denies_on_older_agents(text):
     assert for_earlier_agents(with_header(contains=text)) == Intention(action="deny")
 
 
-def test_dropped_header_match_denies():
+def test_intention_with_dropped_header_match_becomes_deny():
     assert deny_if_unknown(with_header()) == replace(with_header(), action="deny", permissions=None)

@@ -176,7 +176,7 @@ def test_server_certificate_requires_stored_token():
     with_state("rich", scenario)
 
 
-def test_peering_and_trust_bundle_reads_match_state_and_block():
+def test_grpc_peering_reads_match_consul_recording():
     async def scenario(run, server):
         reads, token = peering_methods(server._service.call), {"x-consul-token": ROOT}
         for row in recorded("grpc"):
@@ -207,7 +207,7 @@ def test_stored_ca_enables_connect_unless_disabled(flags, status):
     with_state("rich", scenario, **flags)
 
 
-def test_rpc_lists_all_entry_kinds_and_overview_counts_by_status():
+def test_config_entry_list_matches_recording_and_overview_counts_statuses():
     async def scenario(run, server):
         rows = {row["method"]: row for row in recorded("rpc-reads")}
 

@@ -56,7 +56,7 @@ def test_usage_counts_this_datacenter_or_all():
     with_agents(scenario, "1.16.4")
 
 
-def test_empty_peering_lists_block():
+def test_empty_peering_lists_support_blocking_queries():
     async def scenario(run):
         for path in ("/v1/peerings", "/v1/exported-services"):
             began = run.world.loop.time()

@@ -128,7 +128,7 @@ def test_session_check_passes_while_named_session_exists():
     with_agents(scenario, "1.22")
 
 
-def test_failing_check_warns_before_critical():
+def test_failing_check_turns_warning_then_critical_at_thresholds():
     async def scenario(run):
         check = {"Name": "c", "TCP": "10.0.0.21:8500", "Interval": "1s", "FailuresBeforeWarning": 2}
         refusal = "Invalid check: FailuresBeforeWarning can't be higher than FailuresBeforeCritical"

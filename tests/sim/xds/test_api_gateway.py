@@ -98,7 +98,7 @@ def test_status_reports_unsupported_rewrite():
     simulate(scenario)
 
 
-def test_gateway_without_config_entry_is_reported():
+def test_gateway_without_config_entry_logs_missing_entry_name():
     async def scenario(site):
         api = await site.server(**ON)
         await api.ok(REGISTER, EDGE)

@@ -25,7 +25,7 @@ def ingress(*names):
     return {**EDGE, "Listeners": listeners}
 
 
-def test_ingress_tracks_entry_and_logs_missing_service_once():
+def test_ingress_listeners_track_config_entry_and_unknown_service_is_logged_once():
     async def scenario(site):
         api = await site.server(**ON)
         await api.ok(REGISTER, EDGE)
@@ -224,7 +224,7 @@ def test_each_rejected_resource_is_logged_once():
 
 
 @pytest.mark.parametrize("order", [("10.9.9.9", "10.8.8.8"), ("10.8.8.8", "10.9.9.9")])
-def test_unlinked_gateway_and_last_sidecar_leave_endpoints(order):
+def test_endpoints_drop_unlinked_gateway_and_deregistered_sidecar(order):
     removals = {
         "10.9.9.9": (CONFIG, {"Kind": EGRESS["Kind"], "Name": "egress"}),
         "10.8.8.8": ("PUT /v1/agent/service/deregister/db",),
@@ -247,7 +247,7 @@ def test_unlinked_gateway_and_last_sidecar_leave_endpoints(order):
     simulate(scenario)
 
 
-def test_ignored_terminating_gateway_settings_are_reported():
+def test_ignored_terminating_gateway_settings_are_each_logged_once():
     async def scenario(site):
         api = await site.server(**ON)
         await api.ok(REGISTER, {**EGRESS, "Proxy": {"Config": {"envoy_gateway_no_default_bind": True}}})

@@ -229,7 +229,7 @@ def test_local_service_token_cannot_read_peer_intentions():
     ("error", "is_local", "is_pending"),
     [(NoLeader(), True, True), (NoLeader(), False, False), (RPCError("no such query"), True, False)],
 )
-def test_snapshot_waits_for_failing_read_only_in_local_outage(error, is_local, is_pending):
+def test_failing_proxy_read_stays_pending_only_during_local_outage(error, is_local, is_pending):
     async def fail(_):
         raise error
 

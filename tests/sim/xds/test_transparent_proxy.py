@@ -97,7 +97,7 @@ async def destination(api, name, addresses, port, protocol="tcp"):
     await intend(api, name)
 
 
-def test_intentions_select_upstreams_and_mesh_entry_controls_passthrough():
+def test_transparent_proxy_routing_follows_intentions_and_mesh_config_entry():
     async def scenario(site):
         server = await site.server(**ON)
         api = await site.client(server, **ON)
@@ -237,7 +237,7 @@ def test_direct_dial_is_opt_in_and_verifies_identity():
     simulate(scenario)
 
 
-def test_destinations_use_gateway_without_claiming_ports():
+def test_external_destinations_use_terminating_gateway_only_for_own_addresses():
     async def scenario(site):
         api = await site.server(**ON)
         await meshed(api, "api")

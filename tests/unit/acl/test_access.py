@@ -53,7 +53,7 @@ def test_invalid_declarations_fail_early():
         needs("operator:list")
 
 
-def test_denied_caller_gets_declared_response():
+def test_enforce_raises_declared_permission_denied_message():
     request = DCSpecificRequest()
     assert enforce(ANYONE, NOBODY, request)
     assert enforce(ANY_VALID_TOKEN, NOBODY, request)

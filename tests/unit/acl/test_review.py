@@ -22,7 +22,7 @@ TWO_LEVELS = 'key "a" { policy = "deny" policy = "write" }'
         ('acl = "deny"\nACL = "write"', 'acl sets its level twice, to "deny" and to "write"'),
     ],
 )
-def test_rule_with_two_levels_is_rejected_unless_stored(text, words):
+def test_rule_setting_policy_twice_is_rejected_but_only_warns_if_stored(text, words):
     with pytest.raises(RPCError, match=words):
         lint_policy(text)
     (warning,) = lint_policy(text, stored=True)
@@ -67,7 +67,7 @@ def test_ordinary_policies_have_no_warnings():
     assert [lint_policy(text) for text in (*texts, repeated)] == [[]] * 6
 
 
-def test_warnings_are_bounded():
+def test_policy_warnings_are_limited_in_count_and_length():
     warnings = lint_policy("".join(f'{"k" * 1000}{number} = "read"\n' for number in range(100)))
     assert (len(warnings), warnings[-1]) == (WARNINGS_MAX + 1, "and more")
     assert max(map(len, warnings)) < 200

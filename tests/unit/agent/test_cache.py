@@ -108,7 +108,7 @@ def hit(age=0):
 
 
 @scenario()
-async def test_repeated_read_hits_and_stays_fresh(cache, servers):
+async def test_repeated_read_hits_cache_refreshed_by_blocking_query(cache, servers):
     assert await nodes(cache) == ("n5", MISS)
     assert await nodes(cache) == ("n5", hit())
     servers.write(6)
@@ -121,7 +121,7 @@ async def test_repeated_read_hits_and_stays_fresh(cache, servers):
 
 
 @scenario()
-async def test_background_refresh_ignores_max_age_and_must_revalidate(cache, servers):
+async def test_background_refreshed_entry_ignores_max_age_and_must_revalidate(cache, servers):
     await nodes(cache)
     await asyncio.sleep(100)
     assert await nodes(cache, must_revalidate=True) == ("n5", hit())
@@ -129,7 +129,7 @@ async def test_background_refresh_ignores_max_age_and_must_revalidate(cache, ser
 
 
 @scenario()
-async def test_unrefreshed_entry_ages_from_fetch(cache, servers):
+async def test_entry_without_background_refresh_honors_cache_control(cache, servers):
     async def ask(**options):
         found = await cache.get(caches.DATACENTERS, replace(DATACENTERS, **options))
         return found.value, found.headers
@@ -170,7 +170,7 @@ async def test_blocking_read_waits_for_index_or_timeout(cache, servers):
 
 
 @scenario()
-async def test_failed_refresh_ages_value_and_backs_off(cache, servers):
+async def test_failing_refresh_backs_off_while_cached_value_ages(cache, servers):
     await nodes(cache)
     servers.error = RPCError("No known Consul servers")
     servers.wake()
@@ -207,7 +207,7 @@ async def test_blocking_read_after_restore_gets_lower_index_in_1s(cache, servers
 
 
 @scenario(entries_max=1)
-async def test_replacement_entry_remembers_reverted_indexes(cache, servers):
+async def test_recreated_cache_entry_does_not_block_on_reverted_index(cache, servers):
     await nodes(cache)
     await nodes(cache, service_name="another")
     servers.write(3)
@@ -377,7 +377,7 @@ async def test_closed_cache_forwards_reads(cache, servers):
     assert await nodes(cache) == ("n5", MISS)
 
 
-def test_key_includes_query_and_token_but_not_freshness():
+def test_cache_key_includes_query_and_token_but_not_freshness_options():
     def key(**changes):
         return cache_key(caches.SERVICE_NODES, replace(WEB, **changes))
 

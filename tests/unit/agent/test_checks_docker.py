@@ -123,7 +123,7 @@ def test_fragmented_frames_are_reassembled():
         assert tail.data == b"onetwo", size
 
 
-def test_engine_errors_are_reported():
+def test_docker_engine_error_becomes_check_output():
     (result,) = runs(Engine(start_status=409))
     assert result.output == "start exec failed for container c/1 with status 409: paused"
 

@@ -119,12 +119,12 @@ def test_started_call_completes_after_goaway(last, code, passes):
 
 
 @pytest.mark.parametrize("target", ["", "host", "host:", "host:x", "host:99999"])
-def test_target_requires_port(target):
+def test_grpc_target_without_valid_port_is_rejected(target):
     with pytest.raises(ValueError, match="port"):
         split_target(target)
 
 
-def test_targets_are_parsed():
+def test_grpc_target_splits_into_service_host_and_port():
     assert split_target("[::1]:80/a/b") == ("a/b", "::1", 80)
     assert split_target(":80") == ("", "127.0.0.1", 80)
 

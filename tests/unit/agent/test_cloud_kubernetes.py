@@ -182,7 +182,7 @@ def test_kubeconfig_client_certificate_is_used():
     "user",
     ["{token: TOKEN, exec: {apiVersion: v1, command: absent}}", "{token: TOKEN, tokenFile: absent}", "{token:\tTOKEN}"],
 )
-def test_token_is_used_despite_plugin_missing_file_or_tab(user):
+def test_kubeconfig_token_works_despite_missing_plugin_missing_file_or_tab(user):
     async def scenario(site):
         site.write("/k/config", KUBECONFIG % user.replace("TOKEN", site.server.token))
         assert await site.pods({"kubeconfig": "/k/config"}) == ["10.1.0.1"]

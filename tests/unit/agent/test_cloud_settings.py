@@ -70,7 +70,7 @@ def test_invalid_string_error_has_location_but_no_secret(tmp_path, capsys, text,
 @pytest.mark.parametrize(
     ("module", "text", "extra"), [("botocore", AWS, "aws"), ("yaml", "provider=k8s kubeconfig=/k", "k8s")]
 )
-def test_missing_extra_is_reported(tmp_path, capsys, monkeypatch, module, text, extra):
+def test_missing_provider_extra_fails_validation_with_pip_hint(tmp_path, capsys, monkeypatch, module, text, extra):
     assert validated(tmp_path, capsys, text, "retry_join_wan") == (0, "")
     monkeypatch.setitem(sys.modules, module, None)
     code, said = validated(tmp_path, capsys, text, "retry_join_wan")
@@ -83,7 +83,7 @@ def test_start_join_rejects_provider(tmp_path, capsys):
     assert (code, "cloud auto-join works only in retry_join" in said) == (1, True)
 
 
-def test_settings_ignored_by_consul_warn(tmp_path, capsys):
+def test_validate_warns_about_unknown_provider_key_and_addr_type(tmp_path, capsys):
     assert validated(tmp_path, capsys, f"{AWS} regoin=eu-west-1 addr_type=public") == (
         0,
         "retry_join: provider=aws does not support the key regoin; ignoring it\n"
@@ -91,7 +91,7 @@ def test_settings_ignored_by_consul_warn(tmp_path, capsys):
     )
 
 
-def test_unmatchable_settings_warn(tmp_path, capsys):
+def test_validate_warns_about_single_quotes_and_missing_tag_value(tmp_path, capsys):
     assert validated(tmp_path, capsys, "provider=aws tag_key='role'") == (
         0,
         'retry_join: the single quotes in tag_key are part of its value: use double quotes, as in key="value"\n'
@@ -107,7 +107,7 @@ def test_unmatchable_settings_warn(tmp_path, capsys):
         ("provider=azure tag_name=a tag_value=b secret_access_key='HUSH'", "the single quotes in secret_access_key"),
     ],
 )
-def test_common_mistakes_warn(tmp_path, capsys, text, warning):
+def test_validate_warns_about_common_provider_mistakes_without_secrets(tmp_path, capsys, text, warning):
     code, said = validated(tmp_path, capsys, text)
     assert (code, warning in said, "HUSH" in said) == (0, True, False)
 
@@ -127,7 +127,7 @@ def test_join_command_rejects_provider_without_leaking_secret(capsys):
     )
 
 
-def test_only_public_values_are_shown():
+def test_without_secrets_hides_all_but_public_provider_settings():
     text = f'{AWS} access_key_id=A "session_token"="B= C" secret_acces_key=D endpoint=https://u:E@host'
     hidden = 'access_key_id=hidden "session_token"=hidden secret_acces_key=hidden endpoint=https://u:***@host'
     assert without_secrets(text) == f"{AWS} {hidden}"

@@ -70,7 +70,7 @@ def test_udp_port_gets_one_udp_tag():
         assert (udp.service.tags, tcp.service.tags) == (("eu", "udp"), ())
 
 
-def test_ineffective_check_label_is_reported_and_service_stays_checked():
+def test_unsupported_check_label_is_error_only_without_another_check():
     labels = {"SERVICE_CHECK_CMD": "/ready"}
     with pytest.raises(ValueError, match="SERVICE_CHECK_CMD does not define a supported check"):
         described(ports={"80/tcp": 8000}, labels=labels)
@@ -216,7 +216,7 @@ def test_containers_are_registered_again_when_their_token_has_changed(tmp_path):
     run_async(whole())
 
 
-def test_invalid_label_is_reported_and_isolated(tmp_path):
+def test_invalid_label_is_logged_and_other_containers_still_register(tmp_path):
     async def scenario(engine, registry, log):
         engine.run("bad", ports={"81/tcp": 81}, labels={"SERVICE_CHECK_TTL": "soon"})
         await until(lambda: any("/bad: SERVICE_CHECK_TTL: time: invalid duration" in str(line) for line in log.lines))
@@ -233,7 +233,7 @@ def test_invalid_label_is_reported_and_isolated(tmp_path):
         ("tcp://x", "unable to parse docker host `tcp://x`"),
     ],
 )
-def test_unreachable_engine_is_reported(host, text):
+def test_unreachable_or_invalid_docker_host_raises_net_error(host, text):
     with pytest.raises(NetError) as refused:
         run_async(engine_at(host).get("/containers/json"))
     assert str(refused.value) == text
@@ -266,7 +266,7 @@ def test_bound_address_is_used_for_service_and_check():
     ("labels", "text"),
     [({"SERVICE_a.b": "c"}, "Key contains invalid characters"), ({"SERVICE_ID": "x"}, "x: several ports")],
 )
-def test_labels_blocking_registration_are_reported(tmp_path, labels, text):
+def test_container_with_invalid_labels_is_logged_and_not_registered(tmp_path, labels, text):
     async def scenario(engine, registry, log):
         engine.run("bad", ports={"81/tcp": 81, "82/tcp": 82}, labels=labels)
         await until(lambda: any(text in str(line) for line in log.lines))
@@ -337,7 +337,7 @@ def test_externally_reachable_binding_is_preferred(bindings, address, port):
 
 
 @pytest.mark.parametrize(("network", "lacks"), [("bridge", "published port"), ("host", "exposed port")])
-def test_named_service_without_port_is_reported(network, lacks):
+def test_named_service_without_port_raises_value_error(network, lacks):
     assert described(network=network) == []
     for label in ("SERVICE_NAME", "SERVICE_80_NAME"):
         with pytest.raises(ValueError, match=f"the container has a SERVICE_NAME, but no {lacks}"):

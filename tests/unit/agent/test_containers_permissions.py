@@ -107,7 +107,7 @@ def test_secret_like_variable_is_omitted_from_metadata(variable):
     }
 
 
-def test_label_is_published_verbatim_and_errors_omit_value():
+def test_label_is_copied_to_meta_and_redacted_in_errors():
     assert described(labels={"SERVICE_ROUTING_KEY": "a"}).service.meta["routing_key"] == "a"
     with pytest.raises(ValueError, match=r"\('notes', '\*\*\*'\): Value is too long"):
         described(labels={"SERVICE_NOTES": "tiger" * 200})

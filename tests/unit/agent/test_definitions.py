@@ -116,7 +116,7 @@ def test_unknown_keys_are_refused_with_their_path(block, keys):
         ({"check": {"http": "x", "header": {"Y": "b"}}}, "'service.check.header[Y]': source data must be an array"),
     ],
 )  # fmt: skip
-def test_types_are_strict(block, text):
+def test_field_of_wrong_type_is_rejected_without_conversion(block, text):
     told = refusal({"service": {"name": "web", **block}})
     assert told.startswith("failed to parse x.json: 1 error(s) decoding:\n\n* ")
     assert text in told
@@ -214,7 +214,7 @@ def test_invalid_definitions_fail_validation(block, text):
         ({"id": "c", "http": "x"}, "Failed to register check 'c': Check is not valid: Interval must be > 0"),
     ],
 )
-def test_checks_are_validated(block, text):
+def test_invalid_check_definition_is_rejected_with_reason(block, text):
     assert text in refusal({"check": block})
 
 
@@ -224,7 +224,7 @@ def test_all_errors_are_reported_with_locations():
     assert "(x.json:1)" in text and "(x.json:2)" in text
 
 
-def test_context_dependent_problems_are_warnings():
+def test_undefined_service_and_disabled_scripts_are_startup_warnings():
     options = configured(
         {"checks": [{"name": "c", "ttl": "1s", "service_id": "db"}, {"name": "s", "args": ["x"], "interval": "1s"}]}
     )

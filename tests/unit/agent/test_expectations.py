@@ -58,7 +58,7 @@ def test_status_accepts_code_or_list_only():
         decode(Expectation, {"Status": "2xx"})
 
 
-def test_followed_expected_redirect_is_explained():
+def test_unmet_redirect_status_hints_at_disable_redirects():
     assert judged({"Status": [302]})[1].endswith("redirects are followed unless the check has disable_redirects")
 
 
@@ -77,7 +77,7 @@ def test_default_status_rules_apply_without_list():
     ]  # fmt: skip
 
 
-def test_failures_include_actual_value():
+def test_failed_expectation_shows_wanted_and_actual_value():
     wanted = {"status": "DOWN", "db.ok": 1, "db.lag": False, "db": "x", "disks.1.free": 1, "none": None}
     assert judged({"Body": "ready", "JSON": wanted}, DOCUMENT) == (
         "critical",

@@ -111,7 +111,7 @@ def test_unknown_callers_suggest_wiped_founder(peers, is_warned):
     assert ledger.findings[0].summary.endswith("a join token from the original cluster.") == is_warned
 
 
-def test_finding_keeps_start_time_and_brief_lag_is_ignored():
+def test_lag_finding_appears_only_if_lag_persists_and_keeps_start_time():
     ledger, lagging = FindingTracker(), leading(A, B, EvaluatedServer("c", True, lag="slow"))
     for now, seen, count in ((0, lagging, 0), (5, leading(A, B, C), 0), (10, lagging, 0), (15, lagging, 2)):
         ledger.evaluate(Observations(node="a", wall_s=now, **seen), now)

@@ -260,7 +260,7 @@ def test_handshake_can_be_retried_after_bad_version():
     run(scenario)
 
 
-def test_client_is_logged_once():
+def test_accepted_ipc_client_is_logged_once():
     async def scenario(world):
         await (await world.dial()).greet()
         assert sum("Accepted client" in line for line in world.agent.console) == 1
@@ -349,7 +349,7 @@ def test_malformed_request_is_logged_and_closes_connection(data):
     run(scenario)
 
 
-def test_connections_are_counted():
+def test_connection_over_limit_is_closed_until_slot_is_freed():
     async def scenario(world):
         clients = [await (await world.dial()).greet() for _ in range(3)]
         assert await (await world.dial()).closed()

@@ -42,7 +42,7 @@ def perform(state):
     return writes
 
 
-def test_new_entries_are_synced_once():
+def test_new_service_and_check_are_synced_once():
     state, changes = make()
     state.add_service(WEB)
     state.add_check(CHECK)
@@ -136,7 +136,7 @@ def test_change_during_write_stays_out_of_sync():
     assert again.request.service.port == 81
 
 
-def test_catalog_only_entries_are_removed_except_builtins():
+def test_catalog_only_services_and_checks_are_removed_except_builtins():
     state, _ = make()
     foreign = NodeService(id="x", service="x")
     state.compare(
@@ -212,7 +212,7 @@ def test_denied_write_waits_for_next_full_sync():
     assert [write.services for write in state.plan()] == [("web1",)]
 
 
-def test_status_syncs_immediately_and_output_is_deferred():
+def test_check_status_syncs_immediately_but_output_is_deferred():
     state, changes = make()
     state.add_check(replace(CHECK, service_id=""))
     perform(state)
@@ -369,7 +369,7 @@ def test_external_change_is_reverted_within_two_minutes():
     drive(scenario)
 
 
-def test_catalog_only_tags_are_kept():
+def test_tags_changed_in_catalog_survive_sync_with_tag_override():
     """Whatever is written of the service meanwhile, until its definition has other tags."""
     mine = replace(WEB, enable_tag_override=True)
     check = HealthCheck(check_id="c", name="c", status="passing", service_id="web1")
@@ -529,7 +529,7 @@ def test_failed_sync_releases_waiters():
     drive(scenario)
 
 
-def test_unresponsive_servers_are_awaited_once_until_recovery():
+def test_sync_wait_is_skipped_after_timeout_until_servers_recover():
     async def scenario(world, state, sync, servers):
         await asyncio.sleep(1)
         delay(servers, 7)
@@ -545,7 +545,7 @@ def test_unresponsive_servers_are_awaited_once_until_recovery():
     drive(scenario)
 
 
-def test_pause_batches_changes():
+def test_changes_made_while_sync_is_paused_are_written_together():
     async def scenario(world, state, sync, servers):
         await asyncio.sleep(1)
         count = len(servers.writes)

@@ -71,7 +71,7 @@ def get(replies, path="/", **options):
         ),
     ],
 )
-def test_status_is_used_regardless_of_headers_and_body(reply, body, problem):
+def test_status_code_is_returned_regardless_of_headers_and_body(reply, body, problem):
     assert get({"/": reply})[0] == (200, body, problem)
 
 
@@ -126,12 +126,12 @@ def test_body_read_is_limited(monkeypatch):
         ),
     ],
 )
-def test_malformed_response_is_reported(reply, reason):
+def test_malformed_response_gives_go_style_error(reply, reason):
     outcome, _ = get({"/": reply})
     assert outcome.startswith(f'Get "http://{THERE}/": {reason}')
 
 
-def test_timeout_is_reported():
+def test_timeout_gives_go_deadline_exceeded_error():
     (outcome,), _, took_s = ask({"/": None}, Request(url=f"http://{THERE}/"))
     late = "context deadline exceeded (Client.Timeout exceeded while awaiting headers)"
     assert outcome == f'Get "http://{THERE}/": {late}'
@@ -185,7 +185,7 @@ def test_request_uses_given_options():
         ("http://10.0.0.2:81/", "dial tcp 10.0.0.2:81: connect: connection refused"),
     ],
 )
-def test_invalid_request_is_reported(url, reason):
+def test_invalid_url_gives_go_style_error(url, reason):
     (outcome,), _, _ = ask({}, Request(url=url))
     assert outcome == f'Get "{url}": {reason}'
 
@@ -263,7 +263,7 @@ def test_proxy_is_bypassed_for_loopback_and_no_proxy_hosts(host, no_proxy, is_sp
     assert (proxies.for_url(parse(f"http://{host}/")) is None) == is_spared
 
 
-def test_invalid_proxy_is_reported():
+def test_unsupported_proxy_scheme_raises_bad_url():
     with pytest.raises(BadURL, match="unsupported protocol scheme"):
         Proxies({"HTTP_PROXY": "socks5://10.0.0.1"}).for_url(parse("http://a/"))
     with pytest.raises(BadURL, match="proxies with the scheme https are not supported"):
@@ -278,7 +278,7 @@ def test_proxy_request_uses_absolute_url():
     assert "Proxy-Authorization: Basic bWU6c2VjcmV0\r\n" in sent
 
 
-def test_failed_proxy_tunnel_is_reported():
+def test_refused_proxy_tunnel_gives_proxyconnect_error():
     refusal = b"HTTP/1.1 403 Forbidden\r\nContent-Length: 0\r\n\r\n"
     environ = {"HTTPS_PROXY": f"http://{THERE}"}
     (outcome,), (sent,), _ = ask({"web.example:443": refusal}, Request(url="https://web.example/"), environ=environ)

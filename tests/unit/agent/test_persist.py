@@ -123,7 +123,7 @@ def test_md5_file_names_are_migrated(folder):
     assert kept(folder).services() == []
 
 
-def test_unknown_source_is_purged_and_partial_files_skipped(folder):
+def test_service_with_unknown_source_is_purged_and_temp_files_are_skipped(folder):
     (folder / "services" / "x").write_text(service("x", Source="elsewhere"))
     (folder / "services" / ".y.abc.tmp").write_text(service("y"))
     (folder / "services" / "configs").mkdir()
@@ -229,7 +229,7 @@ class FullFor(RealFiles):
         super().write_atomic(path, data, **more)
 
 
-def test_full_disk_fails_affected_writers(folder):
+def test_full_disk_fails_only_writers_whose_file_was_not_saved(folder):
     async def scenario():
         log, worker = Recorder(), Held()
         persistence = kept(folder, log, worker, FullFor("bad"))
@@ -381,7 +381,7 @@ def test_ttl_status_is_restored_until_expiry(folder):
     assert not state.exists()
 
 
-def test_subsecond_interval_warns(folder):
+def test_subsecond_check_interval_logs_below_minimum_warning(folder):
     log = Recorder()
 
     def scenario(registry):

@@ -127,7 +127,7 @@ async def test_missing_service_returns_immediately(agent):
 
 
 @with_agent
-async def test_tags_metadata_and_filters_apply(agent):
+async def test_streaming_view_applies_tag_meta_and_filter_without_rpc(agent):
     agent.write(register("web", tags=("Red",)), register("web", 2, tags=("blue",)), register("web", 3, port=81))
     assert (await agent.get(service_tags=("rED",), tag_filter=True))[0] == ["web1"]
     assert (await agent.get(filter="Service.Port == 81"))[0] == ["web3"]

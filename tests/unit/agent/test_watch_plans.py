@@ -112,7 +112,7 @@ def test_error_response_includes_server_message():
 
 
 @given(st.sampled_from(TYPES), st.binary(max_size=200))
-def test_arbitrary_response_fires_or_fails(kind, data):
+def test_arbitrary_response_yields_update_or_failure_without_raising(kind, data):
     needed = {"key": {"key": "a"}, "keyprefix": {"prefix": "a"}, "service": {"service": "a"}}
     outcome = parse({"type": kind, **needed.get(kind, {})}).handle_response(200, 1, data)
     assert isinstance(outcome, WatchUpdate | Failure)

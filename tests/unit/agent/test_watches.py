@@ -46,7 +46,7 @@ def test_invalid_watch_error_has_location(block, reason):
     assert reason in str(refused.value)
 
 
-def test_deprecated_handler_key_warns():
+def test_handler_key_logs_deprecation_warning():
     log = Recorder()
     parse_watches([{"type": "nodes", "handler": "echo hi"}], {"SHELL": "/bin/dash"}, log=log)
     assert "'handler' field in watches has been deprecated" in str(log.lines)

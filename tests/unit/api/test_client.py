@@ -306,7 +306,7 @@ def test_timestamps_parse_after_import_under_freezegun():
     assert run(FROZEN).strip() == "2020"
 
 
-def test_none_means_unset_and_clears_nothing(consul):
+def test_none_argument_means_unset_but_kv_clear_rejects_it(consul):
     with sync.Consul(consul.url) as client, client.registered("web", port=None, meta={"build": None}):
         assert (client.agent.service("web").port, client.agent.service("web").meta) == (0, {"build": ""})
         client.kv.put("a", "1")

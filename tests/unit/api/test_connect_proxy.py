@@ -213,12 +213,12 @@ async def test_command_registers_and_deregisters_on_signal(consul):
         ("expose -service web -ingress-gateway in -port -1", "from 1 to 65535"),
     ],
 )
-def test_invalid_flags_are_reported(line, why):
+def test_invalid_flags_exit_1_with_reason(line, why):
     code, _, err = connect(line)
     assert code == 1 and why in err
 
 
-def test_unknown_proxy_id_is_reported(consul):
+def test_missing_or_ambiguous_proxy_exits_1_with_reason(consul):
     consul.service("web")
     for name in "ab":
         body = definition((HOST, 1), DestinationServiceID="db") | {"ID": name}
@@ -234,12 +234,12 @@ def test_unknown_proxy_id_is_reported(consul):
 
 
 @pytest.mark.parametrize("key", ["bind_port", "handshake_timeout_ms", "local_service_address"])
-def test_invalid_registration_key_is_reported(key):
+def test_invalid_proxy_config_value_raises_error_naming_key(key):
     with pytest.raises(ConfigError, match=key):
         from_registration(definition((HOST, 1), Config={key: "soon"}))
 
 
-def test_expose_extends_entry_and_keeps_existing_intention(consul):
+def test_expose_adds_service_to_gateway_and_keeps_existing_intention(consul):
     def expose(flags):
         return connect(f"expose -ingress-gateway in -port 80 {flags}", consul.http)
 

@@ -83,7 +83,7 @@ def test_candidates_wait_for_lock_delay(consul):
     assert try_once(caller, new)
 
 
-def test_acquire_fails_if_another_term_followed_stale_read(consul):
+def test_acquire_fails_if_another_candidate_led_since_key_was_read(consul):
     caller = Clocked(consul)
     slow, quick = (ElectionHold(caller, KEY, b"", LockSettings(name)) for name in ("slow", "quick"))
     run_blocking(slow._open())
@@ -94,7 +94,7 @@ def test_acquire_fails_if_another_term_followed_stale_read(consul):
     assert not consul.kv.entry(KEY).session
 
 
-def test_election_waits_for_lock_and_lock_rejects_election_key(client):
+def test_election_and_lock_on_same_key_exclude_each_other(client):
     lock = client.leading("jobs", "old", interrupt=False)
     lock.acquire()
     with client.election("jobs", "new") as election:
@@ -251,7 +251,7 @@ def test_sys_exit_in_a_task_ends_the_program_and_releases_the_key(consul, client
 
 
 @pytest.mark.parametrize("is_own_term", [False, True])
-def test_restored_term_blocks_for_at_most_lock_delay(consul, client, is_own_term):
+def test_restored_election_term_blocks_candidate_for_at_most_lock_delay(consul, client, is_own_term):
     caller = Clocked(consul)
     earlier = ElectionHold(caller, KEY, b"", LockSettings("earlier"))
     run_blocking(earlier.acquire())
@@ -301,7 +301,7 @@ asyncio.run(main())
     ],
     ids=["job too slow", "event loop blocked", "longer than the default"],
 )
-def test_key_is_released_within_grace_period(consul, program, output):
+def test_sigterm_releases_election_key_even_with_slow_job_or_blocked_loop(consul, program, output):
     done = subprocess.run([sys.executable, "-c", program, consul.url], capture_output=True, text=True, timeout=60)
     assert (done.stdout, done.returncode) == (output, -signal.SIGTERM), done.stderr
     entry = consul.kv.entry(KEY)

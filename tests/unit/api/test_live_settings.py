@@ -224,7 +224,7 @@ def test_settings_and_their_copy_survive_the_deletion_of_all_keys(client, tmp_pa
             assert running.value == new.value == Shop(database=Database(host="db"))
 
 
-def test_empty_prefix_warns_uses_defaults_and_keeps_other_copy(client, tmp_path, caplog):
+def test_empty_prefix_uses_defaults_without_overwriting_local_copy(client, tmp_path, caplog):
     copy = tmp_path / "copy"
     client.kv.put("shop/capacity", "2")
     client.live_settings(Shop, "shop", local_copy=copy).close()
@@ -248,7 +248,7 @@ def test_keys_that_match_no_field_are_not_decoded_or_compared(client):
 
 
 @pytest.mark.consul(acl=ACL, present_version="1.16.4")
-def test_hidden_key_fails_only_if_it_could_be_setting(consul):
+def test_hidden_key_raises_permission_denied_only_if_model_could_use_it(consul):
     class Limits(BaseModel):
         limits: dict[str, int] = Field(default_factory=dict)
 

@@ -99,7 +99,7 @@ async def test_waiter_writes_scale_linearly(consul, kind):
     assert entries < waiters * {"lock": 11, "semaphore": 18}[kind]  # a stampede makes over 30 for each
 
 
-def test_waiter_delay_elapses_only_while_lock_is_free():
+def test_contention_backoff_elapses_only_while_lock_is_free():
     contention = ContentionBackoff()
     assert contention.delay_s(0, is_free=True) == 0
     contention.note_lost_race(10)

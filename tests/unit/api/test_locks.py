@@ -171,7 +171,7 @@ def test_timeout_applies_when_agent_hangs_at_any_request(consul, number):
     assert caller.time - began == (4 if number else 2), "and 2 s for giving back what it may have"
 
 
-def test_library_waits_for_consul_but_cli_fails(consul):
+def test_acquire_retries_unreachable_agent_unless_errors_max_is_set(consul):
     hold = LockHold(Failing(consul, NoAnswer, 0, 30), "job", b"", LockSettings("test"))
     run_blocking(hold.acquire())
     assert not hold.lost

@@ -247,7 +247,7 @@ def test_loss_is_signaled_and_logged_without_interrupt(consul, caplog):
 
 
 @needs_interrupts
-def test_release_is_not_loss_and_callback_errors_are_logged(consul, caplog):
+def test_on_lost_is_not_called_on_release_and_its_errors_are_logged(consul, caplog):
     lock = consul.client.lock("job", on_lost=lambda: 1 / 0, interrupt=True)
     with lock:
         pass

@@ -17,7 +17,7 @@ def test_pick_filters_by_tag_and_survives_outage(consul):
         assert str(client.pick("db", tag="primary")) == "10.0.0.2:2"
 
 
-async def test_pick_keeps_preferred_instance_and_never_excludes_last(consul):
+async def test_pick_honors_prefer_and_avoid_but_always_returns_instance(consul):
     for port in (1, 2):
         await consul.service("db", id=str(port), port=port)
     async with Consul(consul.url) as client:

@@ -129,7 +129,7 @@ async def test_tls_context_ignores_weakened_verification_settings(agent, db):
 
 
 @pytest.mark.parametrize("step", [lambda end: end.read(), lambda end: end.write(b"x")])
-async def test_implicit_handshake_is_authorized_and_denial_persists(agent, db, step):
+async def test_implicit_handshake_refuses_wrong_peer_on_every_read_or_write(agent, db, step):
     ends = wrapped(db.client_context("api"), db.server_context())
     for _ in range(2):
         with pytest.raises(PeerRefused, match="mismatch"):

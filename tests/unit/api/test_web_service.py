@@ -35,13 +35,13 @@ async def test_startup_failure_is_reported_to_server(consul):
     assert sent.get_nowait()["type"] == "lifespan.startup.failed"
 
 
-async def test_shutdown_without_consul_warns(consul, caplog):
+async def test_failed_deregistration_at_shutdown_is_logged(consul, caplog):
     async with WebService("web", url=consul.url).lifespan():
         await consul.kill()
     assert "web could not be deregistered" in caplog.text
 
 
-async def test_only_the_last_worker_removes_the_entry(consul, tmp_path, monkeypatch):
+async def test_only_last_worker_deregisters_service(consul, tmp_path, monkeypatch):
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     first, second = (WebService("web", port=80, url=consul.url) for _ in range(2))
     async with first.lifespan():
@@ -53,7 +53,9 @@ async def test_only_the_last_worker_removes_the_entry(consul, tmp_path, monkeypa
     assert not list(tmp_path.glob("*.lock"))
 
 
-async def test_missing_temp_directory_only_warns(consul, tmp_path, monkeypatch, caplog):
+async def test_service_runs_without_temp_directory_but_cannot_detect_other_workers(
+    consul, tmp_path, monkeypatch, caplog
+):
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "missing"))
     async with WebService("web", url=consul.url).lifespan():
         assert "web cannot detect other workers" in caplog.text

@@ -51,7 +51,7 @@ def test_s3_extra_is_required_except_on_client_or_trial(monkeypatch):
     assert restrict_to_loopback(valid).backup.s3.bucket == ""
 
 
-def test_missing_or_non_pem_ca_file_is_reported(tmp_path):
+def test_ca_file_problem_describes_missing_or_non_pem_file(tmp_path):
     path = tmp_path / "ca.pem"
     assert "no such file" in ca_file_problem(options(ca_file=str(path)), RealFiles())
     path.write_text("-----BEGIN CERTIFICATE-----\n", encoding="utf-16")

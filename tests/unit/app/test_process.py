@@ -7,7 +7,7 @@ from pyconsul_agent.config.options import Options
 from tests.support.raft_cluster import Recorder
 
 
-def test_clock_in_past_is_reported():
+def test_implausibly_early_clock_logs_warning():
     log = Recorder()
     _log_warnings(Options(), log, EARLIEST_PLAUSIBLE_NS)
     assert log.lines == []

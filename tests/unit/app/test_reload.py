@@ -271,7 +271,7 @@ def test_sighup_reloads_without_stopping():
     run(scenario)
 
 
-def test_confirmed_removal_keeps_reregistered_entry():
+def test_late_sync_of_removal_keeps_reregistered_service():
     node = NodeInfo("n", "id", "10.0.0.1", "dc1", {}, {})
     state = LocalState(node, changed=lambda: None)
     state.node_in_sync = True
@@ -284,7 +284,7 @@ def test_confirmed_removal_keeps_reregistered_entry():
     assert state.plan()[0].services == ("web",)
 
 
-def test_unchanged_entries_are_not_resynced():
+def test_reload_resyncs_only_changed_services():
     async def scenario(it):
         state = it.agent.state
         for entry in (*state.services.values(), *state.checks.values()):

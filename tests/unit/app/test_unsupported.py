@@ -75,7 +75,7 @@ def run(scenario, **flags):
         world.run(main())
 
 
-def test_all_check_types_register_and_failure_registers_nothing():
+def test_every_check_type_registers_but_invalid_check_rejects_its_service():
     async def scenario(agent, put):
         for number, check in enumerate(CHECKS):
             assert await put("/v1/agent/check/register", {"Name": f"c{number}", **check}) == (200, "")

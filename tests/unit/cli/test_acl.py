@@ -76,7 +76,7 @@ def test_every_recorded_command_has_its_flags():
         ("templated-policy preview", "exactly one templated policy"),
     ],
 )
-def test_usage_error_precedes_any_request(line, text):
+def test_usage_error_exits_1_without_sending_request(line, text):
     code, out, err, seen = ask(["acl", *line.split()])
     assert (code, out, seen) == (1, "", [])
     assert text in err
@@ -183,7 +183,7 @@ def test_healthcheck_needs_no_token_and_is_not_refused(agent):
     assert (code, out.split()[1]) == (0, "200")
 
 
-def test_troubleshoot_reports_missing_permissions_as_such(agent):
+def test_troubleshoot_names_missing_acl_permission(agent):
     blind = secret_with("blind", 'agent "one" { policy = "read" }')
     assert run("troubleshoot", blind) == (
         1,

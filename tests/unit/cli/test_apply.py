@@ -121,7 +121,7 @@ def test_concurrent_change_conflicts_and_rerun_succeeds(site, monkeypatch):
     assert site.apply()[1].endswith("Success! 136 created, 1 updated, 0 deleted, 64 unchanged.\n")
 
 
-def test_export_reports_keys_that_cannot_be_files_and_prune_keeps_them(site, tmp_path):
+def test_export_skips_keys_unusable_as_file_names_and_prune_keeps_them(site, tmp_path):
     odd = [
         "../out",
         "app/../../../out",
@@ -192,7 +192,7 @@ def test_read_only_token_shows_diff_and_writes_nothing(site):
 
 @pytest.mark.parametrize("key", ["top", "app/a"])
 @pytest.mark.parametrize("command", ["apply", "export"])
-def test_missing_token_is_reported(site, command, key):
+def test_apply_and_export_without_token_say_no_token_was_given(site, command, key):
     site.write({f"kv/{key}": "v"})
     code, _, err = site.run(command, site.root, token="")
     assert code == 1 and "No token was given" in err
@@ -224,7 +224,7 @@ def test_directory_without_settings_prunes_nothing(site):
     assert (code, set(site.keys())) == (0, {"moved/a"}) and "kv/moved: it contains only ignored files" in err
 
 
-def test_pruning_policy_in_use_warns(site):
+def test_pruning_policy_in_use_warns_about_affected_tokens(site):
     site.token(RULES)
     site.write({"policies/other.hcl": RULES})
     code, _, err = site.apply("-prune", "-dry-run")

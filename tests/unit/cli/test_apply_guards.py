@@ -17,7 +17,7 @@ def site(tmp_path):
         yield made
 
 
-def test_each_invalid_acl_file_is_reported(site):
+def test_apply_lists_every_invalid_acl_file_and_writes_nothing(site):
     mistakes = {
         "policies/orphan.meta.json": ("{}", "no valid file with the rules"),
         "policies/twice.json": ('{"operator": "read"}', "is also defined in"),
@@ -98,7 +98,7 @@ def test_policy_is_not_written_over_a_concurrent_change(site, monkeypatch, event
 
 
 @pytest.mark.parametrize(("field", "kind"), [("Policies", "policy"), ("Roles", "role")])
-def test_prune_deletes_last_policy_or_role_in_manifest(site, field, kind):
+def test_prune_deletes_policy_or_role_named_in_manifest_without_file(site, field, kind):
     content = ("-rules", RULES) if kind == "policy" else ("-service-identity", "web")
     assert site.run("acl", kind, "create", "-name=app", *content)[0] == 0
     site.write({MANIFEST: f'{{"{field}": ["app"]}}'})

@@ -176,12 +176,12 @@ def test_json_flag_without_list_is_rejected_early(run, command):
     assert run(command, ["-format=json"]) == (1, "", "-format=json needs -list\n", [])
 
 
-def test_unenrolled_agent_is_reported(run):
+def test_token_command_on_unenrolled_cluster_points_to_agent_init(run):
     code, _, err, _ = run("token", [], Reply(404, 0, b""))
     assert code == 1 and "not created with `agent -init`" in err
 
 
-def test_removal_lists_exposed_tokens_and_survives_admin_rotation(run):
+def test_removal_output_is_complete_despite_admin_token_rotation(run):
     denied = Reply(403, 0, b"ACL not found")
     answers = progress(2, "shut", "", {"id": "mine"}), denied, denied, progress(3, "spread", "a"), progress(6, "", "")
     code, out, _, _ = run("remove", ["c"], *answers)
@@ -227,7 +227,7 @@ def test_credentials_are_private_and_show_expiry(run, tmp_path, flags, file):
     assert "PRIVATE" not in str(asked)
 
 
-def test_credentials_never_overwrite_and_keep_their_key(run, tmp_path):
+def test_credentials_command_refuses_nonempty_directory_and_reuses_key(run, tmp_path):
     first, second = tmp_path / "first", tmp_path / "second"
     assert run("credentials", ["x", f"-out={first}"], Reply(500, 0, b"EOF"))[0] == 1
     key = contents(first)["key.pem"]
@@ -241,7 +241,7 @@ def test_credentials_never_overwrite_and_keep_their_key(run, tmp_path):
     assert written["key.pem"] == contents(second)["key.pem"] == key
 
 
-def test_rotate_and_list_show_expired_credentials(run):
+def test_rotate_and_credentials_list_show_expired_holders(run):
     begun, done = ({"Generation": 2, "Stage": stage, "Machines": HOLDERS} for stage in ("spread", ""))
     assert run("rotate gossip", [], begun, done)[1].splitlines() == [
         "Rotation does not update these credential holders, so they need new files from `cluster credentials`: real",

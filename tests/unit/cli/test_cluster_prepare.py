@@ -10,7 +10,7 @@ def contents(folder):
     return {path.name: path.read_text() for path in folder.iterdir()}
 
 
-def test_files_are_private_and_rerun_adds_only_missing_ones(tmp_path, capsys):
+def test_prepare_writes_private_files_and_rerun_recreates_only_missing_ones(tmp_path, capsys):
     folder = tmp_path / "new"
     assert main(["cluster", "prepare", "-out", str(folder)]) == 0
     first = contents(folder)

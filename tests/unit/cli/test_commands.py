@@ -41,7 +41,7 @@ NEED_NO_AGENT = {
         if p.id in NEED_NO_AGENT
     ],
 )
-def test_usage_errors_are_reported(run):
+def test_usage_errors_match_recording(run):
     assert_same(run, replay(run, CLOSED, make_env=real_env), CLOSED)
 
 
@@ -128,7 +128,7 @@ def test_definition_keys_map_to_api_names():
 
 
 @pytest.mark.parametrize("verb", ["register", "deregister"])
-def test_file_without_services_is_reported(verb, tmp_path):
+def test_file_without_services_prints_notice_and_sends_no_request(verb, tmp_path):
     file = tmp_path / "web.json"
     file.touch()
     assert ask(["services", verb, str(file)]) == (0, "", f"No service is defined in {file}\n", [])
@@ -231,7 +231,7 @@ def test_windows_encoded_entry_is_accepted():
         ("memberz", 127, "Usage: pyconsul [--version] [--help]", 'There is no command "pyconsul memberz". Did you m'),
     ],
 )
-def test_error_is_printed_before_and_after_short_usage(words, code, first, last, monkeypatch):
+def test_usage_error_prints_cause_first_and_hint_last(words, code, first, last, monkeypatch):
     monkeypatch.setattr("sys.argv", ["/usr/bin/pyconsul"])
     ended, out, err = replay({"argv": ["pyconsul", *words.split()]}, CLOSED)
     lines = err.rstrip("\n").split("\n")

@@ -378,7 +378,7 @@ def test_token_file_wins_over_token(tmp_path):
     assert (code, "Error loading token file: open /nope/x: no such file or directory" in err) == (1, True)
 
 
-def test_https_to_plain_server_is_reported():
+def test_https_to_plain_server_gives_go_error_message():
     with server(lambda *_: (200, [])) as address:
         code, _, err = replay({"argv": ["consul", "members"], "env": {"CONSUL_HTTP_SSL": "true"}}, address)
     assert code == 1
@@ -450,7 +450,7 @@ def test_keyring_output_matches_recording(run):
     assert asked == ([] if expected is None else [(expected[0], f"/v1/operator/keyring{expected[1]}", expected[2])])
 
 
-def test_keyring_takes_one_action_and_lists_primary_keys_and_messages():
+def test_keyring_rejects_multiple_actions_and_lists_primary_keys():
     run = {"argv": ["consul", "keyring", "-list", "-use", FIRST]}
     assert replay(run, CLOSED) == (1, "", "Only a single action is allowed\n")
     (answer,) = pools()[1:]

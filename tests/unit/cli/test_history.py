@@ -74,7 +74,7 @@ def test_rollback_reports_unknown_outcome(agent, monkeypatch):
     assert "may have been" not in run(agent, "kv", "rollback", "-recurse", "app/doubt", 10**9)[2]
 
 
-def test_unretained_value_is_reported_and_not_written(agent):
+def test_rollback_to_unretained_value_fails_and_changes_nothing(agent):
     agent.kv.put("secret", "old")
     agent.kv.put("secret", "new")
     old, new = agent.kv.history("secret")
@@ -123,7 +123,7 @@ def test_dry_run_shows_diff_and_writes_nothing(agent):
     assert agent.kv.keys("dry/", limit=1, after="dry/flags") == ["dry/same"]
 
 
-async def test_rollback_crosses_restore_and_follow_reports_it():
+async def test_restore_ends_change_watch_but_rollback_still_works():
     async with AsyncAgent() as agent:
         client = agent.client
         await client.kv.put("k", "old")
@@ -143,7 +143,7 @@ async def test_rollback_crosses_restore_and_follow_reports_it():
             await anext(client.watch_changes(key="k", timeout=0.05))
 
 
-def test_tree_rollback_follows_plan_and_skips_held_lock(agent):
+def test_recursive_rollback_follows_plan_and_skips_held_lock(agent):
     kv = agent.kv
     for key in ("a", "lock"):
         kv.put(f"app/tree/{key}", "good")

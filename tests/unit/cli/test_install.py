@@ -108,7 +108,7 @@ def test_lost_enrollment_does_not_yield_unsecured_agent(system):
     assert "has lost its enrollment" in refusal()
 
 
-def test_paths_become_absolute(system, tmp_path, monkeypatch):
+def test_relative_flag_paths_become_absolute_in_unit(system, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "a.hcl").write_text("")
     out = run("-dry-run", "-config-file=a.hcl", "-log-file=logs/", "-node-meta=a:b", "-rejoin=false")[1]
@@ -160,7 +160,7 @@ def test_bad_flags_change_nothing(system, words, cause):
     assert not install.CONFIG_DIR.exists()
 
 
-def test_missing_systemd_is_reported(system, monkeypatch, tmp_path):
+def test_install_is_refused_without_systemd(system, monkeypatch, tmp_path):
     monkeypatch.setattr(systemd, "SYSTEMD_RUN_DIR", tmp_path / "none")
     assert "does not use systemd" in refusal("-init")
 

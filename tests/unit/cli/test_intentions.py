@@ -135,7 +135,7 @@ def test_invalid_file_is_rejected(tmp_path, content, text):
         (["match", "-source", "-destination", "a"], 1, "Error: only one of -source or -destination may be specified"),
     ],
 )
-def test_usage_errors_are_reported(words, code, text):
+def test_usage_errors_give_expected_message_and_exit_code(words, code, text):
     assert replay({"argv": ["consul", "intention", *words]}, CLOSED) == (code, "", f"{text}\n")
 
 

@@ -47,7 +47,7 @@ def later():
 
 
 @pytest.mark.parametrize("command", TREES)
-def test_recursive_read_without_token_warns(agent, command):
+def test_recursive_read_without_token_warns_keys_may_be_hidden(agent, command):
     code, out, err = kv(agent, *command)
     assert (code, out) == (0, "[]\n" if command == ("export",) else "")
     assert err == f"{DOUBT}no token was given, and ACLs do not allow reading all keys\n"
@@ -59,7 +59,7 @@ def test_output_matches_recording_except_warning(agent):
 
 
 @pytest.mark.parametrize("command", TREES)
-def test_warning_appears_only_for_partly_readable_tree(agent, command):
+def test_hidden_keys_warning_appears_only_for_partly_readable_prefix(agent, command):
     token = token_for(agent, 'key_prefix "app/" { policy = "read" } key "secret" { policy = "read" }')
     code, out, err = kv(agent, *command, token=token)
     assert (code, "app/" in out, "secret" in out) == (0, True, False)
@@ -88,7 +88,7 @@ def test_newer_version_warns_about_nested_deny_rule(later, command, prefix):
     assert (code, err) == (0, "Warning: the result is incomplete: ACLs hide some keys from the token\n")
 
 
-def test_denied_tree_warns_under_default_allow(later):
+def test_export_of_denied_prefix_warns_keys_may_be_hidden_under_default_allow(later):
     token = token_for(later, 'key_prefix "absent/" { policy = "deny" }')
     assert kv(later, "export", "absent/", token=token)[2].startswith(DOUBT)
 

@@ -130,7 +130,7 @@ def test_invalid_log_level_shows_agent_error():
         assert run(at(case["argv"], address)) == (1, case["stdout"], "")
 
 
-def test_environment_overrides_flag():
+def test_consul_rpc_addr_variable_overrides_rpc_addr_flag():
     case = next(case for name, case in recordings() if name == "consul-0.7.5/members")
     with agent_that_says(sides(case)[1]) as address:
         code, out, _ = run(["members", "-rpc-addr=127.0.0.1:1"], CONSUL_RPC_ADDR=address)
@@ -160,7 +160,7 @@ def test_unreachable_agent_is_reported_on_stdout(command, address, reason):
         (ipc.encode(ipc.ResponseHeader(seq=1, error="no")), "no"),
     ],
 )
-def test_malformed_response_is_reported(answers, reason):
+def test_malformed_response_exits_1_with_reason(answers, reason):
     with agent_that_says(answers) as address:
         assert run(["reload", f"-rpc-addr={address}"]) == (1, f"Error reloading: {reason}\n", "")
 

@@ -40,7 +40,7 @@ def test_data_dir_flag_is_accepted_and_missing_file_fails(tmp_path):
     assert check("raft/snapB.snap", str(tmp_path / "none"))[0] == 1
 
 
-def test_config_only_service_is_checked(tmp_path):
+def test_service_defined_only_in_config_file_is_checked_for_blockers(tmp_path):
     sidecar = 'connect { sidecar_service { proxy { config { envoy_bootstrap_json_tpl = "{}" } } } }'
     (tmp_path / "web.hcl").write_text(f'bind_addr = "127.0.0.1"\nservice {{\nname = "web"\nport = 80\n{sidecar}\n}}')
     code, text = check("raft/snapB.snap", str(tmp_path))

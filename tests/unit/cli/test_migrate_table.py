@@ -116,13 +116,13 @@ def test_supported_features_do_not_block():
 
 
 @pytest.mark.parametrize(("accepted", "expected"), [("True", {REFUSED_ROUTES: ["http-route/r"]}), ("False", {})])
-def test_route_accepted_only_by_consul_is_reported(accepted, expected):
+def test_route_accepted_only_by_consul_is_listed_as_unsupported(accepted, expected):
     status = {"Conditions": [{"Type": "Accepted", "Status": accepted}]}
     route = decode(HTTPRouteConfigEntry, {"Name": "r", "Rules": [{"Services": [{"Name": "tcp"}]}], "Status": status})
     assert unsupported_features(state_with(("config_entries", route))) == expected
 
 
-def test_kubernetes_synced_service_is_reported():
+def test_kubernetes_synced_service_gets_catalog_sync_warning():
     synced = NodeService(service="orders", meta={"external-source": "kubernetes"})
     assert unsupported_features(state_with(("services", ServiceRow("k8s-sync", synced)))) == {
         CATALOG_SYNC_WARNING: ["orders"]
@@ -138,7 +138,7 @@ def test_kubernetes_synced_service_is_reported():
         ("deny", {"*": "allow"}, {}),
     ],
 )
-def test_call_allowed_only_under_consul_is_reported(to_all, sources_of_web, expected, monkeypatch):
+def test_call_allowed_only_by_consul_gets_intention_precedence_warning(to_all, sources_of_web, expected, monkeypatch):
     rows = [
         Intention(source_name=name, destination_name="web", action=action) for name, action in sources_of_web.items()
     ]

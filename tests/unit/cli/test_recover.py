@@ -74,7 +74,7 @@ def test_nothing_changes_without_confirmation(tmp_path, answer):
     assert not (Path(path) / "raft" / "peers.json").exists()
 
 
-def test_remote_servers_are_listed(tmp_path):
+def test_peer_flag_adds_remote_server_to_peers_file(tmp_path):
     path = server(tmp_path, 1, term=3, index=9)
     assert recover("-yes", f"-peer={IDS[4]}=10.9.9.9:8300", path)[0] == 0
     rows = json.loads((Path(path) / "raft" / "peers.json").read_bytes())
@@ -125,7 +125,7 @@ def test_next_steps_are_shown_only_when_enrolled(tmp_path):
     assert "among the lost writes is undone" in recover("-yes", path)[1]
 
 
-def test_quorum_is_advised_to_start_normally(tmp_path):
+def test_recover_refuses_when_survivors_form_quorum(tmp_path):
     paths = [server(tmp_path, number, term=3, index=9) for number in (1, 2, 3)]
     code, _, err = recover("-yes", *paths)
     assert code == 1

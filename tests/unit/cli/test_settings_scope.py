@@ -103,7 +103,7 @@ def test_invalid_scope_flag_writes_nothing(site, flag):
 
 
 @pytest.mark.parametrize("text", ["", "[]", '{"Excludes": []}', '{"Prefixes": "a/"}', '{"Roles": [], "Roles": ["a"]}'])
-def test_invalid_manifest_is_reported(site, text):
+def test_invalid_manifest_aborts_apply_with_file_and_line(site, text):
     site.write({MANIFEST: text, "kv/a/1": "v"})
     code, _, err = site.apply()
     assert (code, site.keys()) == (1, {}) and f"{MANIFEST}:1: " in err
@@ -118,7 +118,7 @@ def test_out_of_scope_file_stops_apply_and_survives_export(site, name, text):
     assert site.export()[0] == 0 and (site.root / name).exists()
 
 
-def test_last_entry_of_kind_is_pruned_only_with_manifest(site):
+def test_last_config_entry_of_kind_is_pruned_only_with_manifest(site):
     site.write({"config/db.json": INTENTIONS, "kv/config/web/data": "v", "web.hcl": DEFAULTS})
     site.put("config/billing/data", "other/a")
     assert "Ignored " in site.apply()[2]
@@ -144,7 +144,7 @@ def test_program_state_in_an_old_export_does_not_reach_an_empty_cluster(site):
     assert (code, site.keys()) == (0, {}) and "Skipped apps/safe/: Vault" in err
 
 
-def test_manifest_must_name_program_state_to_own_it(site):
+def test_program_state_is_exported_only_if_prefix_names_it(site):
     site.set(PROGRAMS)
     assert "Warning: the manifest includes apps/pg/" in site.export("-prefix=apps/", "-prefix=apps/pg/")[2]
     assert set(files_in(site.root)) == {MANIFEST, "kv/apps/pg/initialize", "kv/apps/pg/config"}
@@ -296,7 +296,7 @@ def test_kv_import_writes_program_state_with_a_warning(site):
     assert (code, site.keys()) == (0, PROGRAMS) and "overwrites apps/safe/, and Vault keeps its state there" in err
 
 
-def test_prefix_inside_program_state_warns(site):
+def test_prefix_inside_vault_state_warns_on_export_and_apply(site):
     site.set(PROGRAMS)
     warning = "Warning: the manifest includes apps/safe/, and Vault keeps its state there"
     assert warning in site.export("-prefix", "apps/safe/logical")[2]

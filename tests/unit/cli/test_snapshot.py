@@ -153,7 +153,7 @@ def test_damaged_download_does_not_replace_existing_archive(here):
     assert (here / "s.snap").read_bytes() == b"the old one"
 
 
-def test_unwritable_path_is_reported(here):
+def test_save_to_unwritable_path_exits_1_naming_file(here):
     with server(lambda *_: (200, {}, b"", False)) as address:
         run = {"argv": ["consul", "snapshot", "save", "nowhere/s.snap"]}
         text = "Error writing unverified snapshot file: open nowhere/s.snap.unverified: no such file or directory\n"

@@ -47,7 +47,7 @@ def run(cluster, folder, *flags):
     return code, out.getvalue(), err.getvalue()
 
 
-def test_names_sort_by_time():
+def test_archive_names_sort_by_time():
     assert archive_name(0) == "consul-19700101T000000Z.snap"
     assert archive_name(999_999_999) < archive_name(1_000_000_000)
 
@@ -89,7 +89,7 @@ def test_new_cluster_restores_newest_valid_archive(tmp_path):
 @pytest.mark.parametrize(
     "cluster", [Cluster(keys=("a",)), Cluster(services=("consul", "web")), Cluster(index=1_000_000)]
 )
-def test_used_cluster_is_never_overwritten(tmp_path, cluster):
+def test_restore_is_skipped_if_cluster_has_data(tmp_path, cluster):
     (tmp_path / archive_name(2)).write_bytes(ARCHIVE)
     code, out, _ = run(cluster, tmp_path, "-restore")
     assert (code, cluster.restored) == (0, [])
@@ -97,7 +97,7 @@ def test_used_cluster_is_never_overwritten(tmp_path, cluster):
 
 
 @pytest.mark.parametrize(("index", "warns"), [(5, True), (1_000_000, False)])
-def test_skipped_restore_warns_if_the_cluster_is_behind_the_archive(tmp_path, index, warns):
+def test_skipped_restore_warns_of_data_loss_if_cluster_is_behind_archive(tmp_path, index, warns):
     (tmp_path / archive_name(2)).write_bytes(ARCHIVE)
     code, _, err = run(Cluster(services=("consul", "web"), index=index), tmp_path, "-restore")
     assert (code, "may have lost data" in err) == (0, warns)
@@ -112,7 +112,7 @@ def test_invalid_arguments_are_rejected(tmp_path, flags, text):
     assert text in err
 
 
-def test_missing_directory_is_reported(tmp_path):
+def test_missing_local_path_prints_not_a_directory_error(tmp_path):
     assert run(Cluster(), tmp_path / "none")[2] == f"-local-path {tmp_path / 'none'} is not a directory\n"
 
 
@@ -154,7 +154,7 @@ def test_negative_interval_is_rejected(tmp_path):
 
 
 @pytest.mark.parametrize(("backup", "is_enrolled"), [("s1:/old.backup", True), ("s1:/old.snap", False)])
-def test_restore_mentions_missed_writes_and_if_enrolled_join_tokens(tmp_path, backup, is_enrolled):
+def test_restore_warns_about_revoked_join_tokens_only_for_enrolled_cluster(tmp_path, backup, is_enrolled):
     def cluster(method, *request):
         return (200, {"X-Pyconsul-Backup": backup}, b"", False) if method == "PUT" else Cluster()(method, *request)
 

@@ -82,7 +82,7 @@ def test_certificates_are_regenerated_only_on_request_with_same_ca(made):
     assert not [name for name in os.listdir(made / "server") if name.startswith("tmp")]
 
 
-def test_settings_use_target_directory(tmp_path, monkeypatch):
+def test_generated_settings_refer_to_installed_directory(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     code, out, _ = quickstart("-installed=/etc/consul tls", "-out=x y", "-additional-dnsname=node1.example")
     assert code == 0

@@ -220,7 +220,7 @@ def test_isolated_agent_gets_advice():
     ]
 
 
-def test_missing_agent_is_reported():
+def test_unreachable_agent_exits_1_with_advice():
     code, _, err, _ = ask(["troubleshoot", f"-http-addr={CLOSED}"])
     assert code == 1
     assert err.startswith("no agent is responding: ")
@@ -260,7 +260,7 @@ def test_unreadable_catalog_is_not_reported_as_empty():
     ]
 
 
-def test_http_429_is_reported_immediately(monkeypatch):
+def test_http_429_fails_fast_naming_connection_limit(monkeypatch):
     monkeypatch.setattr(troubleshoot, "RATE_LIMIT_RETRY_S", 0.5)
     refusal = 429, b"Your IP is issuing too many concurrent connections, please rate limit your calls\n"
     began = time.monotonic()

@@ -105,7 +105,7 @@ def test_each_broken_component_is_reported(flag, failures):
     ]
 
 
-def test_wrong_endpoint_is_reported():
+def test_missing_upstream_or_wrong_admin_endpoint_exits_1_with_reason():
     for (code, out, err), words in (
         (troubleshoot("proxy"), "-upstream-envoy-id OR -upstream-ip is required"),
         (troubleshoot("upstreams", responses={}), "is not Envoy's admin API"),
@@ -161,7 +161,7 @@ def test_gateway_upstreams_are_its_services(kind):
 
 
 @pytest.mark.parametrize(("updates", "words"), [(0, "has received no configuration"), (1, "✓ Envoy is connected")])
-def test_connection_counts_only_after_first_agent_response(updates, words):
+def test_envoy_counts_as_connected_only_after_first_config_update(updates, words):
     stats = [
         {"name": "control_plane.connected_state", "value": 1},
         {"name": "cluster_manager.cds.update_success", "value": updates},

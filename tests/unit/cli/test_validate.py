@@ -37,12 +37,12 @@ def validate(run, tmp_path):
     return command
 
 
-def test_missing_server_addresses_only_warn(validate):
+def test_auto_encrypt_without_retry_join_is_valid_with_warning(validate):
     code, said = validate({"ca_file": "ca.pem", "auto_encrypt": {"tls": True}}, ca=CA.pem)
     assert (code, "auto_encrypt.tls needs retry_join or -retry-join" in said) == (0, True)
 
 
-def test_invalid_sidecars_are_reported(validate):
+def test_validate_detects_exhausted_sidecar_ports_and_disabled_scripts(validate):
     def services(*sidecars):
         return [{"name": f"s{n}", "port": 80, "connect": {"sidecar_service": each}} for n, each in enumerate(sidecars)]
 
@@ -58,11 +58,11 @@ def test_expected_status_may_be_single_code(validate):
     assert validate({"check": check, "service": {"name": "web", "check": check}}) == (0, "")
 
 
-def test_ignored_option_is_reported(validate):
+def test_ignored_option_warns_that_it_has_no_effect(validate):
     assert validate({"protocol": 3}) == (0, "protocol is set, but has no effect in this version\n")
 
 
-def test_missing_file_warns_and_damaged_file_fails(validate):
+def test_missing_tls_key_only_warns_but_mismatched_key_fails_validation(validate):
     certificate, key = CA.sign("a", valid=(-DAY, 90 * DAY))
     missing = "open key.pem: no such file or directory: an agent cannot start without it\n"
     assert validate(TLS, ca=CA.pem, cert=certificate) == (0, missing)
@@ -90,7 +90,7 @@ def test_missing_file_warns_and_damaged_file_fails(validate):
         ),
     ],
 )
-def test_missing_startup_requirements_warn(validate, keys, warning):
+def test_validate_warns_about_missing_directories_certificates_and_bad_address(validate, keys, warning):
     certificate, key = CA.sign("a", valid=(-DAY, 90 * DAY))
     code, said = validate(keys, ca=CA.pem, cert=certificate, key=key)
     assert (code, said.strip()) == (0, warning)
@@ -101,7 +101,7 @@ def test_file_as_data_dir_is_rejected(validate):
     assert (code, 'data_dir "a.json" is not a directory' in said) == (1, True)
 
 
-def test_non_pem_file_is_reported(validate, tmp_path):
+def test_non_pem_file_error_describes_actual_format(validate, tmp_path):
     certificate, key = CA.sign("a")
     said = validate(TLS, ca=CA.pem, cert=certificate, key=base64.b64encode(key.encode()).decode())[1]
     assert "key.pem contains no private key in PEM form: the file is base64-encoded PEM" in said
@@ -115,7 +115,7 @@ def test_expired_certificate_error_names_file(validate):
     assert validate(TLS, ca=CA.pem, cert=certificate, key=key) == (0, said)
 
 
-def test_name_constraint_violations_are_reported(validate):
+def test_certificate_names_forbidden_by_ca_constraints_give_warning(validate):
     authority = Authority(make_key=p256_key, permitted=["consul"])
     certificate, key = authority.sign("client.dc1.consul", "db.example.com", "10.0.0.1", valid=(-DAY, 90 * DAY))
     code, said = validate(TLS, ca=authority.pem, cert=certificate, key=key)
@@ -148,7 +148,7 @@ def test_certificate_creation_honors_ca_constraints(run, tmp_path):
         (f'"{"HUSH" * 9}"\n', "token.pem has quotes around the token"),
     ],
 )
-def test_malformed_token_file_is_reported(run, text, cause):
+def test_malformed_token_file_is_rejected_without_showing_secret(run, text, cause):
     code, said = run("members -http-addr=unix://none -token-file=token.pem", token=text)
     assert (code, cause in said, "HUSH" in said) == (1, True, False)
 

@@ -46,7 +46,7 @@ def test_watch_filter_is_rejected_on_reference_version():
     assert code == 1 and err.endswith("-filter needs an agent with present_version 1.16.4 or later.\n")
 
 
-def test_snapshot_save_appends_filename_fields_and_output_decodes(address, tmp_path):
+def test_snapshot_saved_with_append_filename_can_be_decoded(address, tmp_path):
     consul(address, "kv", "put", "k", "v")
     (tmp_path / "web.json").write_text('{"Kind": "service-defaults", "Name": "web"}')
     consul(address, "config", "write", tmp_path / "web.json")
@@ -115,6 +115,6 @@ def test_usage_of_several_datacenters_has_totals(address):
         ("watch -type=key -key=k -filter=x", "Invalid parameters: [filter]"),
     ],
 )
-def test_usage_error_precedes_any_request(words, text):
+def test_invalid_flag_value_exits_1_without_contacting_agent(words, text):
     code, out, err = consul(CLOSED, *words.split())
     assert (code, out) == (1, "") and text in err

@@ -41,7 +41,7 @@ def test_new_server_is_appended_to_list():
     assert servers.first == ONE
 
 
-def test_failure_rotates_the_first_server_once():
+def test_repeated_failure_of_same_server_rotates_list_once():
     servers = listing(ONE, TWO, THREE)
     servers.mark_failed(ONE)
     servers.mark_failed(ONE)  # another call that was under way at the time

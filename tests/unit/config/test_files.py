@@ -138,7 +138,7 @@ def test_file_extension_is_case_insensitive(tmp_path):
     assert read(tmp_path).node_name == "loud"
 
 
-def test_error_lists_skipped_files(tmp_path):
+def test_config_error_lists_skipped_files(tmp_path):
     (tmp_path / "agent.conf").write_text('data_dir = "/d"')
     with pytest.raises(ConfigError) as refused:
         configure(Sources(paths=[str(tmp_path)]), files=RealFiles(), interfaces=[], hostname="h")

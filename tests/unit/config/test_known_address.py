@@ -63,7 +63,7 @@ def test_names_come_from_the_enrollment_and_cannot_be_overridden(tmp_path):
         pytest.param("eth0=203.0.113.5* wg0=10.0.0.5", "eth0=203.0.113.5*", None, id="only the public network"),
     ],
 )
-def test_advertise_address_stays_on_known_network_or_waits(tmp_path, before, after, expected):
+def test_advertise_address_is_chosen_only_from_previously_used_network(tmp_path, before, after, expected):
     enroll(tmp_path)
     start(tmp_path, before)
     resolved = start(tmp_path, after).resolved

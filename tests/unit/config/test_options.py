@@ -92,7 +92,7 @@ def test_flags_win_over_files_and_list_flags_come_first():
     assert (result.ports.http, result.ports.dns) == (3, 2)
 
 
-def test_directory_is_read_in_order_and_other_files_warn():
+def test_config_directory_is_read_in_name_order_and_skips_other_extensions():
     files = {
         "c/b.json": '{"domain": "b"}',
         "c/a.json": '{"domain": "a"}',
@@ -315,7 +315,7 @@ def test_templates_handle_dual_stack_loopback_on_routed_host(template, text):
     assert expand(template, [LOOPBACK, *routed]) == text
 
 
-def test_bind_addr_template_error_is_reported():
+def test_unknown_function_in_bind_addr_template_raises_config_error():
     with pytest.raises(ConfigError, match=r'bind_addr: .* function "GetPrivatIP" not defined'):
         options({"bind_addr": "{{ GetPrivatIP }}"})
 
@@ -345,7 +345,7 @@ def test_template_error_names_option_and_function():
         )
 
 
-def test_invalid_address_is_reported():
+def test_invalid_or_multiple_addresses_raise_error_naming_key():
     for key in ("client_addr", "advertise_addr", "advertise_addr_ipv4", "serf_lan"):
         with pytest.raises(ConfigError, match=rf"\* {key}: invalid ip address: node1\.example\n"):
             options({key: "node1.example"})
@@ -359,7 +359,7 @@ def test_unmatched_advertise_template_uses_private_address():
     assert 'advertise_addr: {{ GetInterfaceIP "eth7" }} matches no address, so the default is used' in found.warnings
 
 
-def test_unmatched_template_is_reported():
+def test_unmatched_advertise_template_warns_and_uses_bind_address():
     found = options({"advertise_addr": '{{ GetInterfaceIP "eth7" }}', "bind_addr": "10.1.0.2"})
     assert found.resolved.advertise == "10.1.0.2"
     assert 'advertise_addr: {{ GetInterfaceIP "eth7" }} matches no address, so 10.1.0.2 is used' in found.warnings

@@ -86,12 +86,12 @@ FILES = (
     ("number", "place"),
     list(enumerate(["a.json:1", "a.json:2", "a.json:3", "b.hcl:4", "b.hcl:6", "b.hcl:6", "b.hcl:1"])),
 )
-def test_merged_list_element_is_located(number, place):
+def test_error_in_merged_list_element_gets_its_file_and_line(number, place):
     text = f"services[{number}]: it is bad"
     assert Origins(FILES).add_locations(text) == f"{text} ({place})"
 
 
-def test_bootstrap_entry_is_located():
+def test_error_in_bootstrap_config_entry_gets_its_file_and_line():
     text = "config_entries.bootstrap[1]: bad"
     content = 'config_entries {\n bootstrap { kind = "a" }\n bootstrap {\n kind = "b"\n}\n}'
     assert Origins((("a.hcl", content),)).add_locations(text) == f"{text} (a.hcl:3)"

@@ -137,7 +137,7 @@ def test_reverse_names_and_other_configurations_do_not_use_the_cache():
         assert servers.times(methods.HEALTH_SERVICE_NODES) == 2
 
 
-def test_too_stale_entry_is_refetched_from_leader():
+def test_lookup_older_than_max_stale_is_refetched_from_leader():
     class Old(Servers):
         async def call(self, method, request):
             reply = await super().call(method, request)

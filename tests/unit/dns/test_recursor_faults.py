@@ -45,7 +45,7 @@ def test_broken_domain_does_not_mark_recursor_failed():
     recursive(work, rcode=dns.SERVFAIL)
 
 
-def test_failures_are_logged_once_and_expire():
+def test_recursor_failure_is_logged_once_and_later_forgotten():
     now, log, recursor = [0.0], Recorder(), ("::1", 53)
     health = RecursorHealth(lambda: now[0], log)
     for _ in range(10):
@@ -58,7 +58,7 @@ def test_failures_are_logged_once_and_expire():
 
 
 @pytest.mark.parametrize("transport", ["udp", "tcp"])
-def test_self_recursion_fails_fast_and_is_reported(transport):
+def test_agent_as_own_recursor_gets_fast_servfail_and_is_marked_failing(transport):
     async def work(setup, upstream):
         began = asyncio.get_running_loop().time()
         for _ in range(FAILURE_THRESHOLD):
@@ -99,7 +99,7 @@ def test_response_has_opt_record_only_if_query_does(config, question, rcode):
         ("2001:db8::1", "AAAA", [dns.CNAME, dns.AAAA]),
     ],
 )
-def test_hostname_resolves_only_to_requested_family(name, address, asked, types):
+def test_cname_target_address_is_included_only_if_it_matches_query_type(name, address, asked, types):
     catalog = Catalog()
     catalog.register({"Node": "real", "Address": address})
     catalog.register({"Node": "alias", "Address": "real.node.consul", "Service": {"Service": "db"}})

@@ -117,7 +117,7 @@ def test_common_queries_are_served_from_cache(instances, type_, edns):
     assert asyncio.run(both_ways(web(instances), DNSConfig(), [question], rounds=6)) == 5
 
 
-def test_each_query_uses_expected_cache_strategy():
+def test_reply_builder_depends_on_instance_count_and_query_type():
     def way(count, type_):
         asked = reply_cache.resolve.RecordContext("web.service.consul.", type_, "dc1", 0, False, DNSConfig())
         rows = list(web(count)._instances(request_for("web")))

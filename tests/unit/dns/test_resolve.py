@@ -159,7 +159,7 @@ def test_only_passing_excludes_warning_instances():
         ("dc2", AAAA, "2001:db8::1"),
     ],
 )
-def test_addresses_are_translated_by_type_and_for_other_datacenters(datacenter, type_, expected):
+def test_node_address_depends_on_query_type_and_datacenter(datacenter, type_, expected):
     node = instance().node
     assert resolve.node_address(node, type_, datacenter, CONFIG) == expected
 

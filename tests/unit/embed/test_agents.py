@@ -217,7 +217,7 @@ def test_single_bootstrap_server_becomes_leader(consul):
     assert consul.is_leader
 
 
-def test_snapshot_streams_are_buffered_and_endless_streams_rejected(consul):
+def test_send_buffers_snapshot_but_rejects_endless_stream(consul):
     consul.kv.put("a", "1")
     archive = consul.send("GET", "/v1/snapshot").body
     consul.kv.put("a", "2")

@@ -44,13 +44,13 @@ def test_client_resolves_current_service_instances(consul):
             client.get(url)
 
 
-async def test_client_provides_connector(consul):
+async def test_embedded_client_connector_resolves_service_names(consul):
     await consul.service("web", address=consul.http.host, port=consul.http.port)
     async with aiohttp.ClientSession(connector=consul.client.connector()) as client:
         assert (await client.get("http://web.service.consul/v1/status/leader")).status == 200
 
 
-def test_client_provides_settings(consul):
+def test_embedded_client_settings_source_reads_kv(consul):
     class Settings(BaseSettings):
         color: str = ""
 
@@ -59,7 +59,7 @@ def test_client_provides_settings(consul):
 
 
 @pytest.mark.consul(connect={"enabled": True})
-def test_client_provides_identity(consul):
+def test_embedded_client_tls_has_service_identity(consul):
     with consul.client.tls("db") as tls:
         assert tls.identity.name == "db"
 

@@ -99,7 +99,7 @@ def test_soft_limit_is_raised_to_hard_limit():
         assert told.stdout.split() == [str(min(allowed, WANTED_LIMIT)), str(allowed)]
 
 
-def test_burst_is_accepted_in_one_iteration_and_listener_closes(monkeypatch):
+def test_connection_burst_is_accepted_in_one_loop_iteration(monkeypatch):
     monkeypatch.setattr(real_net, "has_plenty", lambda: True)
     accepted = []
 
@@ -122,7 +122,7 @@ def test_burst_is_accepted_in_one_iteration_and_listener_closes(monkeypatch):
     pytest.importorskip("uvloop", reason="asyncio's own loop accepts all that wait").run(scenario())
 
 
-def test_exhaustion_is_reported_while_rejecting_clients():
+def test_can_accept_clients_is_false_with_one_spare_descriptor():
     with used(1 - FREE_FRACTION_TO_ACCEPT - 2 / LIMIT):
         assert has_room(FREE_FRACTION_TO_ACCEPT), "exactly one descriptor is left, and an accepted connection takes it"
         assert not RealHost().can_accept_clients()

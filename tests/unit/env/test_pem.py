@@ -65,7 +65,7 @@ def test_all_key_formats_are_accepted(key, form):
     loaded(certificate, private(key, form))
 
 
-def test_ec_parameters_may_precede_key():
+def test_key_file_starting_with_ec_parameters_loads():
     """As `openssl ecparam -genkey` writes them."""
     parameters = "-----BEGIN EC PARAMETERS-----\nBggqhkjOPQMBBw==\n-----END EC PARAMETERS-----\n"
     loaded(CERTIFICATE, parameters + KEY)
@@ -141,6 +141,6 @@ def test_unterminated_blocks_are_rejected_quickly():
     ],
     ids=["a line is lost", "a character is wrong", "of SSH"],
 )
-def test_damaged_key_is_reported(key, cause):
+def test_damaged_private_key_is_rejected_with_reason(key, cause):
     with pytest.raises(ValueError, match=cause):
         loaded(CERTIFICATE, key)

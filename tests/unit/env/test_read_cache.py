@@ -19,7 +19,7 @@ async def test_least_recently_used_entries_are_evicted_by_size():
     cache.clear()
 
 
-async def test_oversized_entry_removes_only_its_earlier_version():
+async def test_oversized_value_evicts_only_previous_value_of_its_key():
     cache = ReadCache(10 * ENTRY_OVERHEAD_BYTES)
     for key, size in (("a", 0), ("b", 0), ("a", 5 * ENTRY_OVERHEAD_BYTES)):
         cache.put(key, key, size)
@@ -51,7 +51,7 @@ async def test_unique_keys_use_only_the_trial_budget_and_evict_nothing():
 
 
 @pytest.mark.parametrize("repeated_key", [0, UNIQUE_KEYS_MAX], ids=["on-trial", "not-admitted"])
-async def test_trials_pause_while_no_key_is_repeated(repeated_key):
+async def test_trial_admission_pauses_after_many_unique_keys_until_one_repeats(repeated_key):
     cache = ReadCache(4 * MIB, trial_bytes_max=MIB)
     assert all(cache.admits(number) for number in range(UNIQUE_KEYS_MAX))
     cache.put(0, "value", 0)

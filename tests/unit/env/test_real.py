@@ -130,7 +130,7 @@ def test_port_in_use_gives_one_line_error(uvloop):
 
 
 @both_loops
-def test_dial_errors_are_distinguished(uvloop):
+def test_dial_refusal_timeout_and_bind_failure_raise_distinct_errors(uvloop):
     async def test(env):
         with socket.socket() as sleeper:
             sleeper.bind((LOCAL, 0))
@@ -158,7 +158,7 @@ def test_dial_errors_are_distinguished(uvloop):
 
 
 @both_loops
-def test_datagrams_arrive_in_one_drain_and_sends_never_raise(uvloop):
+def test_datagrams_arrive_in_order_and_failed_sends_count_as_dropped(uvloop):
     async def test(env):
         loop = asyncio.get_running_loop()
         got = []

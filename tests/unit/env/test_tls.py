@@ -84,7 +84,7 @@ def test_cli_loads_all_files_in_ca_path(files, tmp_path):
     ("name", "text"),
     [("ca-file", "open /none: no such file or directory"), ("ca-path", "open /none: no such file or directory")],
 )
-def test_missing_ca_is_reported(name, text):
+def test_missing_ca_file_or_path_raises_setup_error(name, text):
     with pytest.raises(SetupError, match=f"Error loading CA File: {text}"):
         _tls({name: "/none"})
 

@@ -73,7 +73,7 @@ def test_no_file_is_written_without_path_or_keys(tmp_path):
 @pytest.mark.parametrize(
     "data", [b"{", b"{}", b"[1]", b'["x"]', b'["AAAA"]', b"[" * 60000, b"\xff", b"[]" + b" " * 70000, b"null"]
 )
-def test_file_that_holds_no_keys_stops_the_agent(tmp_path, data):
+def test_invalid_keyring_file_raises_config_error(tmp_path, data):
     path = tmp_path / "local.keyring"
     path.write_bytes(data)
     with pytest.raises(ConfigError, match="keyring file"):

@@ -92,7 +92,7 @@ def test_members_are_reaped_after_reconnect_or_tombstone_timeout():
     assert said(serf.take()) == ["member-reap b"]
 
 
-def test_member_tag_shortens_both_timeouts():
+def test_member_reconnect_timeout_tag_shortens_time_to_reap():
     serf = new_serf()
     serf.handle(NotifyJoin(node("b", rc_tm="30m")), 0.0)
     serf.handle(NotifyLeave(node("b")), 0.0)
@@ -186,14 +186,14 @@ def test_sole_member_leaves_without_broadcast():
     assert sent(serf) == []
 
 
-def test_unsent_announcement_times_out():
+def test_force_leave_intent_times_out_if_never_broadcast():
     serf = with_members("b", "c")
     ticket = serf.force_leave("b", 0.0)
     serf.tick(5.0)
     assert IntentSent(ticket, timed_out=True) in serf.take()
 
 
-def test_force_leave_of_a_failed_member_makes_it_left():
+def test_force_leave_marks_failed_member_left_and_prune_reaps_it():
     serf = with_members("b", "c")
     serf.handle(NotifyLeave(node("b")), 0.0)
     serf.take()

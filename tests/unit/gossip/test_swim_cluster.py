@@ -132,7 +132,7 @@ def test_leaving_member_is_never_marked_failed(seed):
     assert all("n4" not in host.states() for host in hosts[:4])  # forgotten
 
 
-def test_leave_is_immediate_alone_and_times_out_without_peers():
+def test_leave_finishes_at_once_when_alone_and_times_out_if_not_broadcast():
     world = World()
     alone = world.add("alone")
     alone.swim.leave(world.now, 5.0)

@@ -93,7 +93,7 @@ def test_missed_ack_triggers_indirect_and_tcp_probes_then_suspicion():
 
 
 @pytest.mark.parametrize(("nacks", "health"), [(0, 3), (1, 2), (3, 0)])
-def test_missing_nacks_lower_health(nacks, health):
+def test_each_missing_nack_raises_health_score_by_one(nacks, health):
     rig = Rig(others=6)
     [(_, ping)], _ = rig.until(Ping)
     asked, _ = rig.until(IndirectPing)
@@ -105,7 +105,7 @@ def test_missing_nacks_lower_health(nacks, health):
     assert rig.swim.health_score == health
 
 
-def test_health_drops_by_one_without_nack_capable_peers():
+def test_failed_probe_raises_health_score_by_one_if_peers_cannot_nack():
     rig = Rig(others=3, vsn=bytes((1, 2, 2, 2, 5, 4)))
     rig.until(Ping)
     asked, effects = rig.until(IndirectPing)
@@ -116,7 +116,7 @@ def test_health_drops_by_one_without_nack_capable_peers():
     assert rig.swim.health_score == 1
 
 
-def test_late_ack_counts_without_rtt():
+def test_late_ack_keeps_node_alive_without_recording_rtt():
     rig = Rig(others=6)
     [(_, ping)], _ = rig.until(Ping)
     rig.until(IndirectPing)
@@ -311,7 +311,7 @@ def test_rejected_join_gets_reply_without_merge():
 
 
 @pytest.mark.parametrize("bad", [{"meta": bytes(513)}, {"address": b"\1\2"}, {"state": 7}, {"versions": b""}])
-def test_invalid_entry_rejects_whole_join(bad):
+def test_one_invalid_node_state_rejects_whole_push_pull_join(bad):
     rig = Rig()
     rig.swim.stream_requested(PushPull(True, (state("good"), state("bad", **bad)), b""), STRANGER, rig.now)
     assert [node.name for node in rig.swim.nodes()] == ["me"]
@@ -392,7 +392,7 @@ def test_name_is_reusable_after_leave(news, moves):
         assert (rig.swim.node("n").address == "10.0.0.9") is moved
 
 
-def test_port_zero_defaults_and_incarnation_does_not_overflow():
+def test_port_zero_becomes_local_port_and_incarnation_does_not_overflow():
     rig = Rig()
     rig.tell(Alive(1, "n", bytes(4), 0, None, LAN.versions))
     assert rig.swim.node("n").port == ME[1]

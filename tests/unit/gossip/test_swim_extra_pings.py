@@ -36,7 +36,7 @@ def test_ping_count_gives_one_in_a_million_miss_rate(members, extra):
         assert extra == 0 or unprobed_probability(members, extra - 1) >= OVERLOOKED_CHANCE_MAX
 
 
-def test_configured_limit_is_honored():
+def test_extra_ping_count_is_capped_by_configured_limit():
     assert [extra_pings(30, most) for most in (-3, 0, 2, 99)] == [0, 0, 2, 4]
 
 

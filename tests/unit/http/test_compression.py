@@ -27,7 +27,7 @@ class Worker:
 
 
 @pytest.mark.parametrize(("size", "jobs"), [(ON_LOOP_BYTES_MAX, 0), (ON_LOOP_BYTES_MAX + 1, 1)])
-def test_only_large_bodies_use_worker_and_are_deduplicated(size, jobs):
+def test_only_large_bodies_use_worker_with_one_job_for_identical_bodies(size, jobs):
     async def scenario(world):
         compressor = Compressor(worker := Worker())
         packed = await asyncio.gather(*(compressor.packed(bytes(size)) for _ in range(10)))

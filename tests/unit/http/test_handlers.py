@@ -106,7 +106,7 @@ def kv(**replies):
 
 
 @pytest.mark.parametrize(("error", "status"), [("rpc: can't find method Health.ExternalChecks", 501), ("EOF", 500)])
-def test_unsupported_external_checks_differ_from_server_error(error, status):
+def test_external_checks_route_returns_501_only_if_server_lacks_method(error, status):
     site = Site(Health, Health_ExternalChecks=RPCError(f"rpc error making call: {error}"))
     assert site.do("GET /v1/health/external").status == status
 
@@ -211,7 +211,7 @@ def test_invalid_parameters_are_rejected(query, words):
         ("a", {}, "agent-token"),
     ],
 )
-def test_token_source_precedence(line, headers, token):
+def test_token_precedence_is_query_then_header_then_bearer_then_agent_default(line, headers, token):
     site = kv(KVS_Get=IndexedDirEntries())
     site.do(f"GET /v1/kv/{line}", **headers)
     assert site.asked.token == token
@@ -322,7 +322,7 @@ def test_legacy_checks_field_is_alias(body, node_checks, checks):
     assert (site.asked.session.node_checks, site.asked.session.checks) == (node_checks, checks)
 
 
-def test_unknown_session_fails_renew_and_reads_empty():
+def test_unknown_session_gives_404_on_renew_and_empty_list_on_info():
     site = Site(Sessions, Session_Renew=IndexedSessions(), Session_Get=IndexedSessions())
     response = site.do(f"PUT /v1/session/renew/{UUID}")
     assert (response.status, response.body.decode()) == (404, f"Session id '{UUID}' not found")
@@ -365,7 +365,7 @@ def test_status_returns_empty_leader_and_peers():
     assert site.do("GET /v1/status/peers").body == b"[]"
 
 
-def test_passing_filter_swaps_last_instance_into_gap():
+def test_passing_filter_moves_last_instance_into_place_of_removed_one():
     def instance(name, status):
         return CheckServiceNode(node=Node(node=name), checks=(HealthCheck(status=status),))
 
@@ -394,7 +394,7 @@ def test_write_transaction_returns_results():
     }
 
 
-def test_read_transaction_has_leader_headers_and_failure_is_409():
+def test_failed_read_transaction_returns_409_with_errors_and_leader_headers():
     reply = TxnReadResponse(index=1, known_leader=True, errors=(TxnError(op_index=0, what="no"),))
     response = txn(Txn_Read=reply).do("PUT /v1/txn", [{"KV": {"Verb": "get", "Key": "k"}}])
     assert response.status == 409
@@ -450,7 +450,7 @@ def test_coordinate_reads_handle_segment_and_unknown_node():
     assert (response.status, response.body, "X-Consul-Index" in response.headers) == (404, b"", False)
 
 
-def test_missing_or_disabled_coordinates_are_reported():
+def test_missing_coordinate_returns_400_and_disabled_coordinates_return_401():
     assert Site(Coordinates).do("PUT /v1/coordinate/update", {"Node": "n"}).status == 400
     site = Site(lambda c, d: Coordinates(c, d, enabled=False))
     response = site.do("GET /v1/coordinate/nodes")
@@ -482,7 +482,7 @@ def test_unhealthy_servers_return_error_status():
         assert json.loads(response.body) == {"Healthy": well, "FailureTolerance": 0, "Servers": []}
 
 
-def test_only_cas_update_returns_result():
+def test_autopilot_update_returns_rpc_result_only_with_cas():
     site = Site(Operator, Operator_AutopilotSetConfiguration=False)
     assert site.do("PUT /v1/operator/autopilot/configuration", {}).body == b"true"
     assert site.do("PUT /v1/operator/autopilot/configuration?cas=4", {}).body == b"false"

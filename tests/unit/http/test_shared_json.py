@@ -8,7 +8,7 @@ from pyconsul_agent.structs.slices import count_rows
 
 
 @pytest.mark.parametrize(("value_bytes", "is_shared"), [(100, True), (64 * 1024, False)])
-def test_tree_json_is_shared_only_within_size_limit(value_bytes, is_shared):
+def test_recursive_kv_json_is_shared_only_within_size_limit(value_bytes, is_shared):
     rows = [DirEntry(key=b"a", value=bytes(value_bytes))] * (ROWS_MAX + 1)
     stream = SharedJSON().render_tree("tree", rows, count_rows(rows), False, None)
     assert (stream is not None) == is_shared

@@ -99,7 +99,7 @@ def test_verify_incoming_requires_client_certificate(certificate, told, logged):
         assert pairs["from_"].startswith("10.0.0.2:")
 
 
-def test_missing_agent_certificate_is_reported():
+def test_handshake_fails_with_unrecognized_name_if_agent_has_no_certificate():
     answer, _ = with_https(tls("", ca=""), lambda bench: ask(bench, client()))
     assert "UNRECOGNIZED_NAME" in answer
 

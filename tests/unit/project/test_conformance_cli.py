@@ -19,7 +19,7 @@ def judged(run, code=0, out="", err="", folder="."):
     )
 
 
-def test_equal_output_passes_and_differences_are_reported():
+def test_comparison_detects_different_exit_code_stdout_or_stderr():
     assert judged(TABLE, out=TABLE["stdout"]) == []
     assert judged(TABLE, 1, TABLE["stdout"])[0].startswith("exit code 1")
     assert judged(TABLE, out=TABLE["stdout"].rstrip())

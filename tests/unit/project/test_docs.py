@@ -67,7 +67,7 @@ def test_every_page_and_section_that_the_code_mentions_exists():
     assert not wrong, "\n".join(wrong)
 
 
-def test_reference_scan_finds_matches():
+def test_scan_finds_known_documentation_references_in_code():
     found = {(page, *wanted) for _, page, wanted in references()}
     assert ("internals/gossip.md", "7.1", "7.3", "7.7") in found
     assert ("internals/rpc.md", "yamux") in found

@@ -154,7 +154,7 @@ def test_root_drops_privileges_and_keeps_port_53():
     assert (made.owned, made.owner, made.warning) == (("/data", "/config"), (850, 850), "")
 
 
-def test_missing_capabilities_are_skipped_or_reported():
+def test_missing_capabilities_skip_caps_flags_or_warn_about_running_as_root():
     few = start.SETUID | start.SETGID
     assert not [word for word in command(uid=0, capabilities=few) if "caps" in word]
     made = start.command_of([], Host(uid=0, capabilities=start.SETUID))
@@ -186,7 +186,7 @@ def test_other_programs_run_directly_and_unknown_ones_fail():
         command("serve")
 
 
-def test_run_command_line_is_generated():
+def test_cmd_run_generates_docker_run_command_line():
     ports = " ".join(
         f"-p 10.0.1.1:{port}"
         for port in ["8300:8300", "8301:8301", "8301:8301/udp", "8302:8302", "8302:8302/udp", "8400:8400", "8500:8500"]

@@ -58,7 +58,7 @@ def test_detects_write_with_two_indexes():
         )
 
 
-def test_stale_read_must_return_once_written_value():
+def test_checker_rejects_stale_read_of_value_never_written():
     put = operation("put", 0, 1, value="a", index=5)
     later = operation("put", 2, 3, value="b", index=6)
     register.check([put, later, operation("get", 4, 5, mode="stale", read="a", index=5)])
@@ -251,7 +251,7 @@ def test_corruption_changes_one_file_and_is_described(raft, way):
     assert changed[0].name == {"log": "log.sqlite", "wal": "log.sqlite-wal", "snapshot": "state.bin"}[way.split("_")[1]]
 
 
-def test_missing_corruption_target_is_reported(tmp_path):
+def test_damage_returns_empty_description_without_target_files(tmp_path):
     assert [damage(tmp_path, way, random.Random(3)) for way in WAYS] == [""] * len(WAYS)
 
 
@@ -310,7 +310,7 @@ def test_server_may_exit_only_on_damaged_or_full_disk(tmp_path, capsys, line, is
     assert server.done == done
 
 
-def test_missing_prerequisites_are_reported(monkeypatch):
+def test_torture_exits_with_reason_when_prerequisite_is_missing(monkeypatch):
     monkeypatch.delenv(inside.MARK, raising=False)
     monkeypatch.setattr(inside, "why_not", lambda: "no nft")
     with pytest.raises(SystemExit, match="torture: no nft"):

@@ -120,7 +120,7 @@ def test_pre_vote_is_rejected_with_leader_or_older_log():
     assert not one.ask(ask).granted
 
 
-def test_append_response_has_previous_last_index():
+def test_append_response_carries_last_index_from_before_append():
     one = One(configuration=None)
     answer = one.ask(append(1, entries=[(1, 1), (2, 1), (3, 1)]))
     assert (answer.success, answer.last_log, one.raft.last_index) == (True, 0, 3)
@@ -378,7 +378,7 @@ def test_single_writer_entries_replicate_immediately():
         assert accept(one, "n2", "n3") == {"n2": 1, "n3": 1}
 
 
-def test_unresponsive_follower_delays_commits_by_one_pause():
+def test_unresponsive_follower_delays_only_one_batch_of_commits():
     one = followed()
     write(one, 5)
     accept(one, "n2", "n3")
@@ -440,7 +440,7 @@ def test_new_leader_sends_own_entry_despite_uncommitted_backlog():
     assert one.raft.commit_index == 9
 
 
-def test_restore_leaves_no_entries_waiting():
+def test_begin_restore_flushes_deferred_entries_to_disk():
     one = One().lead().follow_up()
     propose_one_by_one(one, 6)
     one.raft.begin_restore(one.now)
@@ -713,7 +713,7 @@ def test_follower_keeps_state_replaced_by_unproven_snapshot(flagged):
         assert one.raft.last_index == 9
 
 
-def test_ambiguous_request_does_not_revert_restore():
+def test_ambiguous_append_is_refused_without_reverting_unproven_restore():
     one = One()
     one.ask(append(2, (1, 1), [(2, 2), (3, 2)], commit=2))
     assert one.ask(snapshot(9, unproven=True)).success

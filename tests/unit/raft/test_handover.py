@@ -151,7 +151,7 @@ def test_stalled_leader_stays_if_no_successor_is_electable(leader):
 
 
 @pytest.mark.parametrize("work", ["last_log", "snapshot_sequence"])
-def test_stalled_leader_waits_longest_for_followers_that_are_busy(leader, work):
+def test_stalled_leader_delays_handover_to_maximum_while_follower_is_busy(leader, work):
     setattr(leader.peers["b"], work, 1)
     stall(leader, 400)
     assert leader.handovers == [handover.PATIENCE_S_MAX]

@@ -59,7 +59,7 @@ def test_isolated_server_keeps_term_and_writes_nothing():
 
 
 @pytest.mark.parametrize("reply", [GRANT, UNEXPECTED_COMMAND, RequestVoteResponse(term=1)])
-def test_pre_vote_quorum_only_starts_election(reply):
+def test_pre_vote_quorum_starts_election_but_does_not_win_it(reply):
     one = One(config=ASKING)
     first, second = next_round(one)
     assert answer(one, first, reply) == [RequestVoteRequest] * 2
@@ -102,7 +102,7 @@ def test_rejection_with_higher_term_triggers_early_retry():
     assert next_round(one)[0].message.term == 8
 
 
-def test_transfer_skips_pre_vote_and_loser_follows_winner():
+def test_timeout_now_skips_pre_vote_and_losing_candidate_becomes_follower():
     one = One(config=ASKING)
     one.ask(TimeoutNowRequest(protocol_version=3))
     assert one.raft.term == 2

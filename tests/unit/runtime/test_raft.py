@@ -127,7 +127,7 @@ def test_killed_leader_is_replaced_and_catches_up():
         simulate(scenario, seed=seed, count=3)
 
 
-def test_all_servers_lose_power_and_no_acknowledged_write_is_lost():
+def test_acknowledged_writes_survive_power_loss_on_all_servers():
     async def scenario(cluster):
         await cluster.boot()
         for n in range(10):
@@ -187,7 +187,7 @@ def test_server_is_added_promoted_demoted_and_removed():
     simulate(scenario, count=4, voters=3)
 
 
-def test_leadership_is_transferred():
+def test_leadership_transfer_elects_another_server_that_accepts_writes():
     async def scenario(cluster):
         old = await cluster.boot()
         await cluster.write(b"a")
@@ -388,7 +388,7 @@ def test_disk_failure_during_restore_leaves_old_or_new_state(operation, power):
 
 
 @pytest.mark.parametrize("delay_ms", [0, 1, 2, 3, 5, 8, 13, 21, 34])
-def test_leader_killed_during_restore_converges(delay_ms):
+def test_servers_converge_after_leader_is_killed_during_restore(delay_ms):
     async def scenario(cluster):
         leader, saved = await about_to_restore(cluster)
         restoring = asyncio.ensure_future(leader.do(lambda node: node.restore(*saved)))

@@ -109,7 +109,7 @@ def test_changed_last_entry_term_is_detected(tmp_path):
         opened(folder)
 
 
-def test_remaining_log_is_accepted_without_mark(tmp_path):
+def test_truncated_log_is_accepted_if_high_water_mark_is_missing(tmp_path):
     folder = killed(tmp_path, {"entries": entries(1, 5)}, {"entries": entries(6, 7)})
     truncated(folder / "log.sqlite-wal")
     (folder / HIGH_WATER_FILE).unlink()

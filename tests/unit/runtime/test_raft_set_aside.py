@@ -203,7 +203,7 @@ def test_damage_covered_by_snapshot_loses_nothing(tmp_path):
 
 
 @pytest.mark.parametrize("syncs", range(7))
-def test_crash_at_any_step_gives_same_result(tmp_path, monkeypatch, syncs):
+def test_setting_damaged_log_aside_completes_after_crash_at_any_sync(tmp_path, monkeypatch, syncs):
     use(tmp_path, fill)
     DAMAGES["an entry's data"](tmp_path)
     allowed = iter(range(syncs))

@@ -186,7 +186,7 @@ def test_failed_entry_batch_is_atomic(opened, count):
     run(scenario())
 
 
-def test_single_statement_autocommits(tmp_path):
+def test_single_statement_commit_leaves_no_open_transaction(tmp_path):
     async def scenario():
         storage = sqlite_storage(tmp_path)()
         await storage.load()

@@ -204,7 +204,7 @@ async def test_handlers_are_cancelled_when_the_connection_is_lost(world):
 
 
 @in_world()
-async def test_errors_have_messages_and_close_only_their_stream(world):
+async def test_failed_call_returns_error_text_and_keeps_connection_open(world):
     for method, text in [
         ("KVS.Nope", "rpc: can't find method KVS.Nope"),
         ("FooBar", "rpc: service/method request ill-formed: FooBar"),
@@ -230,7 +230,7 @@ async def test_bodies_larger_than_the_window_pass_both_ways(world):
 
 
 @in_world()
-async def test_refused_dial_has_expected_message(world):
+async def test_refused_dial_raises_failed_to_get_conn_error(world):
     with pytest.raises(RPCError) as caught:
         await world.pool.call(SERVER._replace(port=9), STATUS_PING, Empty())
     assert str(caught.value) == (

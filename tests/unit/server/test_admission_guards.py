@@ -186,7 +186,7 @@ def test_returning_machine_loses_name_only_to_holder_in_restored_cluster(generat
         (replace(EPHEMERAL_TOKEN, uses_max=1), False),
     ],
 )
-def test_last_token_use_publishes_generation(token, is_published):
+def test_machine_list_is_published_on_last_use_of_non_ephemeral_token(token, is_published):
     leader = Leader(token)
     assert admit(leader, JOIN) == OK
     assert leader.machine_list.publish.called == is_published

@@ -216,7 +216,7 @@ def shown(value):
     return json.loads(gojson.encode(value))
 
 
-def test_health_uses_whole_seconds_and_status_names():
+def test_health_json_uses_whole_seconds_and_serf_status_names():
     stats = {"a": RaftStats(last_contact="0", last_term=3, last_index=1000)}
     body = shown(health_json(health_reply(server_states("a", stats=stats))))
     assert body == {
@@ -324,7 +324,7 @@ def test_autopilot_removes_dead_servers_at_removal_interval():
     assert (left, membership.removed, membership.promoted) == (["node-c"], ["x"], [])
 
 
-def test_autopilot_promotes_then_removes_on_first_evaluation():
+def test_first_evaluation_promotes_nonvoter_and_removes_dead_servers():
     membership = Membership(configuration(*"abc", nonvoters="dmx"))
     members = [member("a"), member("b"), member("c", FAILED), member("d"), member("m")]
     left, seen, pilot = driven(membership, members, autopilot.STATE_INTERVAL_S - 0.5)

@@ -175,7 +175,7 @@ def test_cancelled_read_removes_watch():
     assert run(scenario()) == (1, 0)
 
 
-def test_missing_row_raises_min_index_after_wait():
+def test_index_threshold_advances_while_row_stays_missing():
     threshold = IndexThreshold(5)
     assert not threshold.is_exceeded_by(5, found=False)
     assert not threshold.is_exceeded_by(9, found=False)
@@ -183,7 +183,7 @@ def test_missing_row_raises_min_index_after_wait():
     assert threshold.is_exceeded_by(10, found=True)
 
 
-def test_first_not_found_result_returns_if_index_advanced():
+def test_first_not_found_result_exceeds_threshold_if_index_advanced():
     assert IndexThreshold(5).is_exceeded_by(6, found=False)
 
 

@@ -62,14 +62,14 @@ class Site:
         return done, self.proposer.index - before
 
 
-def test_unchanged_entry_is_not_rewritten():
+def test_unchanged_config_entry_is_not_rewritten():
     site = Site()
     assert site.write(WEB) == (True, 1)
     assert site.write(WEB) == (True, 0)
     assert site.write(replace(WEB, modify_index=1), "upsert-cas") == (True, 0)
 
 
-def test_changed_entry_is_written_only_with_matching_cas_index():
+def test_config_entry_cas_write_succeeds_only_with_matching_index():
     site = Site()
     site.write(WEB)
     other = replace(WEB, protocol="grpc")
@@ -78,7 +78,7 @@ def test_changed_entry_is_written_only_with_matching_cas_index():
     assert site.write(WEB) == (True, 1)
 
 
-def test_deposed_leader_does_not_acknowledge_entry():
+def test_deposed_leader_does_not_acknowledge_unchanged_config_entry():
     site = Site()
     site.write(WEB)
     site.leadership.deposed = True

@@ -59,18 +59,18 @@ def test_missing_expected_servers_are_counted_and_listed():
     assert text == "-bootstrap-expect is waiting for 3 servers, 2 known: 1, 2"
 
 
-def test_bootstrap_expect_mismatch_is_reported():
+def test_diagnosis_names_server_with_different_bootstrap_expect():
     text = reason(found=[info("1", expect=3), info("2", expect=5)], expect=3)
     assert text == "-bootstrap-expect is 3 here, but has a different value on 2"
 
 
-def test_bootstrap_mode_server_is_reported():
+def test_diagnosis_names_bootstrap_mode_server_despite_bootstrap_expect():
     assert reason(found=[info("1", expect=3), info("2", bootstrap=True)], expect=3) == (
         "-bootstrap-expect is set here, but 2 runs in bootstrap mode"
     )
 
 
-def test_missing_bootstrap_setting_is_reported():
+def test_diagnosis_explains_missing_bootstrap_setting():
     assert reason(found=[info("1")]).startswith("this server has no raft configuration: it was started without")
 
 
@@ -103,7 +103,7 @@ def test_voters_unknown_to_gossip_count_as_missing():
     )
 
 
-def test_one_absent_voter_of_three_is_not_cause():
+def test_diagnosis_expects_election_with_two_of_three_voters_reachable():
     found = [info("1"), info("2"), info("3", FAILED)]
     assert reason(raft_of("1", "2", "3"), found) == "a quorum of voters can be reached: an election should start soon"
 
@@ -116,7 +116,7 @@ def test_rejected_votes_are_reported_with_terms():
     assert text.endswith("3 (refused: the voter is in term 8, but the request was for term 5)")
 
 
-def test_nonvoter_lists_voters():
+def test_diagnosis_on_nonvoter_lists_voters():
     text = reason(raft_of("2", "3", nonvoters=("1",)), [info("1"), info("2"), info("3")])
     assert text == "this server is not a voter; the voters are 2, 3"
 

@@ -176,7 +176,7 @@ def test_malformed_leader_reply_is_error():
     assert "codec.decoder: " in str(call(Server(following(), b"\x01"), KVS_GET, GET)[0])
 
 
-def test_datacenter_forwarding_takes_precedence():
+def test_stale_read_for_other_datacenter_is_forwarded_not_served_locally():
     server = Server(leading(), ENTRIES)
     call(server, KVS_GET, replace(GET, datacenter="dc2", allow_stale=True))
     assert server.forwards.sent[0][:2] == ("dc2", "KVS.Get")
@@ -233,7 +233,7 @@ def test_leaderless_call_fails_after_hold_timeout(method, request_):
     assert 7.0 <= waited <= 7.0 + 7.0 / 16 + 0.01
 
 
-def test_new_leader_ends_wait():
+def test_leaderless_call_succeeds_as_soon_as_leader_is_elected():
     server = Server(Leadership(), NoLeader(), NoLeader(), ENTRIES)
     reply, waited = call(server, KVS_GET, GET)
     assert reply.index == 7
@@ -305,7 +305,7 @@ def test_blocking_query_moves_to_new_leader():
     assert (reply.index, round(waited), server.wait.forwarded) == (42, 20, {})
 
 
-def test_leader_unknown_to_gossip_is_awaited_and_reported():
+def test_call_fails_after_hold_timeout_if_leader_is_unknown_to_gossip():
     error, waited = call(Server(following(), LeaderNotTracked()), KVS_GET, GET)
     assert str(error) == "Raft leader not found in server lookup mapping"
     assert waited >= 7
@@ -495,7 +495,7 @@ def test_session_renew_omits_leader_metadata():
     assert (reply.index, reply.known_leader) == (1, False)
 
 
-def test_served_reply_is_encoded():
+def test_served_call_returns_msgpack_encoded_reply():
     reply, _ = serve(Server(leading()), "KVS.Get", msgpack.encode(GET))
     assert msgpack.decode(IndexedDirEntries, reply) == IndexedDirEntries(index=42, known_leader=True)
     assert serve(Server(leading()), "Status.Ping", b"\x80")[0] == b"\x80"

@@ -50,7 +50,7 @@ class Leader:
         return config_entry.get(self.store, WatchSet(), "service-defaults", "web")[1].protocol
 
 
-def test_missing_bootstrap_entry_is_created():
+def test_leader_creates_missing_bootstrap_config_entry():
     leader = Leader()
     leader.begin(web("http"))
     ((kind, request),) = leader.written
@@ -59,7 +59,7 @@ def test_missing_bootstrap_entry_is_created():
     assert leader.protocol() == "http"
 
 
-def test_existing_entry_is_not_overwritten():
+def test_bootstrap_config_entry_does_not_overwrite_existing_one():
     leader = Leader()
     leader.begin(web("http"))
     leader.begin(web("grpc"))
@@ -70,7 +70,7 @@ def test_existing_entry_is_not_overwritten():
     ("connect_enabled", "reason"),
     [(False, "because Connect must be enabled"), (True, "because intentions are still being migrated")],
 )
-def test_failed_intentions_are_logged_and_others_written(connect_enabled, reason):
+def test_refused_bootstrap_intentions_do_not_block_other_config_entries(connect_enabled, reason):
     leader = Leader()
     leader.begin(INTENTIONS, web("http"), connect_enabled=connect_enabled)
     (text,) = leader.log.messages("error")
@@ -78,7 +78,7 @@ def test_failed_intentions_are_logged_and_others_written(connect_enabled, reason
     assert leader.protocol() == "http"
 
 
-def test_leadership_loss_aborts_but_rejection_continues():
+def test_failed_bootstrap_write_raises_only_after_leadership_is_lost():
     leader = Leader()
     leader.fails = LeadershipLost()
     leader.begin(web("http"))

@@ -207,7 +207,7 @@ def test_primary_and_secondary_run_different_tasks(own, names):
     assert {duty.__name__ for _, duty in world.duties.duties()} == names
 
 
-def test_query_separates_target_and_requested_datacenter():
+def test_federation_query_swaps_datacenter_fields_on_the_wire():
     query = FederationStateQuery(datacenter="dc1", target_datacenter="dc9")
     assert msgpack.encode(query).count(b"\xaaDatacenter\xa3dc9") == 1
     assert msgpack.encode(query).count(b"\xb0TargetDatacenter\xa3dc1") == 1

@@ -114,7 +114,7 @@ def test_reacquire_and_free_lock_need_no_barrier():
 
 
 @pytest.mark.parametrize("session", ["33333333-3333-3333-3333-333333333333", "short"])
-def test_unknown_session_error_precedes_held_lock(session):
+def test_acquiring_held_lock_with_unknown_session_raises_session_error(session):
     async def test(leader, endpoint):
         with pytest.raises(RPCError, match=r"raft apply failed: .*session"):
             await endpoint.apply(lock(session))

@@ -151,7 +151,7 @@ async def test_mixed_cluster_rejects_txn_delete_with_case_mismatched_check():
     [("service-defaults", "Web", {}), ("service-resolver", "db", {"Redirect": {"Service": "Web"}})],
     ids=["same-chain", "redirect"],
 )
-async def test_case_mismatched_entry_is_rejected_or_reported(kind, name, fields):
+async def test_config_entry_case_mismatch_is_rejected_only_with_consul_server(kind, name, fields):
     resolver = decode_entry({"Kind": "service-resolver", "Name": "web"})
     mixed, ours = Leader(), Leader(servers=())
     for leader in (mixed, ours):
@@ -205,7 +205,7 @@ async def test_mixed_cluster_validates_against_uncommitted_entries(is_canceled):
     assert (len(leader.log), leader.store.splits) == (1, {})
 
 
-async def test_pyconsul_only_cluster_does_not_serialize_entries():
+async def test_pyconsul_only_cluster_writes_config_entries_concurrently():
     leader = SlowLeader(servers=())
     writes = [await leader.begin("service-defaults", name) for name in ("a", "b")]
     assert len(leader.pending) == 2
@@ -277,7 +277,7 @@ def test_check_with_outdated_tags_survives_restore_and_is_reported():
     assert line.startswith("check c of node n has the former name or tags of its instance")
 
 
-def test_node_locality_is_reported_with_consul_server():
+def test_node_locality_raises_finding_only_with_consul_server():
     state = Follower()
     state.apply(CommandType.REGISTER, {"Node": "n", "Address": "10.0.0.1", "Locality": {"Region": "r"}})
     [line] = findings(state)
@@ -285,7 +285,7 @@ def test_node_locality_is_reported_with_consul_server():
     assert findings(state, servers=()) == ()
 
 
-def test_joining_server_that_drops_header_fields_is_reported():
+def test_consul_server_that_drops_header_match_fields_raises_finding():
     state = Follower()
     state.entry("service-defaults", "web", Protocol="http")
     denial = {"Action": "deny", "HTTP": {"Header": [{"Name": "x-role", "Contains": "admin"}]}}
@@ -295,7 +295,7 @@ def test_joining_server_that_drops_header_fields_is_reported():
         assert sum("drops Contains and IgnoreCase, which the intentions of web use" in line for line in lines) == count
 
 
-def test_ingress_wildcard_is_reported_with_either_consul_version():
+def test_ingress_wildcard_finding_depends_on_consul_server_version():
     state = Follower()
     state.entry("ingress-gateway", "in", Listeners=[{"Port": 80, "Protocol": "http", "Services": [{"Name": "*"}]}])
     for build, covered in (((1, 10, 11), "every service"), ((1, 16, 4), "services depending on write order")):
@@ -303,7 +303,7 @@ def test_ingress_wildcard_is_reported_with_either_consul_version():
         assert sum(f"the wildcard of gateway in covers {covered}" in line for line in lines) == 1
 
 
-def test_terminating_wildcard_is_reported_once_it_has_virtual_ips():
+def test_terminating_wildcard_raises_finding_only_with_virtual_ips_enabled():
     for features, count in (((), 0), (FEATURES, 1)):
         state = Follower(*features)
         state.entry("terminating-gateway", "out", Services=[{"Name": "*"}])

@@ -102,7 +102,7 @@ def test_invalid_receiver_error_omits_url(block, error):
     assert "s3cr3t" not in str(raised.value)
 
 
-def test_receiver_hides_url():
+def test_receiver_repr_omits_url_secrets():
     assert "s3cr3t" not in repr(configured({"notifications": [{"url": "https://user:s3cr3t@example.com/s3cr3t"}]}))
 
 
@@ -164,7 +164,7 @@ def test_json_receiver_gets_one_incident_in_each_request():
 
 
 @pytest.mark.parametrize(("status", "next_id"), [(429, "200"), (400, "0")])
-def test_rejected_message_yields_unless_rate_limited(status, next_id):
+def test_rejected_message_loses_its_turn_except_after_429(status, next_id):
     outbox, waiting = Outbox(), waiting_incidents()
     outbox.record_failure(outbox.ordered(waiting)[0], DeliveryError("", status=status))
     assert outbox.ordered(waiting)[0].id == next_id

@@ -145,7 +145,7 @@ async def test_connect_topic_streams_proxy_instances(world):
 
 
 @in_world
-async def test_known_index_resumes_and_unknown_one_resets(world):
+async def test_subscription_resumes_at_known_index_and_gets_snapshot_at_unknown_one(world):
     world.write(register("web"))
     async with world.subscribe() as first:
         await snapshot(first)
@@ -276,7 +276,7 @@ async def test_incomplete_request_is_reset_after_timeout(world):
 
 
 @in_world
-async def test_named_subject_selects_service_and_peer_subject_is_empty(world):
+async def test_named_subject_streams_local_service_but_nothing_for_peer(world):
     world.write(register("web"), register("db"))
     named = b"\x08\x01\x52\x05\x0a\x03web"
     async with aclosing(events(world.pool.call(SERVER, PATH, named))) as stream:

@@ -119,7 +119,7 @@ async def test_potentially_divergent_transaction_is_not_logged(op, refusal):
     assert await applied(op) == ((TxnError(op_index=0, what=refusal),), 0)
 
 
-async def test_stale_index_is_checked_at_apply_like_consul():
+async def test_txn_cas_with_stale_index_enters_raft_log_and_fails_on_apply():
     op = TxnOp(node=TxnNodeOp(verb="cas", node=Node(node="n", address="10.0.0.2")))
     assert await applied(op) == ((TxnError(op_index=0, what='failed to set node "n", index is stale'),), 1)
 

@@ -223,7 +223,7 @@ def test_files_survive_process_restart():
     run_sim(1, test)
 
 
-def test_kill_lands_before_or_after_job_effect():
+def test_kill_may_lose_blocking_job_only_before_it_is_acknowledged():
     async def test(world):
         answered = []
 
@@ -343,7 +343,7 @@ def test_programs_names_and_interfaces_are_simulated():
     run_sim(1, test)
 
 
-def test_worker_is_ordered_and_bounded():
+def test_worker_runs_jobs_in_order_and_skips_cancelled_ones():
     async def test(world):
         async def main(env):
             worker = env.blocking.worker("raft", queue_max=2)

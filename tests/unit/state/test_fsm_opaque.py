@@ -50,7 +50,7 @@ def test_new_peering_is_pending_and_keeps_unknown_fields():
     assert dropped_data.findings(state.store) == state.warnings == []
 
 
-def test_update_keeps_unset_state_and_remote_and_drops_stream_status():
+def test_peering_update_keeps_omitted_fields_and_drops_stream_status():
     state = after((35, {1: EAST | {6: 3, 7: B, 17: {2: "dc2"}}}), (35, {1: EAST | {13: {1: "web"}, 17: {3: {}}}}))
     assert state.records(35) == [proto(EAST | {6: 3, 11: 101, 12: 102, 17: {2: "dc2"}})]
 
@@ -166,7 +166,7 @@ def indexes(state):
     return {key.decode().partition(":")[2]: table.rows[key] for key in table.keys(b"peer.east:")}
 
 
-def test_imports_keep_restore_order_and_write_only_changes():
+def test_imported_rows_are_stored_in_restore_order_and_updated_only_on_change():
     state = importing()
     state.apply(0, NODE | {"Address": "moved", "Service": WEB, "Check": CHECK})
     state.apply(0, NODE | {"SkipNodeUpdate": True})

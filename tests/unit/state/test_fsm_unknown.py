@@ -85,7 +85,7 @@ def test_unknown_entry_kind_is_preserved_in_snapshots():
 
 @pytest.mark.parametrize("op", ["upsert", "delete"])
 @pytest.mark.parametrize(("kind", "name"), [("service-defaults", "web"), ("proxy-defaults", "global")])
-def test_unknown_entry_field_is_kept_until_replaced(kind, name, op):
+def test_unknown_config_entry_field_is_kept_until_entry_is_replaced(kind, name, op):
     state = Follower()
     state.entry(kind, name, Mode="direct", NewMode="strict")
     state.entry(kind, name, "upsert-cas", NewMode="permissive")
@@ -99,7 +99,7 @@ JWT = {"JWT": {"Providers": [{"Name": "p"}]}}
 
 
 @pytest.mark.parametrize(("more", "action"), [({}, "allow"), (JWT, "deny"), ({"Hours": "9-17"}, "deny")])
-def test_unsupported_intention_denies_and_is_preserved(more, action):
+def test_intention_with_unknown_fields_is_preserved_but_enforced_as_deny(more, action):
     state = Follower()
     state.apply(12, {"Op": "delete-all"})
     state.entry("jwt-provider", "p")

@@ -101,7 +101,7 @@ def test_ingress_gateway_links_listed_services(bench):
     assert bench.store.index("gateway-services", "mesh-topology") == bench.index
 
 
-def test_wildcard_tracks_added_and_removed_services(bench):
+def test_terminating_gateway_wildcard_tracks_added_and_removed_services(bench):
     bench.entry(kind="terminating-gateway", name="out", services=[{"Name": "*", "CAFile": "/ca"}, {"Name": "db"}])
     bench.service("web")
     bench.service("consul")
@@ -258,7 +258,7 @@ def test_cas_requires_matching_index(bench):
         assert not config_entry.compare_and_set(txn, 5, other)
 
 
-def test_names_of_entries_do_not_depend_on_letter_case(bench):
+def test_config_entry_lookup_is_case_insensitive(bench):
     bench.entry(kind="service-defaults", name="Web", protocol="http")
     _, found = config_entry.get(bench.store, WatchSet(), "service-defaults", "wEB")
     assert found.name == "Web"

@@ -237,7 +237,7 @@ def test_aborted_transaction_restores_tables_and_indexes(seed):
         assert store.tables.kvs.keys() == sorted(store.tables.kvs.rows)
 
 
-def test_watch_registry_matches_and_unregisters():
+def test_watch_registry_matches_rows_prefixes_and_tables_until_unregistered():
     registry, tokens = WatchRegistry(), {}
     for name, fill in {
         "row": lambda w: w.row("kvs", b"a/b"),

@@ -59,7 +59,7 @@ def test_config_entry_assigns_and_holds_virtual_ip(kind):
     assert state.ips("web") == [""]
 
 
-def test_name_with_star_skips_virtual_ip_only_in_intentions():
+def test_name_with_star_gets_virtual_ip_from_defaults_but_not_intentions():
     state = Follower(*FEATURES)
     state.entry("service-intentions", "a*")
     state.entry("service-defaults", "b*")

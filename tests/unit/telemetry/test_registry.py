@@ -211,7 +211,7 @@ def test_unencodable_console_text_is_escaped():
 
 
 @pytest.mark.parametrize("count", [2, BUFFERED_MAX, 3 * BUFFERED_MAX + 1])
-def test_buffered_values_are_counted(count):
+def test_sample_statistics_include_buffered_values(count):
     _, registry = make()
     series, draw = registry.samples("t"), random.Random(count)
     values = [draw.uniform(2, 9) for _ in range(count)]

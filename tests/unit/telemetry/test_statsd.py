@@ -54,7 +54,7 @@ def test_cached_series_records_into_current_interval():
     assert metrics.display()["Counters"][0]["Sum"] == 2
 
 
-def test_intervals_are_kept_one_minute_and_read_once():
+def test_completed_intervals_are_bounded_and_filtered_by_start_time():
     wall, metrics = registry()
     for _ in range(20):
         metrics.count("x")

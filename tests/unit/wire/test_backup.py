@@ -43,7 +43,7 @@ def test_public_key_cannot_decrypt():
         list(decrypt_backup(backup_of(b"secret"), [public_key_of(KEY)]))
 
 
-def test_newer_format_is_reported():
+def test_newer_backup_format_raises_decode_error():
     with pytest.raises(DecodeError, match="a later release"):
         list(decrypt_backup([b"pyconsul backup 3\n", bytes(200)], [KEY]))
 

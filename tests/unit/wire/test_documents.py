@@ -100,13 +100,13 @@ def test_invalid_json_error_has_position(text, told):
     assert told in refusal(text.encode())
 
 
-def test_duplicate_key_is_reported():
+def test_duplicate_key_warns_and_last_value_wins():
     told = ['"b" is set twice in one object; the last value is used']
     assert value_of(b'{"a": {"b": 1, "b": 2}, "b": 0}') == ({"a": {"b": 2}, "b": 0}, told)
     assert value_of(b"a { b = 1\n b = 2 }\na { b = 1 }\nb = 0", "hcl")[1] == told
 
 
-def test_lookalike_whitespace_is_reported():
+def test_hcl_error_names_illegal_no_break_space():
     assert refusal("a\u00a0= 1".encode(), "hcl") == "At 1:2: illegal character '\\xa0' (no-break space), expected a key"
 
 

@@ -90,7 +90,7 @@ def test_addresses_have_4_or_16_bytes(text):
     assert address_text(address_bytes(text)) == text
 
 
-def test_mapped_address_is_ipv4_and_bad_lengths_are_rejected():
+def test_address_text_unmaps_ipv4_and_rejects_invalid_length():
     assert address_text(bytes(10) + b"\xff\xff\x0a\x00\x00\x07") == "10.0.0.7"
     with pytest.raises(DecodeError):
         address_text(b"\x01\x02\x03")

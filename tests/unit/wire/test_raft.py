@@ -97,7 +97,7 @@ def test_fragmented_pipelined_requests_are_framed(texts):
     assert decode_all(data, 7)[0] == whole
 
 
-def test_reply_of_a_successful_append_is_two_objects():
+def test_reply_encodes_error_string_before_response_body():
     reply = raft.encode_reply("", AppendEntriesResponse(success=True))
     assert reply[:1] == b"\xa0"
     assert raft.encode_reply("unexpected command", None).endswith(b"\xc0")

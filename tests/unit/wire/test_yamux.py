@@ -101,7 +101,7 @@ def test_stream_closes_after_both_sides_half_close():
     assert (client.stream_count, server.stream_count) == (0, 0)
 
 
-def test_fin_on_data_comes_after_the_data():
+def test_data_frame_with_fin_emits_data_event_before_finish():
     server = server_after(frame(1, SYN, 1, 0), frame(0, FIN, 1, 2, b"ab"))
     assert server.take_events() == [StreamOpened(1), StreamData(1, b"ab"), StreamFinished(1)]
 
@@ -281,7 +281,7 @@ def accepted_pair():
     return client, server, number
 
 
-def test_short_message_fast_path_keeps_frame_and_precedes_fin():
+def test_short_message_frame_is_sent_before_fin_or_rst():
     for end, flag in ((Session.finish, FIN), (Session.reset, RST)):
         _, server, number = accepted_pair()
         assert server.send_short(number, b"answer")

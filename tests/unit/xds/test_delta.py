@@ -48,7 +48,7 @@ def test_clusters_are_added_before_routes_and_removed_after():
     assert exchange(delta) == ["cb1 eb1", "ra2", "-a"]
 
 
-def test_endpoints_and_routes_follow_an_update_of_their_cluster_and_listener():
+def test_endpoints_and_routes_are_resent_after_their_cluster_or_listener():
     delta = connected("ca1 ea1 cb1 eb1 la1 ra1")
     offer(delta, "ca2 ea1 cb1 eb1 la2 ra1")
     assert exchange(delta) == ["ca2 ea1", "la2 ra1"]

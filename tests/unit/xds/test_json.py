@@ -52,6 +52,6 @@ def test_unknown_extension_is_passed_to_envoy():
     ],
     ids=lambda text: text[:30],
 )
-def test_invalid_json_is_reported(text, words):
+def test_invalid_envoy_json_raises_value_error_with_reason(text, words):
     with pytest.raises(ValueError, match=words):
         parse(CLUSTERS, text)

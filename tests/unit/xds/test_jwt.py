@@ -85,7 +85,7 @@ def admitted(row, path="/", *, default_allow=False, is_http=True):
 
 
 @pytest.mark.parametrize("default_allow", [False, True])
-def test_entry_requirement_applies_under_either_default(default_allow):
+def test_intention_jwt_requirement_applies_under_either_default_policy(default_allow):
     for fields, expected in (
         ({"Action": "allow", "JWT": LOGIN}, VALID),
         ({"Action": "allow", "JWT": ADMIN}, "admin"),
@@ -105,7 +105,7 @@ def test_request_without_jwt_does_not_match_later_permission(default_allow):
     assert found == ["admin", "", EVERYONE]
 
 
-def test_claim_denial_leaves_other_tokens_to_default():
+def test_tokens_not_matching_denied_claim_get_default_policy():
     row = intention(Permissions=[permission("deny", "/", ADMIN), permission("allow", "/")])
     assert (admitted(row, default_allow=True), admitted(row, default_allow=False)) == ("none foreign clerk", "")
 
@@ -154,7 +154,7 @@ def test_jwks_server_name_is_verified(source):
     assert list(checks["trusted_ca"].values()) == ["ca"] and xds.encode_any(xds.CLUSTERS, cluster)
 
 
-def test_jwks_server_without_ca_is_used_and_reported():
+def test_jwks_server_without_ca_is_used_with_not_verified_warning():
     usable, (problem,) = translated(provider(remote()))
     assert "login" in usable and "not verified" in problem
 
