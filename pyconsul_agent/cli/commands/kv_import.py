@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import json
+import os.path
 import re
 from collections.abc import Iterator, Mapping, Sequence
 
@@ -13,6 +14,7 @@ from pyconsul_agent.api.kv_calls import is_url_safe_key, read_any_key, write_any
 from pyconsul_agent.cli.command import CONNECTION, NAMESPACE, SERVERS, Command, Context
 from pyconsul_agent.cli.commands.kv import Pair, read_data_argument
 from pyconsul_agent.cli.diffs import diff_lines, printable
+from pyconsul_agent.cli.expiries import expiring_keys
 from pyconsul_agent.cli.failures import Failure, check_max_arguments, fail_on_error
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError, call, decode_body, expect_ok
@@ -101,24 +103,38 @@ def _write(key: str, entry: Entry) -> Call[object]:
 def _print_diff(context: Context, api: API, entries: Mapping[str, Entry]) -> int:
     """Print what an import would change, as a diff."""
     added_count = changed_count = 0
+    keys_with_expiry = _keys_with_expiry(context, api, list(entries))
     for key, entry in entries.items():
         with fail_on_error(f"Error! Cannot compare key {printable(key)}", ValueError, APIError):
             value, current_entry = from_base64(entry.value), _current_entry(api, key)
         old, flags = (
             (base64.b64decode(current_entry["Value"] or ""), current_entry["Flags"]) if current_entry else (b"", 0)
         )
-        if current_entry and (old, flags) == (value, entry.flags):
+        loses_expiry = key in keys_with_expiry
+        if current_entry and (old, flags) == (value, entry.flags) and not loses_expiry:
             continue
         added_count, changed_count = added_count + (not current_entry), changed_count + bool(current_entry)
         context.print_line(f"--- {printable(key) if current_entry else '/dev/null'}\n+++ {printable(key)}")
         if flags != entry.flags:
             context.print_line(f"Flags: {flags} -> {entry.flags}")
+        if loses_expiry:
+            context.print_line("Expiry: removed")
         context.out.writelines(f"{line}\n" for line in diff_lines(old, value))
     unchanged_count = len(entries) - added_count - changed_count
     context.print_line(
         f"Dry run: {added_count} to add, {changed_count} to change, {unchanged_count} unchanged. Nothing was written."
     )
     return 0
+
+
+def _keys_with_expiry(context: Context, api: API, keys: Sequence[str]) -> set[str]:
+    """Return those of the keys that expire now. An import makes them permanent."""
+    prefix = os.path.commonprefix(keys)  # noqa: RUF071 -- a prefix of keys may end inside a segment
+    try:
+        return expiring_keys(api, [prefix if is_url_safe_key(prefix) else ""]).intersection(keys)
+    except APIError as error:
+        context.err.write(f"Warning: cannot tell whether the import would remove an expiry: {error}\n")
+        return set()
 
 
 def _report_failing_keys(context: Context, api: API, keyed: Sequence[tuple[str, Entry]]) -> int:

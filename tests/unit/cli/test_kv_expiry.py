@@ -39,6 +39,19 @@ def test_export_warns_that_it_omits_expiries():
         assert consul(str(agent.http), "kv", "export", "app/name")[2] == ""
 
 
+def test_import_dry_run_shows_that_an_expiry_would_be_removed():
+    with sync.Agent() as agent:
+        agent.client.kv.put("app/debug", "on", expire_after="1h")
+        agent.client.kv.put("app/name", "shop")
+        export = consul(str(agent.http), "kv", "export", "app/")[1]
+        assert consul(str(agent.http), "kv", "import", "-dry-run", export) == (
+            0,
+            "--- app/debug\n+++ app/debug\nExpiry: removed\n"
+            "Dry run: 0 to add, 1 to change, 1 unchanged. Nothing was written.\n",
+            "",
+        )
+
+
 def test_cli_fails_on_agent_without_expiry_support():
     code, _, err, _ = ask(["kv", "put", "-expire-after=30s", "a", "v"], agent_without_expiry)
     assert code == 1 and "this agent does not support key expiry" in err
