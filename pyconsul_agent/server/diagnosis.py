@@ -153,7 +153,7 @@ def _no_leader_reason(facts: DiagnosisInputs, voters: Sequence[Server], rows: Se
     refusing = [row for row in rows if (row.voter or facts.recovering) and row.vote]
     if refusing:
         return f"votes refused: {_list(f'{row.name or row.address} ({row.vote})' for row in refusing)}"
-    return "a quorum of voters can be reached: an election should start soon"
+    return "no cause is known yet: an election starts soon if a quorum of voters can be reached"
 
 
 def _awaited_survivors(facts: DiagnosisInputs, rows: Sequence[DiagnosedServer]) -> list[DiagnosedServer]:

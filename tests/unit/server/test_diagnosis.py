@@ -105,7 +105,10 @@ def test_voters_unknown_to_gossip_count_as_missing():
 
 def test_diagnosis_expects_election_with_two_of_three_voters_reachable():
     found = [info("1"), info("2"), info("3", FAILED)]
-    assert reason(raft_of("1", "2", "3"), found) == "a quorum of voters can be reached: an election should start soon"
+    assert (
+        reason(raft_of("1", "2", "3"), found)
+        == "no cause is known yet: an election starts soon if a quorum of voters can be reached"
+    )
 
 
 def test_rejected_votes_are_reported_with_terms():
