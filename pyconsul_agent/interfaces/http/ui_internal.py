@@ -135,6 +135,8 @@ class InternalUI(ServerHandlers):
         reply = await self._read_with_fallback(methods.INTERNAL_SERVICE_DUMP, ServiceDumpRequest(**fields))
         # Nodes without services are not in the dump, but its index covers their checks.
         fields.update({"min_query_index": 0, "filter": 'ServiceID == ""'})
+        if not reply.known_leader and not fields["require_consistent"]:
+            fields["allow_stale"] = True  # the first read has already waited for a leader
         node_checks: list[Ordered] = []
         for state in ("critical", "warning"):
             rpc_request = ChecksInStateRequest(**fields, state=state)

@@ -8,6 +8,7 @@ import pytest
 from pyconsul_agent.telemetry.recorder import Recorder
 from pyconsul_agent.telemetry.registry import Interval
 from tests.sim.acl_support import NODES, WEB
+from tests.sim.alerts_support import in_office
 from tests.sim.single import register, send, with_agents
 from tests.support.acl_cluster import rule, simulate
 
@@ -59,6 +60,22 @@ def test_node_without_services_wakes_summary_query():
         assert [check["Name"] for check in waiting.result()["NodeChecks"]] == ["up"]
 
     with_agents(scenario, "")
+
+
+@pytest.mark.heavy
+def test_summary_at_a_client_waits_for_a_leader_only_once():
+    async def scenario(office):
+        survivor = next(node for node in office.servers if not node.is_leader)
+        for node in office.servers:
+            if node is not survivor:
+                node.kill()
+        await asyncio.sleep(60)
+        started_at = office.now()
+        summary = await office.ok(office.n5, "GET /v1/internal/ui/health-summary")
+        assert {"db", "web"} <= {service["Name"] for service in summary["Services"]}
+        assert office.now() - started_at < 14, "two waits of rpc_hold_timeout"
+
+    in_office(scenario)
 
 
 def test_ui_summary_and_history_routes_honor_token_permissions():
