@@ -165,6 +165,14 @@ def written_entry(tables: Tables, replaced: Sequence[ReplacedRow]) -> SystemMeta
     return None
 
 
+def deleted_entry(tables: Tables, replaced: Sequence[ReplacedRow]) -> SystemMetadataEntry | None:
+    """Return the row that a commit has just deleted, or None."""
+    for table, key, old in replaced:
+        if table is tables.system_metadata:
+            return None if table.get(key) else old
+    return None
+
+
 def metadata_version(store: Store) -> tuple[int, int]:
     """Return a value that changes whenever any table does, including by a restore."""
     return store.generation, store.index(SYSTEM_METADATA)

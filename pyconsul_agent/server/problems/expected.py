@@ -280,6 +280,13 @@ class ExpectationTracker:
         self._missing_services.on_stored(entry)
         self._absent_machines.on_stored(entry)
 
+    def on_metadata_deleted(self, entry: SystemMetadataEntry) -> None:
+        """Note a deleted row. A loss that is deleted before it is over was dismissed, so its runs no longer count."""
+        name = entry.key.removeprefix(MISSING_SERVICES.prefix)
+        is_tracked = entry.key.startswith(MISSING_SERVICES.prefix) and name in self._presence_periods
+        if is_tracked and not self._is_service_over(MISSING_SERVICES.codec.decode(entry.value)):
+            del self._presence_periods[name]
+
     def _start_run(self, name: str) -> None:
         now, last = self._now(), self._presence_periods.get(name)
         is_restart = last is not None and now - last.started_at < RESTART_PERIOD_S

@@ -19,7 +19,7 @@ from pyconsul_agent.errors import ConsulError, NothingToDismiss, PermissionDenie
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.raft.driver import RaftNode
 from pyconsul_agent.server.endpoints.rpc_service import RPCService, rpc_handler
-from pyconsul_agent.server.metadata import written_entry
+from pyconsul_agent.server.metadata import deleted_entry, written_entry
 from pyconsul_agent.server.metadata_tables import ABSENT_MACHINES, INCIDENTS, MISSING_SERVICES, SERVER_COUNT
 from pyconsul_agent.server.problems.catalog import CatalogProblems, Detection, describe_problem
 from pyconsul_agent.server.problems.expected import ExpectationTracker
@@ -224,6 +224,8 @@ class ProblemMonitor(RPCService):
         tables = self.store.tables
         if (entry := written_entry(tables, replaced)) is not None:
             self._expectations.on_metadata_stored(entry)
+        elif (entry := deleted_entry(tables, replaced)) is not None:
+            self._expectations.on_metadata_deleted(entry)
         for table, _, _ in replaced:
             if table is tables.services or table is tables.checks:
                 # A server that replays its log would revive losses that were dismissed long ago.

@@ -206,6 +206,26 @@ def test_dismissal_right_after_the_loss_reaches_every_server():
 
 
 @pytest.mark.heavy
+def test_dismissed_crash_loop_is_counted_from_zero_on_every_server():
+    async def scenario(office):
+        async def run_briefly():
+            await office.register(office.n5, "job")
+            await asyncio.sleep(2)
+            await office.deregister(office.n5, "job")
+            await asyncio.sleep(2)
+
+        for _ in range(3):
+            await run_briefly()
+        assert all([await office.problems(node) for node in office.servers])
+        await office.site.ok("PUT /v1/operator/notifications/dismiss?service=job")
+        await asyncio.sleep(1)
+        await run_briefly()
+        assert [await office.problems(node) for node in office.servers] == [[], [], []]
+
+    in_office(scenario)
+
+
+@pytest.mark.heavy
 def test_followers_forget_a_loss_that_ended_before_it_was_stored():
     async def scenario(office):
         await office.register(office.n5, "job", "critical")
