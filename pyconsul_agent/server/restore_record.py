@@ -46,16 +46,24 @@ class RestoreRecord:
         await self._wait_until_current()
         actor = (await self._tokens.resolve(request.token)).actor  # the restore may delete the token
         backup = "" if request.skip_backup else await self._save_backup()
-        async with self._problem_monitor.restoring(meta.index):
-            with self._core.history.restoring():
-                yield backup
-            try:
-                with acting_as(restore_note(actor, meta.id)):
-                    await propose(self._core.raft, CommandType.TXN, TxnRequest(datacenter=request.datacenter))
-            except ConsulError as error:  # the restore itself is committed
-                self._log.warn("cannot record in the journal who restored the snapshot", actor=actor, error=str(error))
-        # Announce it last: the agents now remove the revived instances, which must already be marked as such.
-        self._core.lan.user_event(RESTORED_EVENT, b"")
+        generation = self._core.store.generation
+        try:
+            async with self._problem_monitor.restoring(meta.index):
+                with self._core.history.restoring():
+                    yield backup
+                try:
+                    with acting_as(restore_note(actor, meta.id)):
+                        await propose(self._core.raft, CommandType.TXN, TxnRequest(datacenter=request.datacenter))
+                except ConsulError as error:  # the restore itself is committed
+                    self._log.warn(
+                        "cannot record in the journal who restored the snapshot", actor=actor, error=str(error)
+                    )
+        finally:
+            # Announce it last: the agents now remove the revived instances, which must already be marked as such.
+            # A restore can also fail after it has replaced the state, as when leadership is lost right after the
+            # commit. The agents must then sync just the same.
+            if self._core.store.generation != generation:
+                self._core.lan.user_event(RESTORED_EVENT, b"")
 
     async def _save_backup(self) -> str:
         # Imported here so that a server without enrollment does not load that package at startup.

@@ -5,7 +5,9 @@ import errno
 
 import pytest
 
+from pyconsul_agent.errors import RaftError
 from pyconsul_agent.server.history.folder import GAPS_FILE
+from pyconsul_agent.server.snapshots import Snapshots
 from pyconsul_agent.sim.cluster import DATA_DIR
 from pyconsul_agent.sim.disk import SimFiles
 from tests.sim import enrollment_support
@@ -142,6 +144,30 @@ def test_agent_replaces_restored_instances_within_seconds(role):
             await asyncio.sleep(5)
             assert [row["ServiceID"] for row in await site.ok("GET /v1/catalog/service/web")] == ["running"]
 
+    enrollment_support.simulate(scenario)
+
+
+def test_agents_sync_after_a_restore_that_fails_after_its_commit(monkeypatch):
+    put_in_place = Snapshots._put_in_place
+
+    async def fail_after_commit(*arguments):
+        await put_in_place(*arguments)
+        raise RaftError("leadership lost while committing log")
+
+    async def scenario(site):
+        server = await site.found()
+        client = await site.join(await site.token(), retry_join=[server.ip])
+        await site.ok("PUT /v1/agent/service/register", {"Name": "web"}, at=client)
+        await asyncio.sleep(10)  # the syncs after the join are over
+        snapshot = await site.snapshot()
+        await site.ok("PUT /v1/agent/service/deregister/web", at=client)
+        for _ in range(2):
+            with pytest.raises(AssertionError, match="leadership lost"):
+                await site.ok("PUT /v1/snapshot", snapshot)
+            await asyncio.sleep(5)
+            assert await site.ok("GET /v1/catalog/service/web") == []
+
+    monkeypatch.setattr(Snapshots, "_put_in_place", fail_after_commit)
     enrollment_support.simulate(scenario)
 
 
