@@ -325,6 +325,22 @@ def test_hidden_rows_affect_only_documented_responses(seed):
     assert {where: example for where, example in differences_of(seed).items() if where not in allowed} == {}
 
 
+def test_node_filter_cannot_match_a_hidden_service():
+    """Each request is the first of its kind. The seeded test repeats its requests, so a cache could hide a leak."""
+
+    async def scenario(site):
+        api = await site.server()
+        for name, color in (("web", "green"), ("bank", "red")):
+            service = {"Service": name, "Meta": {"color": color}}
+            await api.ok("PUT /v1/catalog/register", {"Node": "n1", "Address": "10.1.0.1", "Service": service})
+        secret = await api.token(rule("node", "n1", "read") + rule("service", "web", "read"))
+        for color, names in (("green", ["n1"]), ("red", [])):
+            line = f"GET /v1/internal/ui/nodes?filter={quote(f'Services.Meta.color == {color}')}"
+            assert [node["Node"] for node in json.loads((await api.ask(line, token=secret)).body)] == names
+
+    simulate(scenario)
+
+
 @pytest.mark.heavy
 def test_documented_exceptions_match_observed_ones():
     manual = (Path(__file__).parents[3] / "docs/guides/access-control.md").read_text()
