@@ -115,7 +115,7 @@ async def fails(call):
     return None
 
 
-async def test_clients_share_one_read_and_watch_until_closed(consul, calling, port):
+async def test_clients_share_one_service_watch_until_closed(consul, calling, port):
     await consul.service("web", port=port)
     async with calling(consul.url) as one, calling(consul.url) as other:
         await one()

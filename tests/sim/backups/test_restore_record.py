@@ -65,7 +65,7 @@ def test_restore_is_hidden_from_unauthorized_caller():
     simulate(scenario)
 
 
-def test_readers_cannot_cross_gap_when_gap_list_is_lost():
+def test_position_before_a_restore_is_rejected_without_the_gaps_file():
     """An earlier release does not read that list."""
 
     async def scenario(site):

@@ -63,7 +63,7 @@ def test_server_secrets_never_reach_clients_or_responses():
 
 
 @pytest.mark.heavy
-def test_invalid_token_fails_startup_and_allows_retry():
+def test_failed_enrollment_names_its_cause_and_can_be_retried():
     async def scenario(site):
         await site.found()
         expired, used, revoked, good = [await site.token(**more) for more in ({"TTL": 1}, {"Uses": 1}, {}, {})]

@@ -283,7 +283,7 @@ def test_interrupted_recovery_resumes_and_reports_a_client_that_is_off():
 
 
 @pytest.mark.heavy
-def test_left_servers_are_reported_and_rejoin_without_data_loss():
+def test_departed_servers_are_reported_and_rejoin_without_data_loss():
     async def scenario(site):
         last, *others = servers = (await start_cluster(site, **IMAGE_SETTINGS))[:3]
         for server in others:

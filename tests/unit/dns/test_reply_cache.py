@@ -104,7 +104,7 @@ QUESTIONS = st.builds(
 @pytest.mark.heavy
 @settings(max_examples=250, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(catalogs(), CONFIGS, st.lists(QUESTIONS, min_size=1, max_size=4))
-def test_arbitrary_queries_match_with_and_without_cache(catalog, config, questions):
+def test_cached_replies_equal_uncached_replies_for_arbitrary_queries(catalog, config, questions):
     asyncio.run(both_ways(catalog, config, questions, rounds=4))
 
 

@@ -116,7 +116,7 @@ def test_lost_ping_causes_one_more_ping():
     assert rig.swim.node(silent).state == NodeState.ALIVE
 
 
-def test_missed_ack_is_ignored_while_not_receiving():
+def test_no_extra_ping_is_sent_after_event_loop_lag():
     rig, _ = rig_after_first_probe(probe_interval_s=5.0)
     rig.now += 0.6
     rig.swim.note_lag(0.6, rig.now)

@@ -166,7 +166,7 @@ def test_recovery_prefers_entries_received_after_damage(tmp_path):
     assert use(tmp_path, load).snapshot.index == 35
 
 
-def test_commit_index_survives_a_restart_but_not_a_truncation(tmp_path):
+def test_commit_index_is_persisted_and_clamped_by_a_truncation(tmp_path):
     async def commit_more(storage):
         await storage.load()
         storage.note_committed(40)

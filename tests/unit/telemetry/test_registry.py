@@ -150,7 +150,7 @@ def test_file_is_rotated_by_size_and_old_files_are_pruned(tmp_path):
     assert [f.name for f in files] == [f"consul-{wall.ns - 1}.log", "consul.log"]
 
 
-def test_file_is_rotated_by_age(tmp_path):
+def test_log_file_is_rotated_by_age(tmp_path):
     wall = Wall()
     sink = FileSink(f"{tmp_path}/a.txt", wall_ns=wall, age_s_max=60)
     sink("one\n")
