@@ -81,7 +81,10 @@ def test_consul_restores_a_snapshot_of_an_enrolled_cluster(start, net, real_116,
     archive = server.call("GET", "/v1/snapshot", None, admin).body
     settings = '-hcl=disable_update_check=true acl { enabled=true default_policy="deny" }'
     real = start(real_116, "real", f"{net}.2", "-server", "-bootstrap", settings)
-    own = {"X-Consul-Token": wait_for(lambda: real.send("/v1/acl/bootstrap")["SecretID"], what="its first token")}
+    bootstrap = wait_for(
+        lambda: (reply := real.request("PUT", "/v1/acl/bootstrap")).status == 200 and reply.body, what="its first token"
+    )
+    own = {"X-Consul-Token": bootstrap["SecretID"]}
     assert real.request("PUT", "/v1/snapshot", archive, **own).status == 200
     wait_for(lambda: real.request("GET", "/v1/kv/a?raw", **admin).body == "kept", what="the key, by admin.token")
     saved = wait_for(lambda: (got := real.call("GET", "/v1/snapshot", None, admin)).status == 200 and got.body)
