@@ -147,7 +147,9 @@ def capabilities_of(tags: Mapping[str, str]) -> frozenset[Capability]:
 
 
 @lru_cache(maxsize=64)
-def _derive_capabilities(release: str | None, announced: str, build: str, has_proof: bool) -> frozenset[Capability]:
+def _derive_capabilities(
+    release: str | None, announced_tags: str, build: str, has_proof: bool
+) -> frozenset[Capability]:
     own_release = None if release is None else parse_version(release) or OLDEST_RELEASE
     consul_version = parse_version(build) or (0, 0, 0)
 
@@ -158,7 +160,7 @@ def _derive_capabilities(release: str | None, announced: str, build: str, has_pr
         if support.consul is not None and consul_version >= support.consul:
             return True
         if support.tag:
-            return support.tag in announced.split(",")
+            return support.tag in announced_tags.split(",")
         return own_release is not None and release_supports(own_release, capability)
 
     return frozenset(filter(has, Capability))
@@ -196,22 +198,24 @@ class VersionGate(NamedTuple):
             return self.lacking_server(row, what)
         return None
 
-    def lacking_server(self, row: str, what: str) -> str | None:
-        """Return an error naming a server that cannot store `what`, or None if all servers can.
+    def lacking_server(self, row: str, feature: str) -> str | None:
+        """Return an error naming a server that cannot store `feature`, or None if all servers can.
 
         The result does not depend on the version that this agent presents.
         """
         for server in self.servers():
             if not server.is_ours and not getattr(server_release := presented_for_release(server.build), row):
-                return f"{what} is not supported by server {server.name}, which is Consul {server_release.version}"
+                return f"{feature} is not supported by server {server.name}, which is Consul {server_release.version}"
             if server.is_ours and row in ROWS_WITH_MESH_FIELDS and Capability.MESH_FIELDS not in server.capabilities:
-                return f"{what} is not supported by server {server.name}, which is an older pyconsul; upgrade it first"
+                return (
+                    f"{feature} is not supported by server {server.name}, which is an older pyconsul; upgrade it first"
+                )
         return None
 
-    def own_refusal(self, what: str) -> str | None:
-        """Return an error message if `what`, which only pyconsul servers can store, is unavailable, or else None."""
+    def own_refusal(self, feature: str) -> str | None:
+        """Return an error message if `feature`, which only pyconsul servers can store, is unavailable, or else None."""
         consul_server = next((server.name for server in self.servers() if not server.is_ours), "")
-        return f"{what} is not supported by server {consul_server}, which is Consul" if consul_server else None
+        return f"{feature} is not supported by server {consul_server}, which is Consul" if consul_server else None
 
 
 REFERENCE_GATE = VersionGate()

@@ -98,7 +98,7 @@ class RPCError(ConsulError):
 
     error_code = ""
 
-    def __new__(cls, *arguments: object, **named: object) -> Self:
+    def __new__(cls, *arguments: object, **kwargs: object) -> Self:
         kind: Any = _class_for_message(str(arguments[0])) if cls is RPCError and arguments else cls
         error: Self = ConsulError.__new__(kind, *arguments)
         return error

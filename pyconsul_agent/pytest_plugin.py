@@ -341,15 +341,15 @@ def _with_async_agents(function: Callable[..., Any]) -> Callable[..., Any]:
     if inspect.isasyncgenfunction(function):
 
         @functools.wraps(function)
-        async def generate(*arguments: Any, **named: Any) -> Any:
-            async for value in function(*arguments, **{**named, **_async_arguments(named, function)}):
+        async def generate(*arguments: Any, **kwargs: Any) -> Any:
+            async for value in function(*arguments, **{**kwargs, **_async_arguments(kwargs, function)}):
                 yield value
 
         return generate
 
     @functools.wraps(function)
-    async def call(*arguments: Any, **named: Any) -> Any:
-        return await function(*arguments, **{**named, **_async_arguments(named, function)})
+    async def call(*arguments: Any, **kwargs: Any) -> Any:
+        return await function(*arguments, **{**kwargs, **_async_arguments(kwargs, function)})
 
     return call
 

@@ -23,7 +23,7 @@ class TokenBucket:
         self._refilled_at = now
 
     @property
-    def unlimited(self) -> bool:
+    def is_unlimited(self) -> bool:
         """Whether rate limiting is disabled."""
         return not 0 <= self._rate < inf
 
@@ -44,7 +44,7 @@ class TokenBucket:
 
     def spend(self, tokens: float, now: float) -> None:
         """Consume tokens for work that is already done, even if that overdraws the bucket."""
-        if not self.unlimited:
+        if not self.is_unlimited:
             self._refill(now)
             self._tokens -= tokens
 
@@ -54,13 +54,13 @@ class TokenBucket:
 
     def wait_s(self, tokens: float = 0.0) -> float:
         """Return how long after the last `take` or `spend` the bucket holds `tokens`, which may be infinite."""
-        if self.unlimited or self._tokens >= tokens:
+        if self.is_unlimited or self._tokens >= tokens:
             return 0.0
         return (tokens - self._tokens) / self._rate if self._rate > 0 else inf
 
     def set_limits(self, rate: float, burst: float, now: float) -> None:
         """Apply new limits from `now` on. Existing tokens are kept, up to the new burst size."""
-        if self.unlimited:
+        if self.is_unlimited:
             self._tokens = float(max(burst, 0))
         else:
             self._refill(now)

@@ -47,8 +47,8 @@ class Net:
     def __init__(self, draw: random.Random) -> None:
         self.draw = draw
 
-    async def questions(self, quick, receive, host, port):
-        self.quick, self.receive = quick, receive
+    async def questions(self, try_fast_reply, receive, host, port):
+        self.quick, self.receive = try_fast_reply, receive
         return self
 
     async def datagrams(self, receive, host, port, *, connected=None):
@@ -208,11 +208,11 @@ class Always:
     def catalog_age_s(self):
         return 0.0
 
-    def watch_coordinates(self, changed):
-        self.moved = changed
+    def watch_coordinates(self, on_change):
+        self.moved = on_change
 
-    def watch_catalog(self, changed):
-        self.changed = changed
+    def watch_catalog(self, on_change):
+        self.changed = on_change
 
     def is_notified_of(self, secret):
         return True

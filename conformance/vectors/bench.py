@@ -152,7 +152,7 @@ class Bench:
             AutopilotOperator(store, proposer, blocking, dict),
             PreparedQueries(
                 store, proposer, blocking, near, datacenter=datacenter, draw=random.Random(1), uuid=self.uuid,
-                others=list, remote=remote, tokens=UnrestrictedResolver(), log=log,
+                other_datacenters=list, remote=remote, tokens=UnrestrictedResolver(), log=log,
             ),
             rpc_config.ConfigEntries(
                 store, proposer, blocking, prove=leading.verify, connect_enabled=lambda: connect_enabled

@@ -44,10 +44,10 @@ class Gcm:
         """Encrypt the data, and return the ciphertext and tag."""
         return self._aes.encrypt(nonce, plain, aad)
 
-    def open(self, nonce: bytes, sealed: bytes, aad: bytes) -> bytes | None:
+    def open(self, nonce: bytes, ciphertext: bytes, aad: bytes) -> bytes | None:
         """Return the plaintext, or None if the key is wrong."""
         try:
-            return self._aes.decrypt(nonce, sealed, aad)
+            return self._aes.decrypt(nonce, ciphertext, aad)
         except InvalidTag:
             return None
 

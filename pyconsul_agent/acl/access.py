@@ -80,17 +80,20 @@ class Access(Record, eq=False):
         """A description of the required permissions."""
         return self.endpoint_check if self.allows is None and self.endpoint_check else self.permission_text
 
-    def with_filter(self, by: Filter) -> Access:
-        """Return a copy that filters the reply with `by`."""
-        return replace(self, filter=by)
+    def with_filter(self, reply_filter: Filter) -> Access:
+        """Return a copy that filters the reply with `reply_filter`."""
+        return replace(self, filter=reply_filter)
 
-    def with_view(self, by: Filter | None = None) -> Access:
-        """Return a copy whose endpoint reads only the state visible to the caller's token. `by` filters the reply."""
-        return replace(self, uses_view=True, filter=by)
+    def with_view(self, reply_filter: Filter | None = None) -> Access:
+        """Return a copy whose endpoint reads only the state visible to the caller's token.
 
-    def with_endpoint_check(self, says: str) -> Access:
-        """Return a copy whose endpoint checks the further permissions described by `says`."""
-        return replace(self, endpoint_check=says)
+        `reply_filter` filters the reply.
+        """
+        return replace(self, uses_view=True, filter=reply_filter)
+
+    def with_endpoint_check(self, description: str) -> Access:
+        """Return a copy whose endpoint checks the further permissions described by `description`."""
+        return replace(self, endpoint_check=description)
 
     def with_large_access(self, *permissions: str, free_bytes: int = CALL_BYTES_FREE) -> Access:
         """Return a copy with different requirements for large requests."""
@@ -124,9 +127,9 @@ def needs(permission: str, *, on: str = "") -> Access:
     )
 
 
-def needs_predicate(says: str, allows: Callable[[Authorizer, Any], bool]) -> Access:
+def needs_predicate(description: str, allows: Callable[[Authorizer, Any], bool]) -> Access:
     """Require a permission that is checked by a predicate, because it depends on more than one name in the request."""
-    return Access(says, allows=allows)
+    return Access(description, allows=allows)
 
 
 TXN_WRITES = ("key:write", "node:write", "service:write")

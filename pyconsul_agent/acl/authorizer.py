@@ -348,13 +348,15 @@ def merge_policies(policies: Iterable[Rules]) -> Rules:
     return Rules({kind: tuple(rules.values()) for kind, rules in named_rules.items()}, unnamed_levels)
 
 
-def _merge_rules(one: Rule, other: Rule) -> Rule:
+def _merge_rules(rule: Rule, other: Rule) -> Rule:
     """Merge two rules for the same name. The access and intention levels are merged separately."""
-    return Rule(one.name, _stronger_level(one.policy, other.policy), _stronger_level(one.intentions, other.intentions))
+    return Rule(
+        rule.name, _stronger_level(rule.policy, other.policy), _stronger_level(rule.intentions, other.intentions)
+    )
 
 
-def _stronger_level(one: str, other: str) -> str:
-    return other if _PRECEDENCE_BY_LEVEL.get(other, 0) > _PRECEDENCE_BY_LEVEL.get(one, 0) else one
+def _stronger_level(level: str, other: str) -> str:
+    return other if _PRECEDENCE_BY_LEVEL.get(other, 0) > _PRECEDENCE_BY_LEVEL.get(level, 0) else level
 
 
 def _name_rules(

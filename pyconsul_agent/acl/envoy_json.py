@@ -17,23 +17,30 @@ from pyconsul_agent.structs.unsupported import Unsupported, json_of_proxy
 KEY_SHOWN_MAX = 64
 
 
-def require_mesh_write(authorizer: Authorizer, service: NodeService, approved: Iterable[NodeService]) -> None:
-    """Require `mesh:write` for Envoy JSON that none of the `approved` services has. Raises PermissionDenied."""
+def require_mesh_write(authorizer: Authorizer, service: NodeService, approved_services: Iterable[NodeService]) -> None:
+    """Require `mesh:write` for Envoy JSON that none of the `approved_services` has.
+
+    Raises PermissionDenied.
+    """
     if authorizer.mesh_write() or not (new_settings := json_of_proxy(service.proxy)):
         return
-    if new_settings := new_settings.difference(*(json_of_proxy(other_service.proxy) for other_service in approved)):
+    if new_settings := new_settings.difference(
+        *(json_of_proxy(other_service.proxy) for other_service in approved_services)
+    ):
         raise PermissionDenied(Unsupported.ENVOY_JSON.refusal(min(new_settings)[0][:KEY_SHOWN_MAX]))
 
 
-def require_mesh_write_for_entry(authorizer: Authorizer, entry: ConfigEntry, stored: ConfigEntry | None) -> None:
+def require_mesh_write_for_entry(authorizer: Authorizer, entry: ConfigEntry, stored_entry: ConfigEntry | None) -> None:
     """Require `mesh:write` to add or change an upstream's Envoy JSON in service-defaults. Raises PermissionDenied."""
-    if not authorizer.mesh_write() and (new_settings := _upstream_settings(entry) - _upstream_settings(stored)):
+    if not authorizer.mesh_write() and (new_settings := _upstream_settings(entry) - _upstream_settings(stored_entry)):
         raise PermissionDenied(Unsupported.ENVOY_JSON.refusal(min(new_settings)[0]))
 
 
-def require_mesh_write_for_extensions(authorizer: Authorizer, entry: ConfigEntry, stored: ConfigEntry | None) -> None:
+def require_mesh_write_for_extensions(
+    authorizer: Authorizer, entry: ConfigEntry, stored_entry: ConfigEntry | None
+) -> None:
     """Require `mesh:write` to add or change an Envoy extension in service-defaults. Raises PermissionDenied."""
-    stored_extensions = stored.envoy_extensions if isinstance(stored, ServiceConfigEntry) else None
+    stored_extensions = stored_entry.envoy_extensions if isinstance(stored_entry, ServiceConfigEntry) else None
     extensions = entry.envoy_extensions if isinstance(entry, ServiceConfigEntry) else None
     if not authorizer.mesh_write() and any(
         extension not in (stored_extensions or ()) for extension in extensions or ()

@@ -81,14 +81,14 @@ def filter_reply(reply: ReplyT, authorizer: Authorizer) -> tuple[ReplyT, bool]:
 # --- replies that are lists -------------------------------------------------------------------------------------
 
 
-def _list_filter(field: str, sees: Callable[[Authorizer, Any], bool], *kinds: str) -> Filter:
+def _list_filter(field: str, is_visible: Callable[[Authorizer, Any], bool], *kinds: str) -> Filter:
     """Build the filter for a reply with one list. It skips the scan if all names of `kinds` are readable."""
 
     def filter_rows(reply: Any, authorizer: Authorizer) -> tuple[Any, bool]:
         if kinds and _can_read_all(authorizer, kinds):
             return reply, False
         rows = getattr(reply, field)
-        allowed_rows = visible_rows(rows, authorizer, sees)
+        allowed_rows = visible_rows(rows, authorizer, is_visible)
         return (reply, False) if allowed_rows is rows else (replace(reply, **{field: allowed_rows}), True)
 
     return filter_rows

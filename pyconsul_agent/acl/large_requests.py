@@ -65,12 +65,12 @@ def _required_permissions(access: Access) -> Sequence[str]:
 
 
 @cache
-def _parse_declared_permissions(declared: str) -> Sequence[str]:
+def _parse_declared_permissions(declaration: str) -> Sequence[str]:
     """Extract the write permissions from a declaration, or its read permissions if it has none.
 
     If it has neither, return all read permissions.
     """
-    return re.findall(r"[a-z]+:write", declared) or re.findall(r"[a-z]+:read", declared) or _READ_PERMISSIONS
+    return re.findall(r"[a-z]+:write", declaration) or re.findall(r"[a-z]+:read", declaration) or _READ_PERMISSIONS
 
 
 def _has_any_permission(authorizer: Authorizer, permissions: Sequence[str], *, reads_count: bool) -> bool:

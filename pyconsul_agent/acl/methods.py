@@ -71,11 +71,13 @@ def _reads_config_entry(authorizer: Authorizer, request: Any) -> bool:
     return can_read_config_entry(authorizer, request.kind, request.name)
 
 
-def authorize_replacement(authorizer: Authorizer, entry: ConfigEntry, stored: ConfigEntry | None) -> None:
+def authorize_replacement(authorizer: Authorizer, entry: ConfigEntry, stored_entry: ConfigEntry | None) -> None:
     """Check the permissions for writing a config entry that depend on the stored one. Raises PermissionDenied."""
-    require_allowed(stored is None or can_write_config_name(authorizer, entry_kind(entry), entry_name(stored)))
-    require_mesh_write_for_entry(authorizer, entry, stored)
-    require_mesh_write_for_extensions(authorizer, entry, stored)
+    require_allowed(
+        stored_entry is None or can_write_config_name(authorizer, entry_kind(entry), entry_name(stored_entry))
+    )
+    require_mesh_write_for_entry(authorizer, entry, stored_entry)
+    require_mesh_write_for_extensions(authorizer, entry, stored_entry)
 
 
 def _writes_config_entry(authorizer: Authorizer, request: ConfigEntryRequest) -> bool:

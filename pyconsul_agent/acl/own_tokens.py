@@ -36,10 +36,12 @@ KINDS = tuple(dict.fromkeys(TOKEN_KIND_BY_NAME.values()))
 class OwnTokens:
     """The agent's own secrets: the configured ones, overridden by those set at runtime."""
 
-    def __init__(self, configured: Mapping[str, str] | None = None, given: Mapping[str, str] | None = None) -> None:
+    def __init__(
+        self, configured_secrets: Mapping[str, str] | None = None, runtime_secrets: Mapping[str, str] | None = None
+    ) -> None:
         """Store the configured and runtime secrets, both keyed by the names in the module's table."""
-        self._configured_secrets = dict(configured or {})
-        self._runtime_secrets = dict(given or {})
+        self._configured_secrets = dict(configured_secrets or {})
+        self._runtime_secrets = dict(runtime_secrets or {})
         self._fallback_secrets: dict[str, str] = {}
         self._generated_recovery_token = ""
         self._recovery_secrets = self._encode_recovery_secrets()

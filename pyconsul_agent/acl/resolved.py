@@ -88,8 +88,11 @@ class TokenResolver(Protocol):
         This waits for unresponsive servers only if `down_policy` would deny the request.
         """
 
-    def run_while_authorized(self, secret: str, holds: PermissionCheck, work: Awaitable[T]) -> Awaitable[T]:
-        """Return the result of `work`. If `holds` stops being true first, cancel it and raise PermissionRevoked."""
+    def run_while_authorized(self, secret: str, is_authorized: PermissionCheck, work: Awaitable[T]) -> Awaitable[T]:
+        """Return the result of `work`.
+
+        If `is_authorized` stops being true first, cancel it and raise PermissionRevoked.
+        """
 
     def is_lasting(self, secret: str) -> bool:
         """Return whether a secret's permissions depend only on this server's tables, and not on the time."""
@@ -106,7 +109,7 @@ class UnrestrictedResolver:
 
     resolve_promptly = resolve
 
-    def run_while_authorized(self, secret: str, holds: PermissionCheck, work: Awaitable[T]) -> Awaitable[T]:
+    def run_while_authorized(self, secret: str, is_authorized: PermissionCheck, work: Awaitable[T]) -> Awaitable[T]:
         return work
 
     def is_lasting(self, secret: str) -> bool:

@@ -18,10 +18,10 @@ WARNINGS_MAX = 20
 SHOWN_CHARACTERS_MAX = 100
 
 
-def lint_policy(text: str, *, legacy: bool = False, stored: bool = False) -> list[str]:
+def lint_policy(text: str, *, legacy: bool = False, is_stored: bool = False) -> list[str]:
     """Return warnings about a policy's rules. Raises RPCError if the rules must be rejected.
 
-    Set `stored` if the policy already has these rules. A rule that sets two levels is then only a warning.
+    Set `is_stored` if the policy already has these rules. A rule that sets two levels is then only a warning.
     """
     parse_warnings = ParseWarnings()
     rules = parse_rules(text, legacy=legacy, odd=parse_warnings)
@@ -29,7 +29,7 @@ def lint_policy(text: str, *, legacy: bool = False, stored: bool = False) -> lis
         f"{_rule_label(kind, name)} sets {field or 'its level'} twice, to {_quote(first)} and to {_quote(last)}"
         for kind, name, field, first, last in parse_warnings.set_twice
     )
-    if parse_warnings.set_twice and not stored:
+    if parse_warnings.set_twice and not is_stored:
         # compat: Consul 1.16 uses the last level, which silently overrides an earlier `deny`.
         raise RPCError(f"Invalid ACL rules: {next(duplicates)}")
     warning_groups = (
@@ -52,15 +52,15 @@ def has_effect(text: str) -> bool:
     )
 
 
-def _ignored_rule_warnings(odd: ParseWarnings) -> Iterator[str]:
-    for kind in odd.unknown_kinds:
-        yield f"unknown kind of rule {_quote(kind)} has no effect{_suggestion(kind, odd.known_kinds)}"
-    for kind, name, field, valid_fields in odd.unknown_fields:
+def _ignored_rule_warnings(warnings: ParseWarnings) -> Iterator[str]:
+    for kind in warnings.unknown_kinds:
+        yield f"unknown kind of rule {_quote(kind)} has no effect{_suggestion(kind, warnings.known_kinds)}"
+    for kind, name, field, valid_fields in warnings.unknown_fields:
         yield (
             f"unknown attribute {_quote(field)} of {_rule_label(kind, name)} has no "
             f"effect{_suggestion(field, valid_fields)}"
         )
-    for kind, name in odd.nameless_rules:
+    for kind, name in warnings.nameless_rules:
         yield f'a {kind} block without a name is a rule for the name {_quote(name)}; write {kind} "NAME" {{ ... }}'
 
 
@@ -87,8 +87,8 @@ def _not_lower_case(rules: Rules) -> Iterator[str]:
                     yield f"{_quote(level)} in {label} is overridden by any other rule; write {_quote(level.lower())}"
 
 
-def _suggestion(word: str, known: Iterable[str]) -> str:
-    close = get_close_matches(word[:SHOWN_CHARACTERS_MAX].lower(), list(known), n=1)
+def _suggestion(word: str, candidates: Iterable[str]) -> str:
+    close = get_close_matches(word[:SHOWN_CHARACTERS_MAX].lower(), list(candidates), n=1)
     return f"; did you mean {quote(close[0])}?" if close else ""
 
 

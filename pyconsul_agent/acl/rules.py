@@ -80,22 +80,22 @@ def parse_rules(text: str, *, legacy: bool = False, odd: ParseWarnings | None = 
     return parsed_rules
 
 
-def _validate_levels(found: Rules, legacy: bool) -> None:
+def _validate_levels(rules: Rules, legacy: bool) -> None:
     """Reject invalid access levels, checking them in the same order as Consul."""
-    _check_level("acl", found)
+    _check_level("acl", rules)
     for base in NAMED_RESOURCES:
         for kind in (base, f"{base}_prefix"):
-            for rule in found.named.get(kind, ()):
+            for rule in rules.named.get(kind, ()):
                 if not _is_level(rule.policy, with_list=base == "key"):
                     raise RPCError(f"Invalid {kind} policy: {_format_rule(base, rule)}")
                 if rule.intentions and not _is_level(rule.intentions):
                     raise RPCError(f"Invalid {kind} intentions policy: {_format_rule(base, rule)}")
     for kind in UNNAMED_RESOURCES[1:]:
-        _check_level(kind, found)
+        _check_level(kind, rules)
 
 
-def _check_level(kind: str, found: Rules) -> None:
-    level = found.unnamed.get(kind, "")
+def _check_level(kind: str, rules: Rules) -> None:
+    level = rules.unnamed.get(kind, "")
     if level and not _is_level(level):
         raise RPCError(f"Invalid {kind} policy: {quote(level)}")
 
@@ -130,12 +130,12 @@ def _format_rule(base: str, rule: Rule) -> str:
 # --- from text to items, from items to rules --------------------------------------------------------------------
 
 
-def _decode_rules(text: str, legacy: bool, odd: ParseWarnings) -> Rules:
+def _decode_rules(text: str, legacy: bool, warnings: ParseWarnings) -> Rules:
     if len(text) > CHARACTERS_MAX:
         raise DecodeError(f"the rules are {len(text)} characters long, but the limit is {CHARACTERS_MAX}")
     text = text.removeprefix("\ufeff")
     is_json = text.lstrip().startswith("{")
-    reader = _RuleReader("" if is_json else text, odd)
+    reader = _RuleReader("" if is_json else text, warnings)
     by_kind: dict[str, list[Item]] = {}
     for item in json_to_hcl_items(text) if is_json else parse(text).items:
         by_kind.setdefault(item.keys[0].lower(), []).append(item)
@@ -148,17 +148,17 @@ def _decode_rules(text: str, legacy: bool, odd: ParseWarnings) -> Rules:
     }
     if legacy:
         unnamed_levels.pop("acl", None)
-    odd.known_kinds = [*kinds, *(UNNAMED_RESOURCES[1:] if legacy else UNNAMED_RESOURCES)]
-    odd.unknown_kinds = [items[0].keys[0] for kind, items in by_kind.items() if kind not in odd.known_kinds]
+    warnings.known_kinds = [*kinds, *(UNNAMED_RESOURCES[1:] if legacy else UNNAMED_RESOURCES)]
+    warnings.unknown_kinds = [items[0].keys[0] for kind, items in by_kind.items() if kind not in warnings.known_kinds]
     return Rules(named_rules, unnamed_levels)
 
 
 class _RuleReader:
     """Converts parsed items to rules. `source` is the HCL text, used for error positions, or empty for JSON."""
 
-    def __init__(self, source: str, odd: ParseWarnings) -> None:
+    def __init__(self, source: str, warnings: ParseWarnings) -> None:
         self.source = source
-        self.warnings = odd
+        self.warnings = warnings
 
     def fail(self, item: Item, reason: str) -> DecodeError:
         return DecodeError(f"At {position(self.source, item.value_offset) if self.source else '-'}: {reason}")
@@ -206,7 +206,7 @@ class _RuleReader:
             ),
         )
 
-    def text(self, path: str, items: Iterable[Item], of: tuple[str, str | None, str]) -> str:
+    def text(self, path: str, items: Iterable[Item], rule_key: tuple[str, str | None, str]) -> str:
         """Return the value of the last assignment, or an empty string if there is none."""
         result = ""
         for item in items:
@@ -219,7 +219,7 @@ class _RuleReader:
                 raise self.fail(item, f"{path}: unknown type for string *ast.LiteralType")
             if value is not None:
                 if result and result.lower() != str(value).lower():
-                    self.warnings.set_twice.append((*of, result, str(value)))
+                    self.warnings.set_twice.append((*rule_key, result, str(value)))
                 result = str(value)
         return result
 

@@ -142,22 +142,22 @@ def _format_lines(lines: Sequence[_Statement], indent: str) -> str:
     return text
 
 
-def _belong_together(one: _Statement, other: _Statement, inside: bool) -> bool:
+def _belong_together(statement: _Statement, other: _Statement, in_block: bool) -> bool:
     """Return whether to omit the blank line between two items.
 
     This applies to a comment and the item directly below it, and to adjacent assignments in a block.
     """
-    if other.first != one.last + 1:
+    if other.first != statement.last + 1:
         return False
-    is_comment = one.body is None and not one.assigned
-    return is_comment or (inside and bool(one.assigned) and bool(other.assigned))
+    is_comment = statement.body is None and not statement.assigned
+    return is_comment or (in_block and bool(statement.assigned) and bool(other.assigned))
 
 
-def _alignment_width(lines: Sequence[_Statement], inside: bool) -> int:
+def _alignment_width(lines: Sequence[_Statement], in_block: bool) -> int:
     """Return the width of the longest name in a run of adjacent assignments."""
     width = len(lines[0].head) if lines[0].assigned else 0
     for line, other in pairwise(lines):
-        if not _belong_together(line, other, inside):
+        if not _belong_together(line, other, in_block):
             break
         width = max(width, len(other.head) if other.assigned else 0)
     return width

@@ -24,12 +24,12 @@ PUBLIC_KINDS = tuple(sorted(kind for kind, row in KINDS.items() if row.rights is
 
 
 def visible_rows(
-    rows: tuple[RowT, ...] | None, authorizer: Authorizer, sees: Callable[[Authorizer, RowT], bool]
+    rows: tuple[RowT, ...] | None, authorizer: Authorizer, is_visible: Callable[[Authorizer, RowT], bool]
 ) -> tuple[RowT, ...] | None:
     """Return the visible rows. If all are visible, the same tuple object is returned."""
     if not rows:
         return rows
-    allowed_rows = tuple([row for row in rows if sees(authorizer, row)])
+    allowed_rows = tuple([row for row in rows if is_visible(authorizer, row)])
     return rows if len(allowed_rows) == len(rows) else allowed_rows
 
 

@@ -303,12 +303,12 @@ class AntiEntropy:
             self._node_is_there()
         await self._write(is_full=True)
 
-    async def _remote_services(self, asked: NodeSpecificRequest) -> tuple[Node | None, list[NodeService]]:
+    async def _remote_services(self, request: NodeSpecificRequest) -> tuple[Node | None, list[NodeService]]:
         try:
-            service_list = (await self._caller.call(CATALOG_NODE_SERVICE_LIST, asked)).node_services
+            service_list = (await self._caller.call(CATALOG_NODE_SERVICE_LIST, request)).node_services
         except UnknownMethod:
             # compat: servers before 1.7 know only the map form
-            service_map = (await self._caller.call(CATALOG_NODE_SERVICES, asked)).node_services
+            service_map = (await self._caller.call(CATALOG_NODE_SERVICES, request)).node_services
             return (
                 (None, []) if service_map is None else (service_map.node, list((service_map.services or {}).values()))
             )

@@ -237,11 +237,11 @@ class Cache:
         return self._table.find(entry.key, self._clock.monotonic()) is entry
 
     async def _wait_for_fetch(
-        self, slot: _FetchSlot, seen: int, index: int, kind: CacheType[RequestT, ReplyT], request: RequestT
+        self, slot: _FetchSlot, seen_version: int, index: int, kind: CacheType[RequestT, ReplyT], request: RequestT
     ) -> CacheResult[ReplyT]:
         """Wait for a fetch that satisfies `request`.
 
-        `seen` is the last version that did not satisfy it, and `index` was the entry's index at that version.
+        `seen_version` is the last version that did not satisfy it, and `index` was the entry's index at that version.
         """
         wait_s = seconds(request.max_query_time) or WAIT_DEFAULT_S
         deadline = asyncio.get_running_loop().time() + wait_s
@@ -251,10 +251,10 @@ class Cache:
             try:
                 # A timeout needs a cached value to return. The first fetch relies on the RPC's own timeout.
                 async with timeout_at(deadline if slot.entry.valid else None):
-                    await slot.fetches.after(seen)
+                    await slot.fetches.after(seen_version)
             except TimeoutError:
                 return _to_cache_result(slot.entry, hit=False)
-            entry, seen, now = slot.entry, slot.fetches.version, self._clock.monotonic()
+            entry, seen_version, now = slot.entry, slot.fetches.version, self._clock.monotonic()
             # A restore can lower the index. That ends blocking queries on the servers, so it must end them here too.
             if entry.satisfies(request, now, first=False) or entry.index < index:
                 return _to_cache_result(entry, hit=False)
@@ -292,7 +292,7 @@ class Cache:
         """Return the slot for `key`, creating it and starting a fetch if necessary."""
         slot = self._slots.get(key)
         if slot is None:
-            entry, evicted_entries = self._table.add(key, now, refreshed=kind.refreshed)
+            entry, evicted_entries = self._table.add(key, now, is_refreshed=kind.refreshed)
             slot = self._slots[key] = _FetchSlot(entry, rights)
             self._remove_slots(evicted_entries)
         if slot.task is None:

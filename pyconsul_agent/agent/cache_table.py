@@ -91,20 +91,20 @@ class CacheEntry(MutableRecord, eq=False):
         start_time = self.lost_contact_at if self.refreshed else self.fetched_at
         return 0.0 if start_time is None else max(0.0, now - start_time)
 
-    def satisfies(self, asked: QueryOptions, now: float, *, first: bool) -> bool:
+    def satisfies(self, options: QueryOptions, now: float, *, first: bool) -> bool:
         """Return whether the value satisfies the request. `first` is False once the caller has waited for a fetch."""
         if not self.valid:
             return False
         if self.refreshed:
-            return not 0 < asked.min_query_index >= self.index
-        if asked.must_revalidate if first else self.error is not None:
+            return not 0 < options.min_query_index >= self.index
+        if options.must_revalidate if first else self.error is not None:
             # compat: when a revalidation fails, Consul 1.10 silently returns the old value.
             return False
-        return not 0 < asked.max_age < (now - self.fetched_at) * 1e9
+        return not 0 < options.max_age < (now - self.fetched_at) * 1e9
 
-    def allows_stale_on_error(self, asked: QueryOptions, now: float) -> bool:
+    def allows_stale_on_error(self, options: QueryOptions, now: float) -> bool:
         """Return whether the old value may be served after a failed fetch (`stale-if-error`)."""
-        return self.valid and self.age_s(now) < seconds(asked.stale_if_error)
+        return self.valid and self.age_s(now) < seconds(options.stale_if_error)
 
     def backoff_s(self, draw: random.Random) -> float:
         """Return how long to delay the next refresh after consecutive failures."""
@@ -143,10 +143,10 @@ class CacheTable:
             self._entries.move_to_end(key)
         return entry
 
-    def add(self, key: bytes, now: float, *, refreshed: bool) -> tuple[CacheEntry, list[CacheEntry]]:
+    def add(self, key: bytes, now: float, *, is_refreshed: bool) -> tuple[CacheEntry, list[CacheEntry]]:
         """Add an entry without a value. Return it, and the entries that were evicted to make room."""
         fetch_limit = TokenBucket(self._limits.entry_fetch_rate, self._limits.entry_fetch_max_burst, now)
-        entry = CacheEntry(key, refreshed, fetch_limit, now)
+        entry = CacheEntry(key, is_refreshed, fetch_limit, now)
         entry.highest_index = self._highest_indexes.pop(key, 0)
         self._entries[key] = entry
         self.size_bytes += entry.weight

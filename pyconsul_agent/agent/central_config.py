@@ -47,15 +47,15 @@ class _Registration:
 class CentralConfig:
     """Keeps one blocking query open for each proxy while `run` is active."""
 
-    def __init__(self, state: LocalState, caller: Caller, log: Log, presented: Presented = REFERENCE) -> None:
-        self._merge_proxy = partial(merged_proxy, inherit_gateway=presented.upstreams_inherit_gateway)
-        self._needs_id = not presented.defaults_without_id
+    def __init__(self, state: LocalState, caller: Caller, log: Log, presented_version: Presented = REFERENCE) -> None:
+        self._merge_proxy = partial(merged_proxy, inherit_gateway=presented_version.upstreams_inherit_gateway)
+        self._needs_id = not presented_version.defaults_without_id
         self._state = state
         self._caller = caller
         self._log = log
         self._registrations: dict[str, _Registration] = {}
         self._pending_defaults: dict[str, asyncio.Future[None]] = {}
-        self._changed = asyncio.Event()
+        self._change_event = asyncio.Event()
         state.watch(self._service_changed)
 
     def register(self, service: NodeService) -> NodeService:
@@ -69,7 +69,7 @@ class CentralConfig:
         defaults = before.defaults if before is not None and is_same else None
         self._registrations[service.id] = _Registration(service, defaults)
         self._pending_defaults[service.id] = asyncio.get_running_loop().create_future()
-        self._changed.set()
+        self._change_event.set()
         return service if defaults is None else replace(service, proxy=self._merge_proxy(service.proxy, defaults))
 
     def as_registered(self, service: NodeService) -> NodeService:
@@ -95,8 +95,8 @@ class CentralConfig:
         tasks = TaskOwner(self._log)
         try:
             while True:
-                await self._changed.wait()
-                self._changed.clear()
+                await self._change_event.wait()
+                self._change_event.clear()
                 for identity, registration in list(self._registrations.items()):
                     if self._state.service(identity) is None:
                         self._forget_registration(identity)
@@ -110,7 +110,7 @@ class CentralConfig:
     def _service_changed(self, identity: str) -> None:
         # Do not drop it immediately: a reload removes every service and adds it again.
         if identity in self._registrations and self._state.service(identity) is None:
-            self._changed.set()
+            self._change_event.set()
 
     def _forget_registration(self, identity: str) -> _Registration | None:
         self._release_waiters(identity)

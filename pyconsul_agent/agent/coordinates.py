@@ -39,11 +39,11 @@ async def send_coordinates(
     datacenter: str,
     node: str,
     token: Callable[[], str],
-    judged: Callable[[str, bool], None] = lambda secret, is_allowed: None,
+    on_verdict: Callable[[str, bool], None] = lambda secret, is_allowed: None,
 ) -> None:
     """Send updates until cancelled. A failed update is logged and superseded by the next one.
 
-    `judged` is called with the token and whether it may write the node, since this is an idle agent's only write.
+    `on_verdict` is called with the token and whether it may write the node, since this is an idle agent's only write.
     """
     while True:
         members = delegate.lan_members()
@@ -59,6 +59,6 @@ async def send_coordinates(
         except ConsulError as error:
             log.error("Coordinate update error", error=str(error))
             if isinstance(error, Forbidden):
-                judged(request.token, False)
+                on_verdict(request.token, False)
         else:
-            judged(request.token, True)
+            on_verdict(request.token, True)

@@ -83,26 +83,26 @@ class LeafCertificates:
         self._entries = BoundedCache[_Key, _Entry](LEAVES_MAX)
 
     async def get(
-        self, service: str, asked: DCSpecificRequest, dns_names: tuple[str, ...] = ()
+        self, service: str, request: DCSpecificRequest, dns_names: tuple[str, ...] = ()
     ) -> CacheResult[IssuedCert]:
         """Return a leaf certificate and key for `service`, or for a mesh gateway if it is empty. Raises ConsulError.
 
         If the request has the leaf's own index, this waits for the next leaf.
         """
-        deadline = self._clock.monotonic() + seconds(asked.max_query_time or WAIT_MAX)
-        for_roots = DCSpecificRequest(datacenter=asked.datacenter)
-        key = (asked.datacenter, asked.token, service, dns_names)
+        deadline = self._clock.monotonic() + seconds(request.max_query_time or WAIT_MAX)
+        for_roots = DCSpecificRequest(datacenter=request.datacenter)
+        key = (request.datacenter, request.token, service, dns_names)
         cached_leaf = self._ensure_entry(key).leaf
         while True:
             entry = self._ensure_entry(key)
             async with entry.lock:
                 roots = (await self._cache.get(CA_ROOTS, for_roots)).value
-                leaf = await self._current_leaf(entry, service, asked, roots)
+                leaf = await self._current_leaf(entry, service, request, roots)
                 seen_version = entry.renewals.version
             left_s = deadline - self._clock.monotonic()
-            if leaf.modify_index != asked.min_query_index or left_s <= 0:
+            if leaf.modify_index != request.min_query_index or left_s <= 0:
                 # As in Consul, only a blocking query that did not have to wait counts as a hit.
-                hit = leaf is cached_leaf and asked.min_query_index not in (0, leaf.modify_index)
+                hit = leaf is cached_leaf and request.min_query_index not in (0, leaf.modify_index)
                 return CacheResult(leaf, hit, age_s=self._clock.monotonic() - entry.fetched_at)
             wait_s = max(ROOTS_WAIT_MIN_S, min(left_s, ROOTS_WAIT_S, entry.renew_at - self._now()))
             for_news = replace(for_roots, min_query_index=roots.index, max_query_time=duration(wait_s))
@@ -120,7 +120,7 @@ class LeafCertificates:
             await sleep(min(RETRY_DELAY_S, seconds(for_roots.max_query_time)))
 
     async def _current_leaf(
-        self, entry: _Entry, service: str, asked: DCSpecificRequest, roots: IndexedCARoots
+        self, entry: _Entry, service: str, request: DCSpecificRequest, roots: IndexedCARoots
     ) -> IssuedCert:
         """Return the entry's leaf, renewing it if due. If the servers cannot sign, fall back to a still valid one."""
         active = next((root for root in roots.roots or () if root.active), None)
@@ -135,12 +135,12 @@ class LeafCertificates:
         entry.roots_index = roots.index
         entry.renew_at = min(entry.renew_at, self._renewal_deadline(entry))  # the clock may have been set back
         old = entry.leaf
-        if old is not None and self._now() < entry.renew_at and (asked.min_query_index or not entry.outdated):
+        if old is not None and self._now() < entry.renew_at and (request.min_query_index or not entry.outdated):
             return old
         entry.outdated, entry.root_id = False, active.id
         try:
-            identity = Identity(roots.trust_domain, asked.datacenter, service, role="" if service else MESH_GATEWAY)
-            return await self._renew(entry, identity, asked.token)
+            identity = Identity(roots.trust_domain, request.datacenter, service, role="" if service else MESH_GATEWAY)
+            return await self._renew(entry, identity, request.token)
         except ConsulError as error:
             if old is None or isinstance(error, Refused) or old.valid_before.unix_seconds <= self._now():
                 entry.leaf = None

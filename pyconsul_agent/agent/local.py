@@ -280,9 +280,9 @@ class LocalState:
         """Set whether check output is discarded from now on."""
         self._discard_output = discard
 
-    def secret_of(self, own: str, *, from_config: bool) -> str:
-        """Return the secret to register an entry with: its `own` if set, otherwise the agent's fallback."""
-        return own or (self._tokens.registration if from_config else self._tokens.default)
+    def secret_of(self, own_secret: str, *, from_config: bool) -> str:
+        """Return the secret to register an entry with: its `own_secret` if set, otherwise the agent's fallback."""
+        return own_secret or (self._tokens.registration if from_config else self._tokens.default)
 
     def end_deferral(self, identity: str) -> None:
         """Mark a check's deferred output for syncing, because its timer has fired."""
@@ -490,9 +490,9 @@ def _is_in_catalog(before: ServiceEntry | CheckEntry, entry: ServiceEntry | Chec
     return is_there and (before.token, before.from_config) == (entry.token, entry.from_config)
 
 
-def same_service(mine: NodeService, theirs: NodeService) -> bool:
+def same_service(local: NodeService, remote: NodeService) -> bool:
     """Compare two services for anti-entropy, ignoring indexes and treating nil as empty."""
-    return _normalize_service(mine) == _normalize_service(theirs)
+    return _normalize_service(local) == _normalize_service(remote)
 
 
 def _normalize_service(service: NodeService) -> NodeService:
@@ -507,9 +507,9 @@ def _normalize_service(service: NodeService) -> NodeService:
     )
 
 
-def same_check(mine: HealthCheck, theirs: HealthCheck, *, ignore_output: bool) -> bool:
+def same_check(local: HealthCheck, remote: HealthCheck, *, ignore_output: bool) -> bool:
     """Compare two checks for anti-entropy, ignoring type, interval, timeout and indexes."""
-    return _normalize_check(mine, ignore_output) == _normalize_check(theirs, ignore_output)
+    return _normalize_check(local, ignore_output) == _normalize_check(remote, ignore_output)
 
 
 def _normalize_check(check: HealthCheck, ignore_output: bool) -> HealthCheck:

@@ -53,7 +53,7 @@ class MeshGatewayWatch:
         self,
         reads: ProxyReads,
         sites: RemoteClusterReads,
-        asked: DCSpecificRequest,
+        base_request: DCSpecificRequest,
         *,
         chain_of: Callable[[Upstream], CompiledDiscoveryChain | None],
         leaf: Callable[[], LatestResult[IssuedCert]],
@@ -61,7 +61,7 @@ class MeshGatewayWatch:
     ) -> None:
         self._reads = reads
         self._remote_reads = sites
-        self._base_request = asked
+        self._base_request = base_request
         self._chain_of = chain_of
         self._leaf = leaf
         self._report_problem = report
@@ -166,16 +166,16 @@ class MeshGatewayWatch:
         return instances_by_sni
 
     def _read_exported_services(
-        self, usable: Mapping[str, PeerTrust], refused: Mapping[str, str]
+        self, usable_peers: Mapping[str, PeerTrust], refusals: Mapping[str, str]
     ) -> list[ExportedService]:
         reply = self._reads.cached("exported services", EXPORTS_CACHE_TYPE, self._base_request).value
         by_service: dict[str, dict[str, PeerTrust]] = {}
         for peer, names in sorted(((reply.services if reply else None) or {}).items()):
-            if peer.lower() not in usable:
-                self._report_problem(f"exports to peer {peer}: {refused.get(peer.lower(), peers.NO_BUNDLE)}")
+            if peer.lower() not in usable_peers:
+                self._report_problem(f"exports to peer {peer}: {refusals.get(peer.lower(), peers.NO_BUNDLE)}")
                 continue
             for service_name in names or ():
-                by_service.setdefault(service_name.name, {})[peer] = usable[peer.lower()]
+                by_service.setdefault(service_name.name, {})[peer] = usable_peers[peer.lower()]
         exports = []
         for name, trusts in sorted(by_service.items()):
             try:

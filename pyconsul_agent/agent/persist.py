@@ -75,13 +75,13 @@ def host_node_id(files: Files) -> str:
     return ""
 
 
-def node_id(env: Env, data_dir: str, configured: str, *, of_host: bool = False) -> str:
+def node_id(env: Env, data_dir: str, configured_id: str, *, of_host: bool = False) -> str:
     """Return the configured node ID, or the one stored in `node-id`, or create and store one. Raises ConfigError.
 
     A new ID is random or, with `of_host`, derived from the host if possible.
     """
-    if configured:
-        return validate_node_id(configured.lower())
+    if configured_id:
+        return validate_node_id(configured_id.lower())
     if not data_dir:
         return (host_node_id(env.files) if of_host else "") or env.uuid()
     path = f"{data_dir}/node-id"
@@ -348,11 +348,11 @@ class Persistence:
             raise ValueError("the file does not contain a JSON object")
         return body
 
-    def _rename_legacy_file(self, file: str, wanted: str) -> None:
+    def _rename_legacy_file(self, file: str, new_path: str) -> None:
         """Rename a file from an older release, which is named by an MD5 hash, to its current name."""
-        if file != wanted:
-            self._log.info("renaming a definition file to match the current naming scheme", path=file, to=wanted)
-            self._files.rename(file, wanted)
+        if file != new_path:
+            self._log.info("renaming a definition file to match the current naming scheme", path=file, to=new_path)
+            self._files.rename(file, new_path)
 
     def _quarantine_file(self, file: str, error: Exception) -> None:
         """Rename a corrupt file so that it is ignored, but remains available to the operator."""

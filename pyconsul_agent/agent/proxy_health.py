@@ -49,9 +49,9 @@ def _inferred_upstreams(snapshot: ProxySnapshot) -> Sequence[InferredUpstream]:
 
 
 def _with_upstreams(
-    snapshot: ProxySnapshot, explicit: list[ResolvedUpstream], inferred: list[InferredUpstream]
+    snapshot: ProxySnapshot, explicit: list[ResolvedUpstream], inferred_upstreams: list[InferredUpstream]
 ) -> ProxySnapshot:
-    transparent = replace(snapshot.transparent, upstreams=inferred) if snapshot.transparent else None
+    transparent = replace(snapshot.transparent, upstreams=inferred_upstreams) if snapshot.transparent else None
     return replace(snapshot, upstreams=explicit, transparent=transparent)
 
 

@@ -79,17 +79,17 @@ class _MemoizedResult(Record):
 
 
 class ProxyReads:
-    """Manages the reads that one proxy's configuration depends on. Calls `changed` when a result changes.
+    """Manages the reads that one proxy's configuration depends on. Calls `on_change` when a result changes.
 
     A round takes time in proportion to its reads, and a transparent proxy may have thousands. If each result started a
     round, the agent would do nothing else, so changes are batched for a while after a large round.
     """
 
-    def __init__(self, cache: Cache, datacenter: str, proxy_id: str, changed: Callable[[], None], log: Log) -> None:
+    def __init__(self, cache: Cache, datacenter: str, proxy_id: str, on_change: Callable[[], None], log: Log) -> None:
         self._cache = cache
         self._datacenter = datacenter
         self._proxy_id = proxy_id
-        self._notify = changed
+        self._notify = on_change
         self._debounce_timer: asyncio.TimerHandle | None = None
         self._has_changes = False
         self._log = log
@@ -99,7 +99,7 @@ class ProxyReads:
         """The requests made in this round, mapped to whether the snapshot must wait for the result."""
         self._updated_requests: set[Hashable] = set()
         """The requests whose answer has changed since the last round."""
-        self._memoized: dict[Hashable, _MemoizedResult] = {}
+        self._memoized_results: dict[Hashable, _MemoizedResult] = {}
         self._previous_memoized: dict[Hashable, _MemoizedResult] = {}
 
     async def close(self) -> None:
@@ -116,9 +116,9 @@ class ProxyReads:
             [key for key, (_, task) in self._watches.items() if task.done()]
         )  # `follow` raises these
         self._previous_memoized = {
-            name: part for name, part in self._memoized.items() if self._updated_requests.isdisjoint(part.asked)
+            name: part for name, part in self._memoized_results.items() if self._updated_requests.isdisjoint(part.asked)
         }
-        self._memoized, self._updated_requests = {}, set()
+        self._memoized_results, self._updated_requests = {}, set()
         yield
         for key in [key for key in self._watches if key not in self._round_requests]:
             self._watches.pop(key)[1].cancel()
@@ -138,7 +138,7 @@ class ProxyReads:
                 part = _MemoizedResult(arguments, self._round_requests, compute(*arguments))
             finally:
                 self._round_requests = outer
-        self._memoized[name] = part
+        self._memoized_results[name] = part
         for key, is_needed in part.asked.items():
             self._round_requests[key] = is_needed or self._round_requests.get(key, False)
         result: T = part.result
@@ -188,21 +188,21 @@ class ProxyReads:
         )
 
     def poll(
-        self, what: str, kind: CacheType[RequestT, T], asked: RequestT, *, is_needed: bool = True
+        self, what: str, kind: CacheType[RequestT, T], request: RequestT, *, is_needed: bool = True
     ) -> LatestResult[T]:
         """Return the latest reply to a request that cannot block, and so is repeated at intervals."""
 
         async def after(last: T | None) -> T:
             if last is not None:
                 await sleep(QUERY_POLL_S)
-            return (await self._cache.get(kind, replace(asked, max_query_time=BLOCKING_WAIT))).value
+            return (await self._cache.get(kind, replace(request, max_query_time=BLOCKING_WAIT))).value
 
         return self.follow(
-            cache_key(kind, asked), what, after, is_needed=is_needed, is_local=self._is_local_datacenter(asked)
+            cache_key(kind, request), what, after, is_needed=is_needed, is_local=self._is_local_datacenter(request)
         )
 
-    def _is_local_datacenter(self, asked: QueryOptions) -> bool:
-        return getattr(asked, "datacenter", "") in ("", self._datacenter)
+    def _is_local_datacenter(self, request: QueryOptions) -> bool:
+        return getattr(request, "datacenter", "") in ("", self._datacenter)
 
     def follow(
         self,

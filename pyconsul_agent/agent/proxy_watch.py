@@ -74,13 +74,15 @@ class ProxySources(Record, kw_only=True):
 
 
 class ProxyWatch:
-    """The watch for one proxy. It reads with `token`, and calls `changed` when a new snapshot is needed."""
+    """The watch for one proxy. It reads with `token`, and calls `on_change` when a new snapshot is needed."""
 
-    def __init__(self, sources: ProxySources, proxy_id: str, token: str, changed: Callable[[], None], log: Log) -> None:
+    def __init__(
+        self, sources: ProxySources, proxy_id: str, token: str, on_change: Callable[[], None], log: Log
+    ) -> None:
         self._sources = sources
         self._datacenter = sources.datacenter
         self._token = token
-        self._reads = ProxyReads(sources.cache, self._datacenter, proxy_id, changed, log)
+        self._reads = ProxyReads(sources.cache, self._datacenter, proxy_id, on_change, log)
         self._problems: list[str] = []
         self._remote_reads = RemoteClusterReads(
             self._reads, sources.call_peering, self._datacenter, token, self._report_problem

@@ -47,8 +47,8 @@ class ReadFastPath(Protocol):
     def forwards(self, stale: bool) -> bool:
         """Return whether a read with this consistency mode should be passed to `forward` now."""
 
-    def forward(self, name: str, body: bytes, stale: bool, answered: ReplyCallback) -> None:
-        """Call a server. `answered` is invoked once, in a later callback."""
+    def forward(self, name: str, body: bytes, stale: bool, on_reply: ReplyCallback) -> None:
+        """Call a server. `on_reply` is invoked once, in a later callback."""
 
     def key(self, key: bytes, secret: str, stale: bool) -> DirEntry | int | None:
         """Return the key's row, or the reply's index if the key does not exist.
@@ -96,9 +96,9 @@ SUSPENDING_CALLER = _SuspendingCaller()
 class ReceivedReply:
     """The `Caller` for a handler that moves to the general path after the reply to its first call has arrived."""
 
-    def __init__(self, data: bytes, reads: ReadFastPath, servers: Caller) -> None:
+    def __init__(self, data: bytes, fast_path: ReadFastPath, servers: Caller) -> None:
         self._reply_data: bytes | None = data
-        self._reads = reads
+        self._reads = fast_path
         self._server_caller = servers
 
     async def call(self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:

@@ -286,7 +286,7 @@ class Registry:
     def _validate_check(self, check: CheckType, from_config: bool, *, is_stored: bool = False) -> None:
         """Raise ValueError if the check is invalid or may not run on this agent."""
         of_expectation = expectation_problem if is_stored else new_expectation_problem
-        if problem := check_problem(check, reworded=self._settings.reworded_errors) or of_expectation(check):
+        if problem := check_problem(check, newer_wording=self._settings.reworded_errors) or of_expectation(check):
             raise ValueError(f"Invalid check: {problem}")
         if len(self.state.checks) >= CHECKS_MAX and check.check_id not in self.state.checks:
             raise ValueError(f"too many checks on this agent: {CHECKS_MAX}")
@@ -467,19 +467,23 @@ class Registry:
 
     # --- runners ----------------------------------------------------------------------------------------------
 
-    def _start_runner(self, identity: str, check: CheckType, token: str, saved: TTLState | None) -> None:
-        work = self._ttl_runner(identity, check, saved) if check.ttl > 0 else self._check_runner(identity, check, token)
+    def _start_runner(self, identity: str, check: CheckType, token: str, saved_state: TTLState | None) -> None:
+        work = (
+            self._ttl_runner(identity, check, saved_state)
+            if check.ttl > 0
+            else self._check_runner(identity, check, token)
+        )
         if self._stopped:
             work.close()
         else:
             self._runners[identity] = self._tasks.start_task(work, f"check {identity}")
 
-    def _ttl_runner(self, identity: str, check: CheckType, saved: TTLState | None) -> Coroutine[Any, Any, None]:
+    def _ttl_runner(self, identity: str, check: CheckType, saved_state: TTLState | None) -> Coroutine[Any, Any, None]:
         timer = TTLTimer(
             check, self._report_result, output_bytes_max=output_limit(check, self._settings.output_bytes_max)
         )
-        if saved is not None:
-            timer.restore(saved.output)
+        if saved_state is not None:
+            timer.restore(saved_state.output)
         self._ttl_timers[identity] = timer
         return timer.run()
 
@@ -487,7 +491,9 @@ class Registry:
         """Return the coroutine that runs a check other than a TTL check."""
         if check_kinds(check)[0] is not ALIAS:
             limit = output_limit(check, self._settings.output_bytes_max)
-            probe = self.exposed.probe(check, lambda routed: create_probe(routed, self._dependencies, limit))
+            probe = self.exposed.probe(
+                check, lambda routed_check: create_probe(routed_check, self._dependencies, limit)
+            )
             first_s_max = FIRST_RUN_S if self.saved_statuses.is_unconfirmed(identity) else math.inf
             return run_probe(check, probe, self._report_result, self._dependencies.random, first_s_max=first_s_max)
         if check.alias_node:

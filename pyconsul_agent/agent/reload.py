@@ -22,16 +22,18 @@ class Definitions(Record):
 
 
 @contextmanager
-def _name_in_errors(what: str) -> Iterator[None]:
+def _name_in_errors(label: str) -> Iterator[None]:
     """Add the definition's name to any ValueError raised inside the block."""
     try:
         yield
     except ValueError as error:
-        raise ConfigError(f"{what}: {error}") from None
+        raise ConfigError(f"{label}: {error}") from None
 
 
-def _with_sidecar_ports(registry: Registry, definitions: Definitions, given: Iterable[NodeService]) -> Definitions:
-    """Assign each sidecar a port: its previous one, or one that no service in `definitions` or `given` uses.
+def _with_sidecar_ports(
+    registry: Registry, definitions: Definitions, registered_services: Iterable[NodeService]
+) -> Definitions:
+    """Assign each sidecar its previous port, or one that is free in both `definitions` and `registered_services`.
 
     Raises ConfigError.
     """
@@ -53,7 +55,7 @@ def _with_sidecar_ports(registry: Registry, definitions: Definitions, given: Ite
     used_ports = {
         *explicit_ports,
         *ports.values(),
-        *(service.port for service in given if service.id not in replaced_ids),
+        *(service.port for service in registered_services if service.id not in replaced_ids),
     }
     updated_services = list(definitions.services)
     for number, sidecar in sidecars_by_index.items():

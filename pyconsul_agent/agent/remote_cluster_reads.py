@@ -99,7 +99,7 @@ class RemoteClusterReads:
         messages = answer.value.messages if answer.value and not answer.is_denied else ()
         return peers.peer_trusts(map(TRUST_BUNDLE.decode, messages or ()), self._own_domain)
 
-    def _watch_query(self, what: str, method: Method[Any, ReplyT], asked: QueryOptions) -> LatestResult[ReplyT]:
+    def _watch_query(self, label: str, method: Method[Any, ReplyT], request: QueryOptions) -> LatestResult[ReplyT]:
         """Keep a result up to date with blocking queries.
 
         The cache cannot be used, because Consul servers offer these methods only over gRPC.
@@ -108,7 +108,7 @@ class RemoteClusterReads:
         async def after(last: ReplyT | None) -> ReplyT:
             index = 0 if last is None else last.index
             try:
-                reply: ReplyT = await self._call(method, replace(asked, min_query_index=index))
+                reply: ReplyT = await self._call(method, replace(request, min_query_index=index))
             except RPCError as error:
                 if not isinstance(error, UnknownMethod) and not has_code(error, ErrorCode.PEERING_DISABLED):
                     raise
@@ -120,7 +120,7 @@ class RemoteClusterReads:
                 await sleep(REREAD_PAUSE_S)
             return reply
 
-        return self._reads.follow(what, what, after)
+        return self._reads.follow(label, label, after)
 
     def callers(self, service: str, intentions: Sequence[Intention]) -> PeerCallers | None:
         """Return the peers that may call a service, with their intentions."""
@@ -181,12 +181,16 @@ class RemoteClusterReads:
         )
 
     def _with_cluster_name(
-        self, target: DiscoveryTarget, instances: Instances, usable: dict[str, PeerTrust], refused: dict[str, str]
+        self,
+        target: DiscoveryTarget,
+        instances: Instances,
+        usable_peers: dict[str, PeerTrust],
+        refusals: dict[str, str],
     ) -> DiscoveryTarget:
         """Set the Envoy cluster name of a target in a peer cluster, and report any reason that it is unreachable."""
-        subject, trust = f"service {target.service} at peer {target.peer}", usable.get(target.peer.lower())
+        subject, trust = f"service {target.service} at peer {target.peer}", usable_peers.get(target.peer.lower())
         if trust is None:
-            self._report_problem(f"{subject}: {refused.get(target.peer.lower(), peers.NO_BUNDLE)}")
+            self._report_problem(f"{subject}: {refusals.get(target.peer.lower(), peers.NO_BUNDLE)}")
             return target
         if not instances:
             self._report_problem(

@@ -21,14 +21,14 @@ def complete_service(service: NodeService) -> NodeService:
 
 
 def with_family_addresses(
-    tagged: Mapping[str, ServiceAddress] | None, address: str, port: int
+    tagged_addresses: Mapping[str, ServiceAddress] | None, address: str, port: int
 ) -> Mapping[str, ServiceAddress] | None:
     """Return the tagged addresses, adding `lan_ipv4` and `wan_ipv4` (or IPv6) if the service address is an IP."""
     try:
         family = ipaddress.ip_address(address).version
     except ValueError:
-        return tagged
-    addresses = dict(tagged or {})
+        return tagged_addresses
+    addresses = dict(tagged_addresses or {})
     for scope in ("lan", "wan"):
         addresses.setdefault(f"{scope}_ipv{family}", ServiceAddress(address=address, port=port))
     return addresses

@@ -63,11 +63,13 @@ def recovery_token(files: Files, data_dir: str, uuid: Callable[[], str]) -> str:
 class TokenFile:
     """Sets the agent's tokens, and persists them if that is enabled and there is a data directory."""
 
-    def __init__(self, own: OwnTokens, files: Files, blocking: Blocking, data_dir: str, *, keeps: bool) -> None:
-        self._own_tokens = own
+    def __init__(
+        self, own_tokens: OwnTokens, files: Files, blocking: Blocking, data_dir: str, *, persist: bool
+    ) -> None:
+        self._own_tokens = own_tokens
         self._files = files
         self._blocking = blocking
-        self._path = f"{data_dir}/{FILE_NAME}" if data_dir and keeps else ""
+        self._path = f"{data_dir}/{FILE_NAME}" if data_dir and persist else ""
         self._write_lock = asyncio.Lock()
 
     async def set_secret(self, kind: str, secret: str) -> None:

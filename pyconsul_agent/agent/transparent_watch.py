@@ -63,9 +63,9 @@ class TransparentWatch:
         return ServiceSpecificRequest(datacenter=self._datacenter, token=self._token, service_name=service)
 
     def _allowed_services(
-        self, what: str, kind: CacheType[ServiceSpecificRequest, IndexedServiceList], source: str
+        self, label: str, kind: CacheType[ServiceSpecificRequest, IndexedServiceList], source: str
     ) -> list[str]:
-        reply = self._reads.cached(f"allowed {what} of {source}", kind, self._service_request(source)).value
+        reply = self._reads.cached(f"allowed {label} of {source}", kind, self._service_request(source)).value
         return sorted(service.name for service in reply.services or ()) if reply else []
 
     def _imported_services(self) -> list[PeeredName]:

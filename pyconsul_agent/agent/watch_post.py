@@ -16,9 +16,11 @@ class HTTPPoster:
     def __init__(self, client: Client) -> None:
         self._client = client
 
-    async def post(self, to: HTTP, headers: Sequence[tuple[str, str]], body: bytes) -> tuple[int, bytes]:
+    async def post(self, handler: HTTP, headers: Sequence[tuple[str, str]], body: bytes) -> tuple[int, bytes]:
         """Send the request, and return the response's status and first OUTPUT_BYTES_MAX bytes. Raises NetError."""
-        request = Request(url=to.url, method=to.method, headers=tuple(headers), body=body, skip_verify=to.skip_verify)
+        request = Request(
+            url=handler.url, method=handler.method, headers=tuple(headers), body=body, skip_verify=handler.skip_verify
+        )
         response_body = HeadBuffer(OUTPUT_BYTES_MAX)
-        answer = await self._client.ask(request, response_body, timeout_s=to.timeout_s)
+        answer = await self._client.ask(request, response_body, timeout_s=handler.timeout_s)
         return answer.status, response_body.data

@@ -50,7 +50,7 @@ Fetch = Callable[[Request], Awaitable[WatchResponse]]
 class Poster(Protocol):
     """Calls HTTP handlers."""
 
-    async def post(self, to: HTTP, headers: Sequence[tuple[str, str]], body: bytes) -> tuple[int, bytes]:
+    async def post(self, handler: HTTP, headers: Sequence[tuple[str, str]], body: bytes) -> tuple[int, bytes]:
         """Send the request, and return the response's status and first OUTPUT_BYTES_MAX bytes. Raises NetError."""
 
 
@@ -109,9 +109,9 @@ class Watches:
     def __len__(self) -> int:
         return len(self._watch_tasks)
 
-    def replace_watches(self, wanted: Sequence[Definition]) -> None:
-        """Replace the running watches with `wanted`. Unchanged watches keep running."""
-        missing_counts = Counter(definition.key for definition in wanted)
+    def replace_watches(self, definitions: Sequence[Definition]) -> None:
+        """Replace the running watches with `definitions`. Unchanged watches keep running."""
+        missing_counts = Counter(definition.key for definition in definitions)
         kept_tasks = []
         for key, task in self._watch_tasks:
             if missing_counts[key] > 0:
@@ -120,7 +120,7 @@ class Watches:
             else:
                 task.cancel()
         self._watch_tasks = kept_tasks
-        for definition in wanted:
+        for definition in definitions:
             if missing_counts[definition.key] > 0:
                 missing_counts[definition.key] -= 1
                 task = self._tasks.start_task(self._run(definition), definition.label)
@@ -149,24 +149,24 @@ class Watches:
             return plan.handle_failure(str(error))
         return plan.handle_response(answer.status, answer.index, answer.body)
 
-    async def _run_handler(self, definition: Definition, news: WatchUpdate) -> None:
+    async def _run_handler(self, definition: Definition, update: WatchUpdate) -> None:
         """Call the handler and wait for it to finish. A failure is logged and does not stop the watch."""
         try:
             if isinstance(definition.handler, Script):
-                await self._run_program(definition, definition.handler, news)
+                await self._run_program(definition, definition.handler, update)
             else:
-                await self._call_http_handler(definition.handler, news)
+                await self._call_http_handler(definition.handler, update)
         except (OSError, ValueError, ConsulError) as error:
             reason = (error.strerror or "").lower() if isinstance(error, OSError) else str(error)
             self._log.error("Failed to run watch handler", watch=definition.label, error=reason or str(error))
 
-    async def _run_program(self, definition: Definition, script: Script, news: WatchUpdate) -> None:
+    async def _run_program(self, definition: Definition, script: Script, update: WatchUpdate) -> None:
         result = await self._process.run(
             script.arguments,
             timeout_s=HANDLER_S_MAX,
             output_bytes_max=OUTPUT_BYTES_MAX,
-            environment=handlers.environment(self._environ, news.index),
-            stdin=news.compact(),
+            environment=handlers.environment(self._environ, update.index),
+            stdin=update.compact(),
         )
         output = result.output.decode("utf-8", "replace")
         self._log.debug("watch handler output", watch=definition.label, output=output)
@@ -177,9 +177,9 @@ class Watches:
                 "Failed to run watch handler", watch=definition.label, error=_describe_exit(result.exit_code)
             )
 
-    async def _call_http_handler(self, to: HTTP, news: WatchUpdate) -> None:
-        status, body = await self._poster.post(to, handlers.headers(to, news), news.compact())
-        output, url = body.decode("utf-8", "replace"), redacted_url(to.url)
+    async def _call_http_handler(self, handler: HTTP, update: WatchUpdate) -> None:
+        status, body = await self._poster.post(handler, handlers.headers(handler, update), update.compact())
+        output, url = body.decode("utf-8", "replace"), redacted_url(handler.url)
         if 200 <= status <= 299:
             self._log.debug("http watch handler output", http_handler=url, output=output)
         else:

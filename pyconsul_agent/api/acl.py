@@ -320,7 +320,9 @@ def upsert_call(kind: str, id: str | None, read: Reader[T], options: Options, bo
 
 def lookup(kind: str, key: str, read: Reader[T], options: ReadOptions, *, by_name: bool = False) -> Call[T]:
     """Build a call that reads an ACL object by ID or by name."""
-    call = read_call(f"{ACL_PATH}/{kind}/{'name/' * by_name}{quote_name(key)}", read, options, accepted=MISSING)
+    call = read_call(
+        f"{ACL_PATH}/{kind}/{'name/' * by_name}{quote_name(key)}", read, options, accepted_statuses=MISSING
+    )
     call.is_acl_lookup = True
     return call
 
@@ -335,8 +337,8 @@ def delete_call(kind: str, id: str, options: Options) -> Call[None]:
     return call
 
 
-def _names_to_links(what: str, names: Sequence[str]) -> list[dict[str, str]]:
-    return [{"ID" if UUID.fullmatch(name) else "Name": name} for name in to_name_list(what, names)]
+def _names_to_links(parameter: str, names: Sequence[str]) -> list[dict[str, str]]:
+    return [{"ID" if UUID.fullmatch(name) else "Name": name} for name in to_name_list(parameter, names)]
 
 
 def _split_grants(options: Grants, **fields: Any) -> tuple[Options, dict[str, Any]]:

@@ -98,7 +98,9 @@ class LocalAgent(Group[M]):
     @operation
     def service(self, id: str, **options: Unpack[ReadOptions]) -> Call[ServiceInfo | None]:
         """Return the local service with the given ID, or None if it does not exist."""
-        return read_call(f"{AGENT}/service/{quote_name(id)}", optional_parser(ServiceInfo), options, accepted=MISSING)
+        return read_call(
+            f"{AGENT}/service/{quote_name(id)}", optional_parser(ServiceInfo), options, accepted_statuses=MISSING
+        )
 
     @operation
     def health(self, id: str, **options: Unpack[ReadOptions]) -> Call[LocalHealth | None]:
@@ -107,14 +109,20 @@ class LocalAgent(Group[M]):
         This works even if no server is reachable.
         """
         return read_call(
-            f"{AGENT}/health/service/id/{quote_name(id)}", optional_parser(LocalHealth), options, accepted=UNHEALTHY
+            f"{AGENT}/health/service/id/{quote_name(id)}",
+            optional_parser(LocalHealth),
+            options,
+            accepted_statuses=UNHEALTHY,
         )
 
     @operation
     def health_by_name(self, name: str, **options: Unpack[ReadOptions]) -> Call[list[LocalHealth]]:
         """Return the health of all local instances of a service."""
         return read_call(
-            f"{AGENT}/health/service/name/{quote_name(name)}", list_parser(LocalHealth), options, accepted=UNHEALTHY
+            f"{AGENT}/health/service/name/{quote_name(name)}",
+            list_parser(LocalHealth),
+            options,
+            accepted_statuses=UNHEALTHY,
         )
 
     @operation

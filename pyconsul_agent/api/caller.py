@@ -75,9 +75,13 @@ class Caller:
         may_ask_again = call.is_acl_lookup or call.path == SERVICE_NAMES or reply.is_filtered is None
         return await self.result(self._with_remaining_timeout(call, started_at) if may_ask_again else call, reply)
 
-    def _with_remaining_timeout(self, call: Call[T], began: float) -> Call[T]:
-        """Return the call with its timeout reduced by the time elapsed since `began`, for a follow-up request."""
-        return call if call.timeout_s is None else replace(call, timeout_s=max(began + call.timeout_s - self.now(), 0))
+    def _with_remaining_timeout(self, call: Call[T], started_at: float) -> Call[T]:
+        """Return the call with its timeout reduced by the time elapsed since `started_at`, for a follow-up request."""
+        return (
+            call
+            if call.timeout_s is None
+            else replace(call, timeout_s=max(started_at + call.timeout_s - self.now(), 0))
+        )
 
     async def result(self, call: Call[T], reply: Reply) -> T:
         """Parse the response to a call, sending a follow-up request if it is ambiguous. Raises APIError or NoAnswer."""

@@ -85,13 +85,13 @@ class Call(Generic[T]):
     warns_if_hidden: bool = True
     """False if the code that makes the call finds out for itself whether ACLs have hidden part of the result."""
 
-    def target(self, **more: str | int) -> str:
+    def target(self, **params: str | int) -> str:
         """Return the path and query string for the request line."""
-        return request_target(self.path, {**self.query, **more})
+        return request_target(self.path, {**self.query, **params})
 
-    def with_query(self, more: Query) -> Call[T]:
+    def with_query(self, params: Query) -> Call[T]:
         """Return a copy of the call with additional query parameters."""
-        return replace(self, query={**self.query, **more})
+        return replace(self, query={**self.query, **params})
 
     def with_body(self, document: Any) -> Call[T]:
         """Return a copy of the call with user-supplied JSON as its body.
@@ -139,12 +139,12 @@ def read_call(
     query: Query | None = None,
     *,
     filters: bool = False,
-    accepted: Collection[int] = (),
+    accepted_statuses: Collection[int] = (),
     is_raw: bool = False,
 ) -> Call[T]:
     """Build a GET call. Set `filters` if the endpoint supports filtering; other endpoints would ignore a filter."""
     if not options:
-        return Call("GET", path, read, query or {}, accepted=accepted, is_raw=is_raw)
+        return Call("GET", path, read, query or {}, accepted=accepted_statuses, is_raw=is_raw)
     if options.get("stale") and options.get("consistent"):
         raise ValueError("a read can be stale or consistent, but not both")
     if options.get("filter") and not filters:
@@ -152,7 +152,9 @@ def read_call(
     if options.get("peer"):
         read = peer_reader(path, options["peer"], read)
     common_query, timeout_s, token = _common_options(path, options, ReadOptions.__optional_keys__)
-    return Call("GET", path, read, {**(query or {}), **common_query}, b"", timeout_s, accepted, is_raw, token=token)
+    return Call(
+        "GET", path, read, {**(query or {}), **common_query}, b"", timeout_s, accepted_statuses, is_raw, token=token
+    )
 
 
 def write_call(
@@ -171,10 +173,10 @@ def command(method: str, path: str, options: Options, body: Any = None, query: Q
 
 
 def _common_options(
-    path: str, options: Mapping[str, Any], known: Collection[str]
+    path: str, options: Mapping[str, Any], known_names: Collection[str]
 ) -> tuple[Query, float | None, str | None]:
     """Validate the common options and return the query parameters, timeout and token."""
-    check_names(options, known)
+    check_names(options, known_names)
     if options.get("dc") and path.startswith(AGENT_LOCAL_PATHS) and not path.startswith("/v1/agent/connect/ca/leaf/"):
         raise ValueError(f"{path} is served by the agent itself, and cannot be sent to another datacenter")
     if options.get("dc") and path in WITHOUT_DC:
@@ -189,13 +191,16 @@ def common_options(options: Options) -> Options:
     return {"dc": options.get("dc", ""), "timeout": options.get("timeout"), "token": options.get("token")}
 
 
-def check_names(options: Mapping[str, Any], known: Collection[str]) -> None:
+def check_names(options: Mapping[str, Any], known_names: Collection[str]) -> None:
     """Raise TypeError for an unknown keyword argument, as Python does for ordinary functions."""
     for name in options:
-        if name not in known:
+        if name not in known_names:
             from difflib import get_close_matches
 
-            words = [*known, *(word for word, option_name in _OPTION_SUGGESTIONS.items() if option_name in known)]
+            words = [
+                *known_names,
+                *(word for word, option_name in _OPTION_SUGGESTIONS.items() if option_name in known_names),
+            ]
             hint = "".join(
                 f". Did you mean {_OPTION_SUGGESTIONS.get(w, w)!r}?" for w in get_close_matches(name, words, 1)
             )
@@ -264,13 +269,13 @@ def encode_value(value: str | bytes) -> bytes:
     return value.encode() if isinstance(value, str) else value
 
 
-def to_name_list(what: str, names: Sequence[str]) -> list[str]:
+def to_name_list(parameter: str, names: Sequence[str]) -> list[str]:
     """Convert a sequence of names to a list.
 
     Raises TypeError for a plain string, which would be split into characters.
     """
     if isinstance(names, str):
-        raise TypeError(f"{what} must be a list: [{names!r}]")
+        raise TypeError(f"{parameter} must be a list: [{names!r}]")
     return list(names)
 
 

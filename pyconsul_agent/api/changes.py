@@ -393,11 +393,11 @@ class Follower:
         self._pending_changes += page.changes
 
 
-async def _newest_changes(caller: Caller, asked: ChangeOptions, limit: int, before: int) -> list[Change]:
+async def _newest_changes(caller: Caller, options: ChangeOptions, limit: int, before: int) -> list[Change]:
     changes: list[Change] = []
     while len(changes) < limit:
         query = {"newest": True, "limit": min(limit - len(changes), 1000), "before": before or None}
-        page = await caller.perform(read_changes(asked, query))
+        page = await caller.perform(read_changes(options, query))
         changes[:0] = page.changes
         if not page.more:
             break

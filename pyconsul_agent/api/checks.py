@@ -193,8 +193,8 @@ class Check:
         )
 
 
-def _common_fields(options: Mapping[str, Any], known: frozenset[str]) -> dict[str, Any]:
-    check_names(options, known)
+def _common_fields(options: Mapping[str, Any], known_names: frozenset[str]) -> dict[str, Any]:
+    check_names(options, known_names)
     if "status" in options:
         validate_status(options["status"])
     return {_FIELD_BY_OPTION[name]: value for name, value in options.items()}

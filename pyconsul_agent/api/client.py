@@ -157,7 +157,7 @@ class Calls(Group[M]):
     def leader(self, service: str, **options: Unpack[ReadOptions]) -> Call[str | None]:
         """Return the current leader's candidate name (see `leading`), or None if there is no leader."""
         return read_call(
-            KV_PATH + quote_name(LEADER_KEY.format(service)), _elected_candidate, options, accepted=MISSING
+            KV_PATH + quote_name(LEADER_KEY.format(service)), _elected_candidate, options, accepted_statuses=MISSING
         )
 
 
@@ -477,9 +477,9 @@ def _own_service_definition(
     return {**definition, "Connect": {"Native": True}} if connect else definition
 
 
-def _interrupt(given: bool | None) -> bool:
+def _interrupt(requested: bool | None) -> bool:
     """Resolve a blocking lock's `interrupt` argument, and issue a DeprecationWarning if it was omitted."""
-    if given is None:
+    if requested is None:
         text = (
             "pass interrupt=False and check `lock.held` in the block, or pass interrupt=True. By default the block "
             "is interrupted when the lock is lost, which can break the interrupted code and does not work on Python "
@@ -487,7 +487,7 @@ def _interrupt(given: bool | None) -> bool:
         )
         warnings.warn(text, DeprecationWarning, stacklevel=3)
         return True
-    return given
+    return requested
 
 
 def _lock_settings(

@@ -99,9 +99,9 @@ def is_nearest(host: str) -> bool:
 class Destinations:
     """A service's passing instances and their weights. Iterating yields them in the order a request should try them."""
 
-    def __init__(self, weighted: Iterable[tuple[Destination, int]], *, is_ordered: bool = False) -> None:
+    def __init__(self, weights: Iterable[tuple[Destination, int]], *, is_ordered: bool = False) -> None:
         """Store the instances. If `is_ordered` is set, they are tried in the given order and weights are ignored."""
-        self._weights = {destination: max(weight, 1) for destination, weight in weighted}
+        self._weights = {destination: max(weight, 1) for destination, weight in weights}
         self._all, self._cumulative_weights = list(self._weights), list(itertools.accumulate(self._weights.values()))
         self._is_ordered = is_ordered
         self._avoided_until: dict[Destination, float] = {}
@@ -161,17 +161,17 @@ class Destinations:
         if self._timeout_counts.pop(destination, 0):
             self._avoided_until.pop(destination, None)
 
-    def inherit(self, earlier: Destinations) -> None:
+    def inherit(self, previous: Destinations) -> None:
         """Take over the failure records of the instances that still exist.
 
         The records are shared rather than copied, because in-flight requests still report to the earlier object.
         """
-        self._avoided_until, self._timeout_counts = earlier._avoided_until, earlier._timeout_counts
+        self._avoided_until, self._timeout_counts = previous._avoided_until, previous._timeout_counts
         for record in (self._avoided_until, self._timeout_counts):
             for removed_destination in record.copy().keys() - self._weights.keys():
                 record.pop(removed_destination, None)
 
-    def weighted(self) -> list[tuple[Destination, int]]:
+    def weighted_pairs(self) -> list[tuple[Destination, int]]:
         """Return the instances and their weights in the form that the constructor accepts."""
         return list(self._weights.items())
 
@@ -188,20 +188,20 @@ def name_instance(error: BaseException, host: str, destination: Destination) -> 
 class Attempts:
     """Tracks one request's attempts across the instances of a service. There must be at least one instance."""
 
-    def __init__(self, found: Destinations, method: str, *, is_replayable: bool) -> None:
+    def __init__(self, destinations: Destinations, method: str, *, is_replayable: bool) -> None:
         """Choose the first instance. `is_replayable` indicates whether the request body can be sent again."""
-        self._found, self._others = found, iter(found)
-        self.destination = next(self._others)
+        self._destinations, self._untried = destinations, iter(destinations)
+        self.destination = next(self._untried)
         self._is_idempotent = method.upper() in IDEMPOTENT_METHODS
         self._sends_left = SENDS_MAX if is_replayable else 1
 
     def note_timeout(self) -> None:
         """Record a timeout for the current instance."""
-        self._found.note_timeout(self.destination)
+        self._destinations.note_timeout(self.destination)
 
     def note_response(self) -> None:
         """Record that the current instance has responded."""
-        self._found.note_response(self.destination)
+        self._destinations.note_response(self.destination)
 
     def advance(self, *, was_connected: bool, is_wanted: bool = False) -> bool:
         """Switch to the next instance after a failure. Returns False if none is left or a retry would be unsafe.
@@ -210,10 +210,10 @@ class Attempts:
         on the same instance if no other is left, but the limit on attempts still applies.
         """
         if not was_connected:
-            self._found.avoid(self.destination)
+            self._destinations.avoid(self.destination)
         self._sends_left -= was_connected
         if was_connected and not (self._sends_left and (self._is_idempotent or is_wanted)):
             return False
-        next_destination = next(self._others, None)
+        next_destination = next(self._untried, None)
         self.destination = next_destination or self.destination
         return next_destination is not None or (was_connected and is_wanted)

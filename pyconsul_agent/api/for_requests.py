@@ -116,8 +116,8 @@ class ServiceAdapter(HTTPAdapter):
 class _Retries:
     """Applies the adapter's `max_retries` to one request across instances, within the overall limit on attempts."""
 
-    def __init__(self, wanted: Retry, request: requests.PreparedRequest) -> None:
-        self._left, self._method, self._url = wanted, request.method or "", request.path_url
+    def __init__(self, retry: Retry, request: requests.PreparedRequest) -> None:
+        self._left, self._method, self._url = retry, request.method or "", request.path_url
 
     def after_failure(self, error: Exception, attempts: Attempts) -> bool:
         """Return whether to retry the request after a transport error."""

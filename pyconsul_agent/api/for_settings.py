@@ -70,19 +70,19 @@ class SettingsKeys(Generic[S]):
         entries: Sequence[Entry],
         is_filtered: bool | None,
         options: ReadOptions,
-        earlier: Sequence[str] = (),
+        previous_keys: Sequence[str] = (),
     ) -> None:
         """Raise PermissionDenied if a field might fall back to its default because the token cannot read its key.
 
         Consul silently omits such keys from a listing. Newer versions report that they did, but not whether the keys
         were settings. All versions deny a direct read, so this method reads each missing field's key individually, and
-        each key that has disappeared since the `earlier` listing.
+        each key that has disappeared since the `previous_keys` listing.
         """
         if is_filtered and _has_free_keys(self._model):
             raise self._hidden_keys_error()
         present_keys = {entry.key for entry in entries}
         listed_keys = {entry.key.lower() for entry in entries if entry.value or not entry.key.endswith("/")}
-        vanished_keys = [key for key in earlier if key not in present_keys and is_url_safe_key(key)]
+        vanished_keys = [key for key in previous_keys if key not in present_keys and is_url_safe_key(key)]
         missing = _missing_keys(self._model, self.folder, listed_keys, is_thorough=bool(is_filtered))
         keys = list(dict.fromkeys([*missing, *vanished_keys]))
         if is_filtered and len(keys) > PROBES_MAX:
@@ -102,7 +102,7 @@ class SettingsKeys(Generic[S]):
 def _missing_keys(
     model: type[BaseModel],
     folder: str,
-    listed: set[str],
+    listed_keys: set[str],
     parents: tuple[type[BaseModel], ...] = (),
     *,
     is_thorough: bool,
@@ -116,8 +116,8 @@ def _missing_keys(
         for key in (folder + alias for alias in _aliases(field) or [name]):
             if not is_url_safe_key(key):
                 continue
-            is_listed = key.lower() in listed
-            is_folder = any(other.startswith(f"{key.lower()}/") for other in listed)
+            is_listed = key.lower() in listed_keys
+            is_folder = any(other.startswith(f"{key.lower()}/") for other in listed_keys)
             if not is_listed and (is_thorough or not is_folder):
                 yield key
                 if _is_nested(field.annotation):
@@ -126,7 +126,7 @@ def _missing_keys(
                 continue
             for kind in filter(_is_model, _union_members(field.annotation)):
                 if is_folder or kind not in (*parents, model):  # a recursive model has no last key
-                    yield from _missing_keys(kind, f"{key}/", listed, (*parents, model), is_thorough=is_thorough)
+                    yield from _missing_keys(kind, f"{key}/", listed_keys, (*parents, model), is_thorough=is_thorough)
 
 
 def _aliases(field: FieldInfo) -> list[str]:
@@ -233,7 +233,7 @@ class KVSettingsSource(EnvSettingsSource):
         return {name: _parse_none(value, self.env_parse_none_str) for name, value in super().__call__().items()}
 
 
-def _parse_none(value: object, none: str | None) -> object:
+def _parse_none(value: object, none_text: str | None) -> object:
     if isinstance(value, dict):
-        return {name: _parse_none(inner, none) for name, inner in value.items()}
-    return None if value == none else value
+        return {name: _parse_none(inner, none_text) for name, inner in value.items()}
+    return None if value == none_text else value

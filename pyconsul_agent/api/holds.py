@@ -145,12 +145,12 @@ class Hold(ABC):
         """How long the holder may keep working after SIGTERM."""
         return self._terms.grace_s
 
-    def revoke(self, why: str) -> None:
+    def revoke(self, reason: str) -> None:
         """Make the holder see the lock as lost, without releasing it. This is safe in any thread."""
-        self._mark_lost(why)
+        self._mark_lost(reason)
 
-    def _mark_lost(self, why: str) -> None:
-        self._loss_reason = self._loss_reason or why
+    def _mark_lost(self, reason: str) -> None:
+        self._loss_reason = self._loss_reason or reason
 
     # --- acquiring -------------------------------------------------------------------------------------------------
 
@@ -265,8 +265,8 @@ class Hold(ABC):
         self._record_renewal(sent_at)
         return True
 
-    def _record_renewal(self, sent: float) -> None:
-        self._renewed_at, self._renew_at = sent, sent + self._valid_s / RENEWALS_PER_LEASE
+    def _record_renewal(self, sent_at: float) -> None:
+        self._renewed_at, self._renew_at = sent_at, sent_at + self._valid_s / RENEWALS_PER_LEASE
 
     async def _read_keys(self, caller: Caller, wait_s: float, late_s: float) -> list[Entry]:
         """Read the lock's keys, blocking for up to `wait_s` if they have not changed since the last read."""
@@ -471,7 +471,9 @@ class LockHold(Hold):
     flags = LOCK_FLAGS
 
     def _read(self) -> Call[list[Entry]]:
-        return read_call(KV_PATH + quote_name(self.key), list_parser(Entry), {"consistent": True}, accepted=MISSING)
+        return read_call(
+            KV_PATH + quote_name(self.key), list_parser(Entry), {"consistent": True}, accepted_statuses=MISSING
+        )
 
     def _fencing_token(self, entries: list[Entry]) -> int:
         entry = self._own_key(entries)

@@ -179,12 +179,12 @@ class ThreadBlock:
                 frame.f_locals["self"].__exit__(None, None, None)
 
 
-def _interrupt_class(raised: deque[LockInterrupt]) -> type[LockInterrupt]:
+def _interrupt_class(raised_interrupts: deque[LockInterrupt]) -> type[LockInterrupt]:
     class Interrupt(LockInterrupt):
         @uninterrupted
         def __init__(self) -> None:
             super().__init__("the lock protecting this block was lost")
-            raised.append(self)
+            raised_interrupts.append(self)
 
     Interrupt.__name__ = Interrupt.__qualname__ = LockInterrupt.__name__
     return Interrupt
@@ -236,10 +236,10 @@ def _is_cleaning_up(thread: int, frames: list[FrameType]) -> bool:
     return isinstance(error, LockInterrupt)
 
 
-def _call_with_gc_paused(ask: Callable[[], dict[int, Any]]) -> dict[int, Any]:
-    """Call `ask` with garbage collection disabled, because a collection can deadlock Python 3.11 (issue 106883)."""
+def _call_with_gc_paused(function: Callable[[], dict[int, Any]]) -> dict[int, Any]:
+    """Call `function` with garbage collection disabled: a collection can deadlock Python 3.11 (issue 106883)."""
     with pause_gc():
-        return ask()
+        return function()
 
 
 def _is_in_fragile_code(frames: list[FrameType]) -> bool:

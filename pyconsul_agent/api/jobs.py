@@ -66,19 +66,19 @@ def check_callback(name: str, callback: F | None, caller: Caller) -> F | None:
     return callback
 
 
-async def call_back(caller: Caller, callback: Callable[..., object] | None, what: str, *arguments: object) -> bool:
+async def call_back(caller: Caller, callback: Callable[..., object] | None, label: str, *arguments: object) -> bool:
     """Run a user callback, awaiting its result if needed. If it fails, log the error and return False."""
     if callback is None:
         return True
 
     async def warn_if_slow(own: Caller) -> None:
         await own.pause(SLOW_CALLBACK_S)
-        LOG.warning("%s has not returned after %g s and is delaying later callbacks", what, SLOW_CALLBACK_S)
+        LOG.warning("%s has not returned after %g s and is delaying later callbacks", label, SLOW_CALLBACK_S)
 
     try:
-        timer = Job(f"{what}: timer", caller, warn_if_slow)
+        timer = Job(f"{label}: timer", caller, warn_if_slow)
     except RuntimeError as error:  # no thread can start, as in `atexit` on Python 3.12; the callback must still run
-        LOG.debug("running %s without the slow-callback timer: %s", what, error)
+        LOG.debug("running %s without the slow-callback timer: %s", label, error)
         timer = None
     try:
         result = callback(*arguments)
@@ -87,7 +87,7 @@ async def call_back(caller: Caller, callback: Callable[..., object] | None, what
     except BaseException as error:
         if _should_propagate(caller, error):
             raise
-        LOG.exception("%s failed", what)
+        LOG.exception("%s failed", label)
         return False
     finally:
         if timer is not None:

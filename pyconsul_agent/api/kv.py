@@ -47,7 +47,7 @@ class KV(Group[M]):
     @operation
     def get(self, key: str, **options: Unpack[ReadOptions]) -> Call[str | None]:
         """Return the value of `key` as text, or None if it does not exist. For binary values, see `entry`."""
-        return read_call(KV_PATH + quote_name(key), _entry_text, options, accepted=MISSING)
+        return read_call(KV_PATH + quote_name(key), _entry_text, options, accepted_statuses=MISSING)
 
     @operation
     def entry(self, key: str, **options: Unpack[ReadOptions]) -> Call[Entry | None]:

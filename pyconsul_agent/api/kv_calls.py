@@ -59,18 +59,24 @@ class Expiry:
 
 def read_key(key: str, options: ReadOptions) -> Call[Entry | None]:
     """Build a call that reads one key."""
-    return read_call(KV_PATH + quote_name(key), first_item_parser(Entry), options, accepted=MISSING)
+    return read_call(KV_PATH + quote_name(key), first_item_parser(Entry), options, accepted_statuses=MISSING)
 
 
 def read_tree(prefix: str, options: ReadOptions) -> Call[list[Entry]]:
     """Build a call that reads all entries under a prefix."""
-    return read_call(_prefix_path(prefix or ""), list_parser(Entry), options, {"recurse": True}, accepted=MISSING)
+    return read_call(
+        _prefix_path(prefix or ""), list_parser(Entry), options, {"recurse": True}, accepted_statuses=MISSING
+    )
 
 
 def read_names(prefix: str, separator: str, options: ReadOptions) -> Call[list[str]]:
     """Build a call that lists the key names under a prefix."""
     return read_call(
-        _prefix_path(prefix), list_parser(str), options, {"keys": True, "separator": separator}, accepted=MISSING
+        _prefix_path(prefix),
+        list_parser(str),
+        options,
+        {"keys": True, "separator": separator},
+        accepted_statuses=MISSING,
     )
 
 
@@ -121,7 +127,7 @@ def read_any_key(key: str, options: ReadOptions) -> Call[Entry | None]:
     """Build a call that reads one key, using a transaction if the key cannot appear in a URL."""
     if is_url_safe_key(key):
         return read_key(key, options)
-    call = read_call(TXN, _parse_key_result, options, accepted=(HTTPStatus.CONFLICT,))
+    call = read_call(TXN, _parse_key_result, options, accepted_statuses=(HTTPStatus.CONFLICT,))
     return replace(call, method="PUT", body=encode_body([{"KV": {"Verb": "get", "Key": key}}]))
 
 

@@ -85,11 +85,14 @@ class _LockBase:
             await self._caller.pause(min(left_s, TICK_S))
         return True
 
-    def _report_loss(self, lost: str, reported: threading.Lock) -> None:
-        """Log the loss and call `on_lost`, at most once per acquisition. An empty `lost` suppresses later reports."""
-        if not reported.acquire(blocking=False) or not lost:
+    def _report_loss(self, loss_reason: str, report_lock: threading.Lock) -> None:
+        """Log the loss and call `on_lost`, at most once per acquisition.
+
+        An empty `loss_reason` suppresses later reports.
+        """
+        if not report_lock.acquire(blocking=False) or not loss_reason:
             return
-        LOG.warning("the lock %s was lost: %s", self.key, lost)
+        LOG.warning("the lock %s was lost: %s", self.key, loss_reason)
         try:
             if self._on_lost is not None:
                 self._on_lost()
@@ -100,9 +103,9 @@ class _LockBase:
         if not self._pid:
             raise RuntimeError(f"the lock {self.key} has not been acquired")
 
-    def _raise_if_lost(self, lost: str) -> None:
-        if lost:
-            raise LockLost(f"the lock {self.key} was lost: {lost}") from None
+    def _raise_if_lost(self, loss_reason: str) -> None:
+        if loss_reason:
+            raise LockLost(f"the lock {self.key} was lost: {loss_reason}") from None
 
 
 class Lock(_LockBase):

@@ -109,7 +109,7 @@ class Intentions(Group[M]):
     def get(self, source: str, destination: str, **options: Unpack[ReadOptions]) -> Call[Intention | None]:
         """Return the intention with exactly this source and destination, or None if it does not exist."""
         query = {"source": source, "destination": destination}
-        call = read_call(f"{INTENTIONS}/exact", optional_parser(Intention), options, query, accepted=MISSING)
+        call = read_call(f"{INTENTIONS}/exact", optional_parser(Intention), options, query, accepted_statuses=MISSING)
         call.is_blocking = False
         return call
 
@@ -162,7 +162,7 @@ class ConfigEntries(Group[M]):
     def get(self, kind: str, name: str, **options: Unpack[ReadOptions]) -> Call[Document | None]:
         """Return the config entry with the given kind and name, or None if it does not exist."""
         return read_call(
-            f"{CONFIG}/{quote_name(kind)}/{quote_name(name)}", _parse_config_entry, options, accepted=MISSING
+            f"{CONFIG}/{quote_name(kind)}/{quote_name(name)}", _parse_config_entry, options, accepted_statuses=MISSING
         )
 
     @operation
@@ -189,7 +189,9 @@ class ConfigEntries(Group[M]):
         Returns False if the entry is modified concurrently. Raises NotFound if the journal does not have that version.
         """
         read_options, path = cast("ReadOptions", options), f"{CONFIG}/{quote_name(kind)}/{quote_name(name)}"
-        current_entry = await self._caller.perform(read_call(path, _parse_config_entry, read_options, accepted=MISSING))
+        current_entry = await self._caller.perform(
+            read_call(path, _parse_config_entry, read_options, accepted_statuses=MISSING)
+        )
         cas = {"cas": 0 if current_entry is None else current_entry["ModifyIndex"]}
         entry_versions = await config_versions(self._caller, kind, name, VERSIONS_MAX, read_options)
         version = next((version for version in entry_versions if version.index == index), None)

@@ -67,18 +67,18 @@ class Operation(Protocol[P, R]):
     """The static type of a method decorated with `operation` or `procedure`."""
 
     @overload
-    def __get__(self, of: Group[Blocking], owner: Any, /) -> Callable[P, R]: ...
+    def __get__(self, instance: Group[Blocking], owner: Any, /) -> Callable[P, R]: ...
     @overload
-    def __get__(self, of: object, owner: Any, /) -> Callable[P, Coroutine[Any, Any, R]]: ...
+    def __get__(self, instance: object, owner: Any, /) -> Callable[P, Coroutine[Any, Any, R]]: ...
 
 
 class Watching(Protocol[P, R]):
     """The static type of a method decorated with `watching` or `following`."""
 
     @overload
-    def __get__(self, of: Group[Blocking], owner: Any, /) -> Callable[P, Generator[R, None, None]]: ...
+    def __get__(self, instance: Group[Blocking], owner: Any, /) -> Callable[P, Generator[R, None, None]]: ...
     @overload
-    def __get__(self, of: object, owner: Any, /) -> Callable[P, AsyncGenerator[R, None]]: ...
+    def __get__(self, instance: object, owner: Any, /) -> Callable[P, AsyncGenerator[R, None]]: ...
 
 
 class Series(Protocol[R]):
@@ -91,11 +91,11 @@ class Series(Protocol[R]):
 def operation(build: Callable[Concatenate[Any, P], Call[T]]) -> Operation[P, T]:
     """Turn a method that builds a call into a method that performs it."""
 
-    async def awaited(self: Group[Any], /, *arguments: P.args, **named: P.kwargs) -> T:
-        return await self._caller.perform(build(self, *arguments, **named))
+    async def awaited(self: Group[Any], /, *arguments: P.args, **kwargs: P.kwargs) -> T:
+        return await self._caller.perform(build(self, *arguments, **kwargs))
 
-    def blocking(self: Group[Any], /, *arguments: P.args, **named: P.kwargs) -> T:
-        return run_blocking(self._caller.perform(build(self, *arguments, **named)))
+    def blocking(self: Group[Any], /, *arguments: P.args, **kwargs: P.kwargs) -> T:
+        return run_blocking(self._caller.perform(build(self, *arguments, **kwargs)))
 
     return cast("Operation[P, T]", _attach_blocking(build, awaited, blocking))
 
@@ -107,8 +107,8 @@ def procedure(run: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]) -> Ope
     """
 
     @functools.wraps(run)
-    def blocking(self: Group[Any], /, *arguments: P.args, **named: P.kwargs) -> T:
-        return run_blocking(run(self, *arguments, **named))
+    def blocking(self: Group[Any], /, *arguments: P.args, **kwargs: P.kwargs) -> T:
+        return run_blocking(run(self, *arguments, **kwargs))
 
     cast("Any", run)._blocking = blocking
     return cast("Operation[P, T]", run)
@@ -117,11 +117,11 @@ def procedure(run: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]) -> Ope
 def following(build: Callable[Concatenate[Any, P], Series[T]]) -> Watching[P, T]:
     """Turn a method that returns a custom Series into a generator of its values."""
 
-    def awaited(self: Group[Any], /, *arguments: P.args, **named: P.kwargs) -> AsyncGenerator[T, None]:
-        return awaited_values(build(self, *arguments, **named))
+    def awaited(self: Group[Any], /, *arguments: P.args, **kwargs: P.kwargs) -> AsyncGenerator[T, None]:
+        return awaited_values(build(self, *arguments, **kwargs))
 
-    def blocking(self: Group[Any], /, *arguments: P.args, **named: P.kwargs) -> Generator[T, None, None]:
-        return blocking_values(build(self, *arguments, **named))
+    def blocking(self: Group[Any], /, *arguments: P.args, **kwargs: P.kwargs) -> Generator[T, None, None]:
+        return blocking_values(build(self, *arguments, **kwargs))
 
     return cast("Watching[P, T]", _attach_blocking(build, awaited, blocking, is_watch=True, builds_call=False))
 
@@ -129,17 +129,17 @@ def following(build: Callable[Concatenate[Any, P], Series[T]]) -> Watching[P, T]
 def watching(build: Callable[Concatenate[Any, P], Call[T]]) -> Watching[P, T]:
     """Turn a method that builds a call into a generator that watches the call's result."""
 
-    def awaited(self: Group[Any], /, *arguments: P.args, **named: P.kwargs) -> AsyncGenerator[T, None]:
-        return awaited_values(Watch(self._caller, build(self, *arguments, **named)))
+    def awaited(self: Group[Any], /, *arguments: P.args, **kwargs: P.kwargs) -> AsyncGenerator[T, None]:
+        return awaited_values(Watch(self._caller, build(self, *arguments, **kwargs)))
 
-    def blocking(self: Group[Any], /, *arguments: P.args, **named: P.kwargs) -> Generator[T, None, None]:
-        return blocking_values(Watch(self._caller, build(self, *arguments, **named)))
+    def blocking(self: Group[Any], /, *arguments: P.args, **kwargs: P.kwargs) -> Generator[T, None, None]:
+        return blocking_values(Watch(self._caller, build(self, *arguments, **kwargs)))
 
     return cast("Watching[P, T]", _attach_blocking(build, awaited, blocking, is_watch=True))
 
 
 def _attach_blocking(
-    build: Callable[..., Any], awaited: Any, blocking: Any, *, is_watch: bool = False, builds_call: bool = True
+    build: Callable[..., Any], async_form: Any, blocking: Any, *, is_watch: bool = False, builds_call: bool = True
 ) -> Any:
     """Attach the blocking version of a method to the async version, and return the latter.
 
@@ -148,22 +148,22 @@ def _attach_blocking(
     signature = inspect.signature(build)
     value: Any = signature.return_annotation.partition("[")[2].removesuffix("]")  # of `Call[T]` or `Series[T]`
     results = (AsyncGenerator[value, None], Generator[value, None, None]) if is_watch else (value, value)
-    for form, result in zip((awaited, blocking), results, strict=True):
+    for form, result in zip((async_form, blocking), results, strict=True):
         functools.update_wrapper(form, build)
         form.__signature__ = signature.replace(return_annotation=result)
         form.__annotations__ = {**build.__annotations__, "return": result}
         if builds_call:
             form._build = build
-    awaited._blocking = blocking
-    return awaited
+    async_form._blocking = blocking
+    return async_form
 
 
-def call_of(method: Callable[..., Any], /, *arguments: Any, **named: Any) -> Call[Any]:
+def call_of(method: Callable[..., Any], /, *arguments: Any, **kwargs: Any) -> Call[Any]:
     """Return the call that a bound operation would perform. Raises TypeError if `method` is not a bound operation."""
     build, group = getattr(method, "_build", None), getattr(method, "__self__", None)
     if build is None or group is None:
         raise TypeError(f"pass the read method without calling it, as in watch(consul.kv.get, key): {method!r}")
-    call: Call[Any] = build(group, *arguments, **named)
+    call: Call[Any] = build(group, *arguments, **kwargs)
     return call
 
 

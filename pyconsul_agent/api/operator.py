@@ -95,7 +95,10 @@ class Operator(Group[M]):
     def health(self, **options: Unpack[ReadOptions]) -> Call[Document]:
         """Return the servers' health: `Healthy`, `FailureTolerance`, `Servers`."""
         return read_call(
-            f"{OPERATOR_PATH}/autopilot/health", parse_document, options, accepted=(HTTPStatus.TOO_MANY_REQUESTS,)
+            f"{OPERATOR_PATH}/autopilot/health",
+            parse_document,
+            options,
+            accepted_statuses=(HTTPStatus.TOO_MANY_REQUESTS,),
         )
 
     @operation
@@ -132,7 +135,7 @@ class Operator(Group[M]):
     def coordinates(self, node: str | None = None, **options: Unpack[ReadOptions]) -> Call[list[Document]]:
         """List the network coordinates of all nodes, or only of the given node."""
         path = "/v1/coordinate/nodes" if node is None else f"/v1/coordinate/node/{quote_name(node)}"
-        return read_call(path, parse_documents, options, accepted=MISSING)
+        return read_call(path, parse_documents, options, accepted_statuses=MISSING)
 
     @operation
     def wan_coordinates(self, **options: Unpack[ReadOptions]) -> Call[list[Document]]:

@@ -77,7 +77,7 @@ class Peerings(Group[M]):
     @operation
     def get(self, name: str, **options: Unpack[ReadOptions]) -> Call[Peering | None]:
         """Return the peering with the given name, or None if it does not exist."""
-        call = read_call(f"{PEERING}/{quote_name(name)}", _parse_optional_peering, options, accepted=MISSING)
+        call = read_call(f"{PEERING}/{quote_name(name)}", _parse_optional_peering, options, accepted_statuses=MISSING)
         call.is_blocking = False  # a blocking query does not end when the state changes
         return call
 

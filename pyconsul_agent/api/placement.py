@@ -74,7 +74,9 @@ class Placement:
                 return None
             return all((service.get(key) or 0) == (self._definition.get(key) or 0) for key in ("Address", "Port"))
 
-        call = read_call(f"{AGENT}/service/{quote_name(self._id)}", compare, {"timeout": timeout_s}, accepted=MISSING)
+        call = read_call(
+            f"{AGENT}/service/{quote_name(self._id)}", compare, {"timeout": timeout_s}, accepted_statuses=MISSING
+        )
         return await caller.perform(call)
 
     async def can_return(self, caller: Caller, timeout_s: float) -> bool:

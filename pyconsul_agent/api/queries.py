@@ -91,7 +91,9 @@ class Queries(Group[M]):
     @operation
     def get(self, id: str, **options: Unpack[ReadOptions]) -> Call[PreparedQuery | None]:
         """Return the prepared query with the given ID, or None if it does not exist."""
-        return read_call(f"{QUERY_PATH}/{quote_name(id)}", first_item_parser(PreparedQuery), options, accepted=MISSING)
+        return read_call(
+            f"{QUERY_PATH}/{quote_name(id)}", first_item_parser(PreparedQuery), options, accepted_statuses=MISSING
+        )
 
     @operation
     def all(self, **options: Unpack[ReadOptions]) -> Call[list[PreparedQuery]]:

@@ -101,7 +101,7 @@ class _RegistrationBase:
                 await shielded(self._caller, self._register_if_possible(self._workers), IN_FLIGHT_S)
         except APIError:  # rejected, so any service with this ID belongs to another program
             self._pid = 0
-            with self._leaving():
+            with self._leave_workers():
                 raise
         except BaseException:  # the registration may have succeeded
             self._pid = 0
@@ -247,13 +247,13 @@ class _RegistrationBase:
             self._workers.leave()
             return
         try:
-            with self._leaving() as is_last:
+            with self._leave_workers() as is_last:
                 if is_last:
                     await self._placement.deregister(caller, timeout_s)
         except ConsulError as failure:  # the TTL will eventually mark the service critical
             LOG.log(level, "%s could not be deregistered: %r", self.id, failure)
 
-    def _leaving(self) -> AbstractContextManager[bool]:
+    def _leave_workers(self) -> AbstractContextManager[bool]:
         return nullcontext(True) if self._workers is None else self._workers.leaving()
 
 

@@ -111,13 +111,13 @@ class ServiceConnector(aiohttp.TCPConnector):
             req.response_class = _tracking_response_class(cast("Hashable", req.response_class))
         return connection
 
-    async def _connect_to(self, offered: list[_ResolvedInstance] | OSError, *arguments: Any) -> Any:
-        outer, started_at = _CURRENT_LOOKUP.set(offered), boot_clock.now()
+    async def _connect_to(self, candidates: list[_ResolvedInstance] | OSError, *arguments: Any) -> Any:
+        outer, started_at = _CURRENT_LOOKUP.set(candidates), boot_clock.now()
         try:
             return await super().connect(*arguments)
         except (TimeoutError, asyncio.CancelledError):  # a `total` timeout shows up as a cancellation
-            if isinstance(offered, list) and boot_clock.now() - started_at >= CONNECT_STALLED_AFTER_S:
-                destinations, destination, _ = offered[0]
+            if isinstance(candidates, list) and boot_clock.now() - started_at >= CONNECT_STALLED_AFTER_S:
+                destinations, destination, _ = candidates[0]
                 destinations.avoid(destination)
             raise
         finally:
@@ -155,17 +155,17 @@ def _peer_address(offer: _ResolvedInstance) -> tuple[str, int]:
     return result["host"], result["port"]
 
 
-def _avoid_passed_over(offered: list[_ResolvedInstance], peer: tuple[str, int]) -> _ResolvedInstance | None:
+def _avoid_passed_over(candidates: list[_ResolvedInstance], peer: tuple[str, int]) -> _ResolvedInstance | None:
     """Return the instance that was reached, and deprioritize those that were tried before it.
 
     Note that aiohttp preserves the order only within an address family.
     """
-    for position, (_, peer_destination, result) in enumerate(offered):
+    for position, (_, peer_destination, result) in enumerate(candidates):
         if (result["host"], result["port"]) == peer:
-            for number, (destinations, destination, other) in enumerate(offered[:position]):
+            for number, (destinations, destination, other) in enumerate(candidates[:position]):
                 if destination != peer_destination and (number == 0 or other["family"] == result["family"]):
                     destinations.avoid(destination)
-            return offered[position]
+            return candidates[position]
     return None
 
 

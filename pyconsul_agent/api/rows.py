@@ -35,7 +35,7 @@ class FrozenDict(dict[str, V]):
     def __reduce__(self) -> tuple[Any, ...]:
         return type(self), (dict(self),)
 
-    def _raise_read_only(self, *arguments: object, **named: object) -> NoReturn:
+    def _raise_read_only(self, *arguments: object, **kwargs: object) -> NoReturn:
         raise TypeError("results are read-only: change a copy, such as dict(result)")
 
     __setitem__ = __delitem__ = __ior__ = clear = pop = popitem = setdefault = update = _raise_read_only

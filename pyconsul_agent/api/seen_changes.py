@@ -28,7 +28,7 @@ class SeenChanges:
     """A numbered log of observed changes. `latest` is the newest event's number. Any thread may add events."""
 
     def __init__(self) -> None:
-        self.latest = self._written = 0
+        self.latest = self._last_write = 0
         self._event_counter = itertools.count(1)
         self._reads: deque[tuple[int, tuple[str, str, str], int]] = deque(maxlen=READS_MAX)
         self._check_statuses: dict[str, object] = {}
@@ -47,13 +47,14 @@ class SeenChanges:
 
     def note_change(self) -> None:
         """Record a write that may have changed any service."""
-        self._written = self.latest = next(self._event_counter)
+        self._last_write = self.latest = next(self._event_counter)
 
-    def outdates(self, known: int, service: str, datacenter: str, index: int, peer: str = "") -> bool:
-        """Return whether a read of a service at `index` may be missing an event newer than event number `known`."""
+    def outdates(self, known_event: int, service: str, datacenter: str, index: int, peer: str = "") -> bool:
+        """Return whether a read of a service at `index` may lack an event newer than event number `known_event`."""
         subject = (service.lower(), datacenter.lower(), peer.lower())
-        return self._written > known or any(
-            number > known and read == subject and seen_index > index for number, read, seen_index in self._reads.copy()
+        return self._last_write > known_event or any(
+            number > known_event and read == subject and seen_index > index
+            for number, read, seen_index in self._reads.copy()
         )
 
     def _may_change_health(self, target: str, body: bytes) -> bool:

@@ -37,9 +37,9 @@ POLL_INTERVAL_S = 0.01
 class Table(Generic[T]):
     """The cached result of a read. Tasks and threads share it without a lock; at worst they duplicate a read."""
 
-    def __init__(self, call: Call[T], service: str = "", shared: LocalCopy | None = None) -> None:
-        """Create an empty table. `shared` is the file through which a web server's workers share the instances."""
-        self._call, self._service, self._shared = call, service, shared
+    def __init__(self, call: Call[T], service: str = "", local_copy: LocalCopy | None = None) -> None:
+        """Create an empty table. `local_copy` is the file through which a web server's workers share the instances."""
+        self._call, self._service, self._local_copy = call, service, local_copy
         self._value: T | None = None
         self.is_filtered: bool | None = False
         self._watch_owner: dict[str, object] = {}
@@ -52,13 +52,13 @@ class Table(Generic[T]):
         self._confirmed_at = self._used_at = self._reading_until = -math.inf
         self._has_warned = False
 
-    def start_from(self, earlier: Table[T]) -> None:
+    def start_from(self, previous: Table[T]) -> None:
         """Use the parent process's cached result as a fallback in case Consul does not respond."""
         if self._value is None:
             self._value, self._confirmed_at, self.is_filtered = (
-                earlier._value,
-                earlier._confirmed_at,
-                earlier.is_filtered,
+                previous._value,
+                previous._confirmed_at,
+                previous.is_filtered,
             )
 
     # --- requests --------------------------------------------------------------------------------------------------
@@ -82,14 +82,14 @@ class Table(Generic[T]):
             raise self._error()
         return self._value
 
-    def _is_in_doubt(self, now: float, seen: int) -> bool:
+    def _is_in_doubt(self, now: float, latest_change: int) -> bool:
         if self._value is None or not self._watch_owner or now - self._confirmed_at >= USABLE_IN_OUTAGE_S:
             return True
-        if self._seen != seen:
+        if self._seen != latest_change:
             datacenter, peer = (str(self._call.query.get(name) or "") for name in ("dc", "peer"))
             if SEEN_CHANGES.outdates(self._seen, self._service, datacenter, self._index, peer):
                 return True
-            self._seen = seen
+            self._seen = latest_change
         if self._last_error is None and (not self._is_watch_healthy or now - self._confirmed_at > BLOCKING_TIMEOUT_S):
             return True  # a response can be overdue if the process was suspended
         if self._value:
@@ -202,12 +202,12 @@ class Table(Generic[T]):
         self._mark_fresh(now)
         self._value, self._index, self.is_filtered = value, reply.index, reply.is_filtered
         self._stores += 1
-        if self._shared is not None and isinstance(value, Destinations):
-            self._shared.save(value.weighted())
+        if self._local_copy is not None and isinstance(value, Destinations):
+            self._local_copy.save(value.weighted_pairs())
 
     def _load_shared(self, now: float) -> None:
         """Use another worker's cached result as a fallback, if it is newer than this table's result."""
-        saved_copy = None if self._shared is None else self._shared.load()
+        saved_copy = None if self._local_copy is None else self._local_copy.load()
         if saved_copy is None:
             return
         rows, age_s = saved_copy

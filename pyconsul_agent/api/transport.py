@@ -143,11 +143,11 @@ def silence_s(target: str) -> float:
     return max(READ_TIMEOUT_S, blocked_s(target) + CONNECT_TIMEOUT_S)
 
 
-def is_quiet(kept: socket.socket) -> bool:
+def is_quiet(sock: socket.socket) -> bool:
     """Return whether an idle connection is still open and has received nothing since the last response."""
     try:
-        kept.setblocking(False)
-        socket.socket.recv(kept, 1, socket.MSG_PEEK)  # below TLS
+        sock.setblocking(False)
+        socket.socket.recv(sock, 1, socket.MSG_PEEK)  # below TLS
     except OSError as error:
         return isinstance(error, BlockingIOError)
     return False

@@ -216,8 +216,10 @@ class Agent:
         )
         refusals = factories.make_denial_log(env, self._metrics, log)
         gate = ACLGate(node.tokens, tokens, refusals, node, options.datacenter) if options.acl.enabled else None
-        self._outside = factories.make_non_api_handler(options, env, gate)
-        self._pipeline = factories.make_pipeline(options, env, node, table, self._outside, gate, self._metrics, log)
+        self._non_api_handler = factories.make_non_api_handler(options, env, gate)
+        self._pipeline = factories.make_pipeline(
+            options, env, node, table, self._non_api_handler, gate, self._metrics, log
+        )
         shortcut_parts = shortcuts(options, node, self._cache, tokens) if has_shortcuts(env.environ) else None
         self._http = factories.make_http(options, env, self._pipeline, shortcut_parts, log)
         self._logs.watch_debug(self._http.log_requests)
@@ -306,7 +308,7 @@ class Agent:
                     datacenter=options.datacenter,
                     node=options.node_name,
                     token=lambda: self._own_tokens.agent,
-                    judged=self._findings.note_node_write,
+                    on_verdict=self._findings.note_node_write,
                 ),
                 "coordinates",
             )
@@ -334,7 +336,7 @@ class Agent:
         return load_contexts(
             self._env.files,
             *tls_settings(options),
-            issued=self._issued_certificate,
+            issued_certificate=self._issued_certificate,
             is_issued=is_issued,
             grpc=grpc_tls_settings(options),
         )
@@ -356,10 +358,10 @@ class Agent:
         await source.obtain()
         self._log.info("auto-config started")
         self._tasks.start(source.run(), "auto encrypt")
-        self._tasks.start(source.follow(lambda asked: self.delegate.call(CONNECT_CA_ROOTS, asked)), "CA roots")
+        self._tasks.start(source.follow(lambda request: self.delegate.call(CONNECT_CA_ROOTS, request)), "CA roots")
 
-    def _install_certificate(self, issued: IssuedCertificate) -> None:
-        self._issued_certificate = issued
+    def _install_certificate(self, certificate: IssuedCertificate) -> None:
+        self._issued_certificate = certificate
         self._tls.now = self._load_tls_contexts(self.options)
 
     def _gauges(self) -> Iterator[tuple[str, float, Mapping[str, str]]]:
@@ -458,31 +460,31 @@ class Agent:
         """Schedule a reload, for SIGHUP and the legacy RPC. Errors are logged."""
         self._reloader.request()
 
-    def _apply_reloaded_options(self, fresh: Options) -> None:
+    def _apply_reloaded_options(self, new_options: Options) -> None:
         """Apply the reloadable options other than services and checks. On ConfigError, nothing is changed."""
-        options = merge_reloadable(self.options, fresh)
+        options = merge_reloadable(self.options, new_options)
         dns_config(options, self._own_tokens)  # raises ConfigError
         watches = parse_watches(options.watches, self._env.environ, log=self._log)
         try:
             contexts = self._load_tls_contexts(options)
         except ConfigError as error:
             raise ConfigError(f"Failed reloading tls configuration: {error}") from None
-        level = parse_level(fresh.log_level)
+        level = parse_level(new_options.log_level)
         assert level is not None, "the log level was already validated"
         self._logs.set_level(level)
-        warn_of_restart(self._started_with, fresh, self._log)
+        warn_of_restart(self._started_with, new_options, self._log)
         self.options = options
         self._tls.now = contexts
         self._certificates.log_findings()
-        self.state.set_discard_output(fresh.discard_check_output)
+        self.state.set_discard_output(new_options.discard_check_output)
         self.state.set_meta(node_info(options, self.node_id).meta)
         self._self_endpoints.set_identity(factories.make_identity(options, self.node_id, self.state))
-        self._http.set_connections_per_client(fresh.limits.http_max_conns_per_client)
-        apply_node_limits(self.delegate, fresh)
-        self._cache.set_rate_limit(fresh.cache.entry_fetch_rate, fresh.cache.entry_fetch_max_burst)
-        self._metrics.registry.set_filter(fresh.telemetry.prefix_filter)
-        self._outside.set_ui(factories.make_ui(options, self._env))
-        self._pipeline.set_response_headers(fresh.http_config.response_headers)
+        self._http.set_connections_per_client(new_options.limits.http_max_conns_per_client)
+        apply_node_limits(self.delegate, new_options)
+        self._cache.set_rate_limit(new_options.cache.entry_fetch_rate, new_options.cache.entry_fetch_max_burst)
+        self._metrics.registry.set_filter(new_options.telemetry.prefix_filter)
+        self._non_api_handler.set_ui(factories.make_ui(options, self._env))
+        self._pipeline.set_response_headers(new_options.http_config.response_headers)
         self._own_tokens.configure(own_secrets(options), keep_given=options.acl.enable_token_persistence)
         self._dns.reload(dns_config(options, self._own_tokens))
         self._watches.replace_watches(watches)

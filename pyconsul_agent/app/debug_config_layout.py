@@ -57,17 +57,17 @@ NO_EFFECT_FIELDS: Mapping[str, Any] = {
 LIMIT_MODES = ("disabled", "permissive", "enforcing")
 
 
-def to_grouped_layout(shown: Mapping[str, Any], options: Options) -> dict[str, Any]:
-    """Convert `shown` from the keys of Consul 1.10.11 to those of 1.16.4."""
+def to_grouped_layout(flat_config: Mapping[str, Any], options: Options) -> dict[str, Any]:
+    """Convert `flat_config` from the keys of Consul 1.10.11 to those of 1.16.4."""
     limits, tls = options.limits.request_limits, options.tls
     return {
         "GRPCTLSAddrs": [],
         "GRPCTLSPort": -1,
-        **{key: value for key, value in shown.items() if key not in REMOVED_KEYS},
+        **{key: value for key, value in flat_config.items() if key not in REMOVED_KEYS},
         **NO_EFFECT_FIELDS,
         "ACLInitialManagementToken": HIDDEN_PLACEHOLDER,
         "ACLResolverSettings": {
-            key: shown[key] for key in (*ACL_RESOLVER_KEYS, "ACLsEnabled", "Datacenter", "NodeName")
+            key: flat_config[key] for key in (*ACL_RESOLVER_KEYS, "ACLsEnabled", "Datacenter", "NodeName")
         },
         "AutoReloadConfig": options.auto_reload_config,
         "DNSRecursorStrategy": options.dns_config.recursor_strategy,
@@ -75,7 +75,7 @@ def to_grouped_layout(shown: Mapping[str, Any], options: Options) -> dict[str, A
         "RequestLimitsMode": LIMIT_MODES.index(limits.mode),
         "RequestLimitsReadRate": limits.read_rate if limits.read_rate >= 0 else sys.float_info.max,
         "RequestLimitsWriteRate": limits.write_rate if limits.write_rate >= 0 else sys.float_info.max,
-        "StaticRuntimeConfig": {key: shown[key] for key in STATIC_RUNTIME_KEYS},
+        "StaticRuntimeConfig": {key: flat_config[key] for key in STATIC_RUNTIME_KEYS},
         "TLS": {
             "AutoTLS": options.auto_encrypt.tls,
             "Domain": options.domain,

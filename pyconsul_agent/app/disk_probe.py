@@ -53,8 +53,8 @@ class DiskProbe:
         self._inspect_error = "timed out waiting for the disk"
         self._inspection = Inspection()
 
-    async def observe(self, seen: Observations) -> Observations:
-        """Return the observations in `seen` with the disk's state added. Waits at most `WAIT_TIMEOUT_S`."""
+    async def observe(self, observations: Observations) -> Observations:
+        """Return the observations in `observations` with the disk's state added. Waits at most `WAIT_TIMEOUT_S`."""
         if not self._tasks:
             inspection = self._tasks.start_task(self._inspect(), "disk inspection")
             await asyncio.wait([inspection], timeout=WAIT_TIMEOUT_S)
@@ -63,7 +63,7 @@ class DiskProbe:
         now = self._now()
         unseen = (f"its disk ({self._inspect_error})",) if self._inspect_error else ()
         return replace(
-            seen,
+            observations,
             disk=self._inspection.space,
             disk_stalled_s=max(self._inspect_stopwatch.stalled_s(now), self._write_stopwatch.stalled_s(now)),
             disk_slow_s=max(self._inspect_stopwatch.slow_s(now), self._write_stopwatch.slow_s(now)),
@@ -72,7 +72,7 @@ class DiskProbe:
             set_aside=self._inspection.set_aside,
             damaged_logs=self._inspection.damaged_logs,
             diverged_logs=self._inspection.diverged_logs,
-            unseen=seen.unseen + unseen,
+            unseen=observations.unseen + unseen,
         )
 
     async def close(self) -> None:

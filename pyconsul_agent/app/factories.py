@@ -179,7 +179,7 @@ def make_own_tokens(options: Options, env: Env, log: Log) -> OwnTokens:
 
 def make_token_file(options: Options, env: Env, tokens: OwnTokens) -> TokenFile:
     """Create the `TokenFile` through which the HTTP API changes the agent's tokens."""
-    return TokenFile(tokens, env.files, env.blocking, options.data_dir, keeps=options.acl.enable_token_persistence)
+    return TokenFile(tokens, env.files, env.blocking, options.data_dir, persist=options.acl.enable_token_persistence)
 
 
 def make_local_state(options: Options, node_id: str, tokens: OwnTokens, changed: Callable[[], None]) -> LocalState:
@@ -327,7 +327,7 @@ def make_leaf_certificates(env: Env, node: Node, cache: Cache, log: Log) -> Leaf
 
         return LeafCertificates(node, cache, env.clock, env.random, log.named("connect")).get
 
-    return lambda service, asked, dns_names=(): source()(service, asked, dns_names)
+    return lambda service, request, dns_names=(): source()(service, request, dns_names)
 
 
 def make_cache(options: Options, env: Env, node: Node, log: Log) -> Cache:
@@ -353,7 +353,7 @@ def make_pipeline(
     env: Env,
     node: Node,
     routes: list[Route],
-    outside: NonAPIPaths,
+    non_api_handler: NonAPIPaths,
     gate: ACLGate | None,
     metrics: Metrics,
     log: Log,
@@ -363,7 +363,7 @@ def make_pipeline(
         RouteTable(routes),
         http_rules(options),
         log.named("http"),
-        fallback=outside,
+        fallback=non_api_handler,
         gate=gate,
         observe=metrics.http,
         cache_hits=metrics.http.cache_hits,
@@ -387,7 +387,7 @@ def make_ui(options: Options, env: Env) -> UIFiles | None:
 def make_non_api_handler(options: Options, env: Env, gate: ACLGate | None) -> NonAPIPaths:
     """Create the handler for paths outside the API: the web interface and profiles, if enabled."""
     profiles = Profiles() if options.enable_debug or gate is not None else None
-    return NonAPIPaths(make_ui(options, env), profiles, gate, presented=options.presented)
+    return NonAPIPaths(make_ui(options, env), profiles, gate, presented_version=options.presented)
 
 
 def make_http(options: Options, env: Env, pipeline: Pipeline, shortcuts: ShortcutParts | None, log: Log) -> HTTPServer:
@@ -427,7 +427,7 @@ def make_dns(
 
 
 def make_ipc(
-    options: Options, env: Env, node: Node, actions: IPCActions, tokens: OwnTokens, refused: DenialRecorder, log: Log
+    options: Options, env: Env, node: Node, actions: IPCActions, tokens: OwnTokens, on_denied: DenialRecorder, log: Log
 ) -> IPCServer:
     """Create the server for the legacy RPC of Consul 0.5 to 0.7."""
     from pyconsul_agent.interfaces.ipc.gate import CommandGate
@@ -439,7 +439,7 @@ def make_ipc(
         Handlers(node, actions, datacenter=options.datacenter),
         actions,
         log.named("rpc"),
-        gate=CommandGate(node.tokens, tokens, refused, node=options.node_name) if options.acl.enabled else None,
+        gate=CommandGate(node.tokens, tokens, on_denied, node=options.node_name) if options.acl.enabled else None,
     )
 
 

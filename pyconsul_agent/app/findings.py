@@ -215,7 +215,7 @@ class Findings:
         self._tracker.evaluate(observations, clock.monotonic())
         node.reports.publish(
             self._tracker.reported_faults,
-            leads=observations.server.leads,
+            is_leader=observations.server.leads,
             acls=observations.acls,
             notifications=observations.notification_settings,
             certificate_ends=self._certificates.issued_expires_at(),
@@ -278,8 +278,8 @@ class Findings:
 
     # --- observations that take time --------------------------------------------------------------------------------
 
-    async def _with_leader(self, seen: Observations) -> Observations:
-        """Ask the servers for the leader, and add the results to `seen`.
+    async def _with_leader(self, observations: Observations) -> Observations:
+        """Ask the servers for the leader, and add the results to `observations`.
 
         The servers in use and any recently unreachable servers are asked first. The rest are asked only if none of
         those reports a leader.
@@ -309,9 +309,9 @@ class Findings:
         if isinstance(node, ClientNode):
             unreachable = [server for server in servers if leaders and server.name in errors]
             node.avoid_servers(unreachable)
-            links = tuple(BrokenLink(seen.node, server.name, errors[server.name]) for server in unreachable)
-            seen = replace(seen, broken_client_links=links)
-        return replace(seen, leaderless=reason, call_errors={} if leaders else dict(sorted(errors.items())))
+            links = tuple(BrokenLink(observations.node, server.name, errors[server.name]) for server in unreachable)
+            observations = replace(observations, broken_client_links=links)
+        return replace(observations, leaderless=reason, call_errors={} if leaders else dict(sorted(errors.items())))
 
     def _unreachable_servers(self) -> set[str]:
         """Return the names of the servers that a client or the leader could not reach recently.
@@ -326,9 +326,9 @@ class Findings:
         }
         return reported_names | {server.name for server in self._node.unreachable_servers()}
 
-    async def _with_tokens(self, seen: Observations) -> Observations:
-        if not self._options.acl.enabled or seen.leaderless or seen.call_errors:
-            return seen
+    async def _with_tokens(self, observations: Observations) -> Observations:
+        if not self._options.acl.enabled or observations.leaderless or observations.call_errors:
+            return observations
         used_tokens, now = self._used_tokens(), self._env.clock.monotonic()
         known_tokens = self._known_tokens = {
             key: known_tokens for key, known_tokens in self._known_tokens.items() if key in used_tokens.values()
@@ -352,7 +352,7 @@ class Findings:
         unseen = (
             () if known_tokens.keys() >= set(used_tokens.values()) else ("whether the servers recognize its tokens",)
         )
-        return replace(seen, unknown_tokens=unknown, unseen=seen.unseen + unseen)
+        return replace(observations, unknown_tokens=unknown, unseen=observations.unseen + unseen)
 
     def _used_tokens(self) -> dict[str, str]:
         """Return the secrets that the servers must know, by configuration key."""
@@ -364,14 +364,14 @@ class Findings:
             {"external_checks.token": external.token} if external.enabled and external.token else {}
         )
 
-    def _with_overload(self, seen: Observations) -> Observations:
+    def _with_overload(self, observations: Observations) -> Observations:
         sources, now = self._sources, self._env.clock.monotonic()
         http = sources.http()
         limits = sources.overload.limits_reached({**http.limit_log.refused, **self._node.refusal_totals()}, now)
         if http.is_refusing:
             limits = tuple(dict.fromkeys((*http.limit_log.refused, *limits)))
         return replace(
-            seen,
+            observations,
             lacks_descriptors=sources.overload.lacks_descriptors(now),
             limits_reached=limits,
             failing_recursors=sources.failing_recursors(),

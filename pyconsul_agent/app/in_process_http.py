@@ -22,10 +22,10 @@ REMOTE_ADDRESS = "127.0.0.1"
 def local_api_fetcher(pipeline: Pipeline) -> Fetch:
     """Return a function that queries this agent's API. Rules such as `http_config.block_endpoints` still apply."""
 
-    async def fetch(asked: Asked) -> WatchResponse:
-        raw_query = urlencode(asked.query, doseq=True, errors="surrogateescape")
-        raw_target = f"{quote(asked.path, errors='surrogateescape')}?{raw_query}"
-        return await send_request(pipeline, "GET", raw_target, token=asked.token)
+    async def fetch(watch_request: Asked) -> WatchResponse:
+        raw_query = urlencode(watch_request.query, doseq=True, errors="surrogateescape")
+        raw_target = f"{quote(watch_request.path, errors='surrogateescape')}?{raw_query}"
+        return await send_request(pipeline, "GET", raw_target, token=watch_request.token)
 
     return fetch
 

@@ -86,11 +86,11 @@ class Metrics:
                 self.registry.roll()
             self._record_interval(diagnosis())
 
-    def _record_interval(self, known: Diagnosis) -> None:
+    def _record_interval(self, diagnosis: Diagnosis) -> None:
         self.instruments.recorder.note_lag(self._loop_lag_s * 1000)
-        name = next((server.name for server in known.servers if server.address == known.leader), "")
+        name = next((server.name for server in diagnosis.servers if server.address == diagnosis.leader), "")
         for interval in self.registry.completed(0)[-1:]:
-            self.instruments.recorder.add(interval, name or known.leader, known.term)
+            self.instruments.recorder.add(interval, name or diagnosis.leader, diagnosis.term)
 
     def history(self) -> MetricsHistory:
         """Return the last hour of the metrics that the web interface plots."""

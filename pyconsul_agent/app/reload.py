@@ -26,26 +26,26 @@ if TYPE_CHECKING:
 Reread = Callable[[], Options]
 
 
-def warn_of_restart(started_with: Options, fresh: Options, log: Log) -> None:
+def warn_of_restart(started_with: Options, new_options: Options, log: Log) -> None:
     """Log the changed options that a reload cannot apply."""
     from pyconsul_agent.config.keys import keys_needing_restart
 
-    if keys := keys_needing_restart(started_with, fresh):
+    if keys := keys_needing_restart(started_with, new_options):
         log.warn("These changes need a restart", keys=", ".join(keys))
 
 
-def apply_node_limits(node: ClientNode | ServerNode, fresh: Options) -> None:
+def apply_node_limits(node: ClientNode | ServerNode, new_options: Options) -> None:
     """Apply the reloadable RPC and Raft limits."""
     if isinstance(node, ClientNode):
-        node.set_call_limit(fresh.limits.rpc_rate, fresh.limits.rpc_max_burst)
-        node.set_call_timeout(fresh.limits.rpc_client_timeout)
+        node.set_call_limit(new_options.limits.rpc_rate, new_options.limits.rpc_max_burst)
+        node.set_call_timeout(new_options.limits.rpc_client_timeout)
     else:
-        node.set_request_rates(request_rates(fresh))
+        node.set_request_rates(request_rates(new_options))
         node.set_limits(
-            trailing_logs=fresh.raft_trailing_logs,
-            snapshot_threshold=fresh.raft_snapshot_threshold,
-            snapshot_interval_s=fresh.raft_snapshot_interval,
-            connections_per_client=fresh.limits.rpc_max_conns_per_client,
+            trailing_logs=new_options.raft_trailing_logs,
+            snapshot_threshold=new_options.raft_snapshot_threshold,
+            snapshot_interval_s=new_options.raft_snapshot_interval,
+            connections_per_client=new_options.limits.rpc_max_conns_per_client,
         )
 
 

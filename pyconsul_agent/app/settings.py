@@ -296,15 +296,15 @@ def node_info(options: Options, node_id: str) -> NodeInfo:
     )
 
 
-def merge_reloadable(old: SectionT, fresh: SectionT) -> SectionT:
-    """Return `old` with the options marked `reloads` taken from `fresh`. Other changes need a restart."""
+def merge_reloadable(old: SectionT, new: SectionT) -> SectionT:
+    """Return `old` with the options marked `reloads` taken from `new`. Other changes need a restart."""
     section: Any = old
     changes = {}
     for option in fields(section):
         if option.metadata.get("reloads"):
-            changes[option.name] = getattr(fresh, option.name)
+            changes[option.name] = getattr(new, option.name)
         elif option.metadata["kind"] == "section":
-            changes[option.name] = merge_reloadable(getattr(old, option.name), getattr(fresh, option.name))
+            changes[option.name] = merge_reloadable(getattr(old, option.name), getattr(new, option.name))
     return cast(SectionT, replace(section, **changes))
 
 

@@ -21,9 +21,9 @@ class Refused(Exception):
 
 
 def make_authority(
-    *, days: int, domain: str, common_name: str = "", cluster_id: str = "", permitted: Sequence[str] = ()
+    *, days: int, domain: str, common_name: str = "", cluster_id: str = "", permitted_domains: Sequence[str] = ()
 ) -> CertificateAndKey:
-    """Create a CA that may sign for the `permitted` domains, or for any domain if that list is empty.
+    """Create a CA that may sign for the `permitted_domains` domains, or for any domain if that list is empty.
 
     Raises Refused, ValueError.
     """
@@ -39,7 +39,7 @@ def make_authority(
         validity=_validity(days),
         ca=True,
         names=[x509.UniformResourceIdentifier(f"spiffe://{cluster_id}.{domain}")] if cluster_id else [],
-        permitted_domains=permitted,
+        permitted_domains=permitted_domains,
     )
     return issuing.issue(template, key).encode(), issuing.key_pem(key).encode()
 
@@ -98,7 +98,7 @@ def sign(
 
 
 def _subject_alt_names(
-    kind: str, name: str, own: Sequence[str], dns: Sequence[str], addresses: Sequence[str]
+    kind: str, name: str, own_names: Sequence[str], dns: Sequence[str], addresses: Sequence[str]
 ) -> list[Any]:
     """Return the certificate's subject alternative names. Raises Refused."""
     from cryptography import x509
@@ -109,7 +109,7 @@ def _subject_alt_names(
     try:
         ip_addresses = [ipaddress.ip_address(text.strip()) for text in addresses if text]
         return [
-            *(x509.DNSName(dns_name) for dns_name in [*further, *own, name, "localhost"]),
+            *(x509.DNSName(dns_name) for dns_name in [*further, *own_names, name, "localhost"]),
             *(x509.IPAddress(ip) for ip in [*ip_addresses, ipaddress.ip_address("127.0.0.1")]),
         ]
     except ValueError:

@@ -48,12 +48,12 @@ def start(
     )
 
 
-def _descriptor(stream: TextIO, ours: TextIO) -> int | None:
+def _descriptor(stream: TextIO, standard_stream: TextIO) -> int | None:
     """Return the file descriptor for a child's stream, or None to inherit the parent's.
 
     A stream that has no descriptor, as in tests, is replaced by DEVNULL.
     """
-    if stream is ours:
+    if stream is standard_stream:
         return None
     try:
         return stream.fileno()

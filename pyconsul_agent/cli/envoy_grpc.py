@@ -133,7 +133,7 @@ def _tls(context: Context, api: API, at: dict[str, Any]) -> dict[str, Any]:
     return tls
 
 
-def _may_need_certificate(at: dict[str, Any]) -> bool:
+def _may_need_certificate(envoy_address: dict[str, Any]) -> bool:
     """Return True if the port may reject clients without a certificate.
 
     A missing socket file is assumed to belong to a scheduler, which does not require a certificate.
@@ -141,15 +141,15 @@ def _may_need_certificate(at: dict[str, Any]) -> bool:
     probe = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     probe.check_hostname, probe.verify_mode = False, ssl.CERT_NONE  # nothing is sent or trusted
     probe.set_alpn_protocols(["h2"])
-    if "pipe" in at:
-        family, address = socket.AF_UNIX, at["pipe"]["path"]
+    if "pipe" in envoy_address:
+        family, address = socket.AF_UNIX, envoy_address["pipe"]["path"]
     else:
-        address = at["socket_address"]["address"], at["socket_address"]["port_value"]
+        address = envoy_address["socket_address"]["address"], envoy_address["socket_address"]["port_value"]
         family = socket.AF_INET6 if ":" in address[0] else socket.AF_INET
     with socket.socket(family) as plain_socket:
         plain_socket.settimeout(PROBE_TIMEOUT_S)
         if plain_socket.connect_ex(address):
-            return "pipe" not in at
+            return "pipe" not in envoy_address
         try:
             with probe.wrap_socket(plain_socket) as secure:
                 return not secure.recv(1)  # an HTTP/2 server speaks first

@@ -37,11 +37,11 @@ def add_exports(api: API, services: Sequence[str], peers: Sequence[str]) -> None
     raise Failure("Config entry was changed during update. Please try again")
 
 
-def _add(exported: list[dict[str, Any]], service: str, peers: Sequence[str]) -> None:
-    row = next((export for export in exported if export["Name"] == service), None)
+def _add(exports: list[dict[str, Any]], service: str, peers: Sequence[str]) -> None:
+    row = next((export for export in exports if export["Name"] == service), None)
     if row is None:
         row = {"Name": service}
-        exported.append(row)
+        exports.append(row)
     consumers = list(row.get("Consumers") or ())
     existing_peers = {consumer.get("Peer") for consumer in consumers}
     row["Consumers"] = consumers + [{"Peer": peer} for peer in dict.fromkeys(peers) if peer not in existing_peers]

@@ -83,10 +83,10 @@ def parse(flags: Sequence[Flag], arguments: Sequence[str]) -> tuple[dict[str, Va
     return values, rest
 
 
-def with_defaults(flags: Sequence[Flag], given: Mapping[str, Value]) -> dict[str, Value]:
-    """Return `given` with the defaults filled in."""
+def with_defaults(flags: Sequence[Flag], given_flags: Mapping[str, Value]) -> dict[str, Value]:
+    """Return `given_flags` with the defaults filled in."""
     return {
-        store_key: given.get(store_key, default_value(flag))
+        store_key: given_flags.get(store_key, default_value(flag))
         for flag in flags
         for store_key in (flag.store or flag.name,)
     }

@@ -64,14 +64,14 @@ class APIError(Exception):
         self.error_code = error_code
 
 
-def call(make: Callable[P, Call[Any] | Coroutine[Any, Any, Any]], /, *values: P.args, **named: P.kwargs) -> Call[Any]:
+def call(make: Callable[P, Call[Any] | Coroutine[Any, Any, Any]], /, *values: P.args, **kwargs: P.kwargs) -> Call[Any]:
     """Build the call for an operation or a call factory. Names are sent as typed, for the agent to validate."""
 
     def unchecked(value: object) -> object:
         return Unchecked(value) if isinstance(value, str) else value
 
     build: Callable[..., Any] = partial(make.__wrapped__, None) if hasattr(make, "__wrapped__") else make
-    api_call: Call[Any] = build(*map(unchecked, values), **{name: unchecked(value) for name, value in named.items()})
+    api_call: Call[Any] = build(*map(unchecked, values), **{name: unchecked(value) for name, value in kwargs.items()})
     return api_call
 
 
@@ -160,12 +160,12 @@ class API:
         with fail_on_error(failed, APIError):
             return self.json(call)
 
-    def perform(self, failed: str, call: Call[Any]) -> bool:
+    def perform(self, error_prefix: str, call: Call[Any]) -> bool:
         """Send a call and return True if the response is `true`, as for a conditional write.
 
         Raises Failure like `read`.
         """
-        with fail_on_error(failed, APIError):
+        with fail_on_error(error_prefix, APIError):
             return self.body(call).strip() == b"true"
 
     def lines(self, call: Call[Any]) -> Iterator[bytes]:

@@ -24,21 +24,21 @@ More = ParamSpec("More")
 
 
 def _with_connection(
-    failed: str,
+    error_prefix: str,
 ) -> Callable[[Callable[Concatenate[Context, IPCClient, More], int]], Callable[Concatenate[Context, str, More], int]]:
     """Wrap a command that takes a connection so that it takes an address. Errors become one line and exit code 1."""
 
     def decorate(
         use: Callable[Concatenate[Context, IPCClient, More], int],
     ) -> Callable[Concatenate[Context, str, More], int]:
-        def run(context: Context, address: str, /, *more: More.args, **named: More.kwargs) -> int:
+        def run(context: Context, address: str, /, *args: More.args, **kwargs: More.kwargs) -> int:
             try:
                 with IPCClient(address) as client:
-                    return use(context, client, *more, **named)
+                    return use(context, client, *args, **kwargs)
             except DialFailed as error:
                 context.print_line(f"Error connecting to Consul agent: {error}")
             except IPCError as error:
-                context.print_line(f"{failed}: {error}")
+                context.print_line(f"{error_prefix}: {error}")
             return 1
 
         return run

@@ -20,10 +20,10 @@ ANONYMOUS_ADVICE = (
 )
 
 
-def read_listing(context: Context, failed: str, listing: Call[Any], api: API | None = None) -> Any:
+def read_listing(context: Context, error_prefix: str, listing: Call[Any], api: API | None = None) -> Any:
     """Return the decoded response, and warn if it is empty and ACLs may be the cause. Raises Failure."""
     api = api or context.api()
-    with fail_on_error(failed, APIError):
+    with fail_on_error(error_prefix, APIError):
         reply = expect_ok(api.reply(listing))
         rows = decode_body(reply.body)
     if not rows and (reason := why_hidden(api, reply)):
@@ -38,20 +38,22 @@ def why_hidden(api: API, reply: Reply) -> str:
     return ANONYMOUS_ADVICE if reply.is_filtered is None and not api.connection.token else ""
 
 
-def denial_advice(api: API, status: int, needed: str) -> str:
+def denial_advice(api: API, status: int, permission: str) -> str:
     """Return a line to append to an error with this status, or "" if ACLs did not cause it."""
     if status != HTTPStatus.FORBIDDEN:
         return ""
-    return f"\nThis command requires a valid token with {needed}." if api.connection.token else f"\n{ANONYMOUS_ADVICE}"
+    return (
+        f"\nThis command requires a valid token with {permission}." if api.connection.token else f"\n{ANONYMOUS_ADVICE}"
+    )
 
 
 @contextmanager
-def fail_on_api_error(api: API, needed: str, failed: str) -> Iterator[None]:
+def fail_on_api_error(api: API, permission: str, error_prefix: str) -> Iterator[None]:
     """Turn an APIError into a Failure.
 
-    For an ACL denial, the message names the missing token or the `needed` permission.
+    For an ACL denial, the message names the missing token or the `permission` permission.
     """
     try:
         yield
     except APIError as error:
-        raise Failure(f"{failed}: {error}{denial_advice(api, error.status, needed)}") from None
+        raise Failure(f"{error_prefix}: {error}{denial_advice(api, error.status, permission)}") from None

@@ -23,19 +23,20 @@ def target_node(context: Context) -> str:
     return context.text("node")
 
 
-def submit_node_operation(context: Context, failed: str, order: Call[Document]) -> None:
+def submit_node_operation(context: Context, error_prefix: str, order: Call[Document]) -> None:
     """Send an operator request to another node's agent, and print any note in the response. Raises Failure."""
     api = context.api()
     with fail_on_api_error(
-        api, "service:write on the service" if order.query.get("service") else "node:write on the node", failed
+        api, "service:write on the service" if order.query.get("service") else "node:write on the node", error_prefix
     ):
         reply = api.reply(order)
         if reply.status == HTTPStatus.NOT_FOUND:
             raise Failure(
-                f"{failed}: this agent does not support -node. Run the command on that machine instead, without -node."
+                f"{error_prefix}: this agent does not support -node. Run the command on that machine instead, "
+                "without -node."
             )
         if reply.status == HTTPStatus.CONFLICT:
-            raise Failure(f"{failed}: {printable(reply.body.decode('utf-8', 'replace'))}")
+            raise Failure(f"{error_prefix}: {printable(reply.body.decode('utf-8', 'replace'))}")
         note = decode_body(expect_ok(reply).body)["Note"]
     if note:
         context.err.write(f"{printable(note)}\n")

@@ -103,11 +103,11 @@ def _passing_rows(instances: Sequence[tuple[Row, Row]]) -> list[Document]:
     ]
 
 
-def is_critical(shown: Row) -> bool:
+def is_critical(overview: Row) -> bool:
     """Return whether the overview has a critical instance, problem or finding, or shows no working cluster."""
-    states = [*(row["Status"] for row in shown["Failing"]), *(row["Severity"] for row in shown["Findings"])]
-    states += [problem["Severity"] for problem in shown["Problems"] if not problem["HasChecks"]]
-    return CRITICAL in states or not shown["Leader"] or bool(shown["CatalogError"])
+    states = [*(row["Status"] for row in overview["Failing"]), *(row["Severity"] for row in overview["Findings"])]
+    states += [problem["Severity"] for problem in overview["Problems"] if not problem["HasChecks"]]
+    return CRITICAL in states or not overview["Leader"] or bool(overview["CatalogError"])
 
 
 def _fetch_diagnosis(api: API) -> Row | None:

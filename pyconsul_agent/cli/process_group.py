@@ -118,17 +118,17 @@ class ProcessGroup:
             with suppress(ProcessLookupError):
                 os.kill(self.pid, number)
 
-    def _on_stopped(self, by: int) -> None:
+    def _on_stopped(self, signal_number: int) -> None:
         """Handle a stopped program as a shell does: give it the terminal if it needs it, and suspend the
         job on Ctrl-Z.
         """
-        if by in (signal.SIGTTIN, signal.SIGTTOU):
+        if signal_number in (signal.SIGTTIN, signal.SIGTTOU):
             self._has_terminal = _set_foreground_group(os.getpgrp(), self.pid)
             if self._has_terminal:
                 self.signal(signal.SIGCONT)
             else:  # we are in the background ourselves
                 self._suspend()
-        elif by == signal.SIGTSTP and self._has_terminal:
+        elif signal_number == signal.SIGTSTP and self._has_terminal:
             self._has_terminal = False
             _set_foreground_group(self.pid, os.getpgrp())
             os.killpg(os.getpgrp(), signal.SIGTSTP)
@@ -138,14 +138,14 @@ class ProcessGroup:
         os.kill(os.getpid(), signal.SIGSTOP)
 
 
-def _set_foreground_group(owner: int, to: int) -> bool:
-    """Make `to` the terminal's foreground group, if there is a terminal and `owner` is that group now."""
+def _set_foreground_group(owner: int, new_owner: int) -> bool:
+    """Make `new_owner` the terminal's foreground group, if there is a terminal and `owner` is that group now."""
     old_mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTTOU})
     try:
         with open("/dev/tty", "rb", buffering=0) as terminal:
             is_owner = os.tcgetpgrp(terminal.fileno()) == owner
             if is_owner:
-                os.tcsetpgrp(terminal.fileno(), to)
+                os.tcsetpgrp(terminal.fileno(), new_owner)
             return is_owner
     except OSError:
         return False

@@ -43,57 +43,59 @@ class Redirection:
     dns_port: int = 0
 
 
-def iptables_script(wanted: Redirection, saved: str) -> str:
-    """Return the input for `iptables-restore --noflush` that replaces our rules in `saved`, the current nat table."""
+def iptables_script(redirection: Redirection, saved_rules: str) -> str:
+    """Return the `iptables-restore --noflush` input that replaces our rules in the nat table `saved_rules`."""
     declarations = [f":{chain} - [0:0]" for chain in IPTABLES_CHAINS]  # declaring a chain empties it
     old_jumps = [
         line.replace("-A", "-D", 1)
-        for line in saved.splitlines()
+        for line in saved_rules.splitlines()
         if line.startswith(("-A OUTPUT ", "-A PREROUTING ")) and line.split()[-1] in IPTABLES_CHAINS
     ]
     lines = [
         "*nat",
         *declarations,
         *old_jumps,
-        *_dns_rules(wanted),
-        *_outbound_rules(wanted),
-        *_inbound_rules(wanted),
+        *_dns_rules(redirection),
+        *_outbound_rules(redirection),
+        *_inbound_rules(redirection),
         "COMMIT",
     ]
     return "".join(f"{line}\n" for line in lines)
 
 
-def _dns_rules(wanted: Redirection) -> Iterator[str]:
+def _dns_rules(redirection: Redirection) -> Iterator[str]:
     """Yield the rules that redirect DNS.
 
     If a port is set, only queries to the DNS IP address are redirected. Otherwise, all queries are.
     """
-    if not (wanted.dns_ip or wanted.dns_port):
+    if not (redirection.dns_ip or redirection.dns_port):
         return
-    host = wanted.dns_ip or LOOPBACK
-    match = f"-d {host} --dport 53" if wanted.dns_port else "--dport 53"
-    target = f"{host}:{wanted.dns_port}" if wanted.dns_port else host
+    host = redirection.dns_ip or LOOPBACK
+    match = f"-d {host} --dport 53" if redirection.dns_port else "--dport 53"
+    target = f"{host}:{redirection.dns_port}" if redirection.dns_port else host
     for protocol in ("udp", "tcp"):
         yield f"-A {DNS_CHAIN} -p {protocol} {match} -j DNAT --to-destination {target}"
         yield f"-A OUTPUT -p {protocol} {match} -j {DNS_CHAIN}"
 
 
-def _outbound_rules(wanted: Redirection) -> Iterator[str]:
+def _outbound_rules(redirection: Redirection) -> Iterator[str]:
     yield f"-A OUTPUT -p tcp -j {OUTBOUND}"
     yield f"-A {OUTBOUND} {SKIP_OPEN_CONNECTIONS}"
-    yield from (f"-A {OUTBOUND} -m owner --uid-owner {user} -j RETURN" for user in wanted.excluded_users)
-    yield from (f"-A {OUTBOUND} -d {network} -j RETURN" for network in (f"{LOOPBACK}/32", *wanted.excluded_networks))
-    yield from (f"-A {OUTBOUND} -p tcp --dport {port} -j RETURN" for port in wanted.excluded_outbound_ports)
+    yield from (f"-A {OUTBOUND} -m owner --uid-owner {user} -j RETURN" for user in redirection.excluded_users)
+    yield from (
+        f"-A {OUTBOUND} -d {network} -j RETURN" for network in (f"{LOOPBACK}/32", *redirection.excluded_networks)
+    )
+    yield from (f"-A {OUTBOUND} -p tcp --dport {port} -j RETURN" for port in redirection.excluded_outbound_ports)
     yield f"-A {OUTBOUND} -j {OUTBOUND_REDIRECT}"
-    yield f"-A {OUTBOUND_REDIRECT} -p tcp -j REDIRECT --to-ports {wanted.outbound_port}"
+    yield f"-A {OUTBOUND_REDIRECT} -p tcp -j REDIRECT --to-ports {redirection.outbound_port}"
 
 
-def _inbound_rules(wanted: Redirection) -> Iterator[str]:
+def _inbound_rules(redirection: Redirection) -> Iterator[str]:
     yield f"-A PREROUTING -p tcp -j {INBOUND}"
     yield f"-A {INBOUND} {SKIP_OPEN_CONNECTIONS}"
-    yield from (f"-A {INBOUND} -p tcp --dport {port} -j RETURN" for port in wanted.excluded_inbound_ports)
+    yield from (f"-A {INBOUND} -p tcp --dport {port} -j RETURN" for port in redirection.excluded_inbound_ports)
     yield f"-A {INBOUND} -p tcp -j {INBOUND_REDIRECT}"
-    yield f"-A {INBOUND_REDIRECT} -p tcp -j REDIRECT --to-ports {wanted.inbound_port}"
+    yield f"-A {INBOUND_REDIRECT} -p tcp -j REDIRECT --to-ports {redirection.inbound_port}"
 
 
 class Firewall:

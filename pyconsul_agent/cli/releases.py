@@ -135,9 +135,9 @@ def version_of(program: Sequence[str]) -> str:
     return f"pyconsul {distribution.version} in {environment}" if distribution else f"pyconsul in {environment}"
 
 
-def is_same(one: Path, other: Path) -> bool:
+def is_same(environment: Path, other: Path) -> bool:
     """Whether two environments have the same Python, the same versions of all packages, and the same pyconsul files."""
-    return _environment_contents(one) == _environment_contents(other)
+    return _environment_contents(environment) == _environment_contents(other)
 
 
 def _environment_contents(environment: Path) -> set[str]:
@@ -178,9 +178,9 @@ def linked_environment() -> Path | None:
     return None
 
 
-def link_commands(environment: Path, earlier: Path | None) -> None:
+def link_commands(environment: Path, previous_environment: Path | None) -> None:
     """Point the command symlinks at a release, leaving links to other programs unchanged. Raises OSError."""
-    own_dirs = [INSTALL_DIR.resolve(), *([earlier / "bin"] if earlier else [])]
+    own_dirs = [INSTALL_DIR.resolve(), *([previous_environment / "bin"] if previous_environment else [])]
     for link in (COMMAND_PATH, *OPTIONAL_COMMAND_LINKS):
         target = environment / "bin" / link.name
         is_ours = link.is_symlink() and any(link.resolve().is_relative_to(directory) for directory in own_dirs)

@@ -30,12 +30,12 @@ class Progress:
     `total` is the expected amount in `unit`, or 0 if that is unknown.
     """
 
-    def __init__(self, err: TextIO, what: str, total: int = 0, *, unit: str = "bytes", shown: bool = True) -> None:
+    def __init__(self, err: TextIO, label: str, total: int = 0, *, unit: str = "bytes", visible: bool = True) -> None:
         self._err = err
-        self._label = what
+        self._label = label
         self._total = total
         self._unit = unit
-        self._is_visible = shown and err.isatty()
+        self._is_visible = visible and err.isatty()
         self._done_count = 0
         self._last_line = ""
 

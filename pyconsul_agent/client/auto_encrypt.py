@@ -68,7 +68,7 @@ class AutoEncrypt:
 
     def __init__(
         self,
-        wanted: CertificateRequest,
+        certificate_request: CertificateRequest,
         dialer: ServerDialer,
         resolver: Resolver,
         clock: Clock,
@@ -83,7 +83,7 @@ class AutoEncrypt:
         self._resolve_addresses = find
         self._members = members
         self._token = token
-        self._certificate_request = wanted
+        self._certificate_request = certificate_request
         self._dialer = dialer
         self._resolver = resolver
         self._clock = clock
@@ -92,7 +92,7 @@ class AutoEncrypt:
         self._on_certificate = take
         self._expires_at_s = 0.0
         self._signer_key_id = self._root_id = ""
-        self._renewed = asyncio.Event()
+        self._renewal_event = asyncio.Event()
 
     async def obtain(self) -> None:
         """Request a certificate, retrying until a server issues one."""
@@ -106,10 +106,10 @@ class AutoEncrypt:
         """Renew the certificate until cancelled. Call `obtain` first."""
         while True:
             left_s = self._expires_at_s - self._clock.wall_ns() / 1e9
-            self._renewed.clear()
+            self._renewal_event.clear()
             try:
                 async with timeout(max(left_s, RENEWAL_SPREAD_S) * self._random.uniform(*RENEWAL_WINDOW)):
-                    await self._renewed.wait()
+                    await self._renewal_event.wait()
             except TimeoutError:
                 await self.obtain()
 
@@ -211,29 +211,29 @@ class AutoEncrypt:
             raise RPCError(header.error)
         return reply
 
-    def _install_certificate(self, signed: SignedResponse, key: str) -> None:
+    def _install_certificate(self, response: SignedResponse, key: str) -> None:
         """Start using the signed certificate. Raises ValueError if it is invalid."""
         roots = [
             pem
-            for root in signed.connect_ca_roots.roots or ()
+            for root in response.connect_ca_roots.roots or ()
             for pem in (root.root_cert, *(root.intermediate_certs or ()))
         ]
         certificate = IssuedCertificate(
-            chain=certificates(signed.issued_cert.cert_pem),
+            chain=certificates(response.issued_cert.cert_pem),
             key=key,
-            authorities=certificates("\n".join(signed.manual_ca_roots or ())),
+            authorities=certificates("\n".join(response.manual_ca_roots or ())),
             mesh_authorities=certificates("\n".join(roots)),
-            verify_server_hostname=signed.verify_server_hostname,
+            verify_server_hostname=response.verify_server_hostname,
         )
         if not certificate.chain:
             raise ValueError("the response has no certificate")
         self._on_certificate(certificate)
-        self._signer_key_id = _signing_key_id(signed.connect_ca_roots)
-        self._root_id = signed.connect_ca_roots.active_root_id
-        self._renewed.set()
-        self._expires_at_s = float(signed.issued_cert.valid_before.unix_seconds)
+        self._signer_key_id = _signing_key_id(response.connect_ca_roots)
+        self._root_id = response.connect_ca_roots.active_root_id
+        self._renewal_event.set()
+        self._expires_at_s = float(response.issued_cert.valid_before.unix_seconds)
         self._log.info("automatically upgraded to TLS")
 
 
-def _signing_key_id(found: IndexedCARoots) -> str:
-    return next((root.signing_key_id for root in found.roots or () if root.active), "")
+def _signing_key_id(ca_roots: IndexedCARoots) -> str:
+    return next((root.signing_key_id for root in ca_roots.roots or () if root.active), "")

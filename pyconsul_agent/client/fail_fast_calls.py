@@ -32,7 +32,7 @@ class FailFastCalls:
         try:
             if router.lacks_leader and self._needs_leader(request):
                 await self._require_leader()
-            reply = await router.call(method, request, holds=False)
+            reply = await router.call(method, request, wait_for_leader=False)
             if isinstance(reply, QueryMeta) and not reply.known_leader:
                 router.lacks_leader = True
             has_failed = False
@@ -41,13 +41,13 @@ class FailFastCalls:
             was_rate_limited = True
             raise
         finally:
-            self._meter.own_call(failed=has_failed, exceeded=was_rate_limited)
+            self._meter.own_call(failed=has_failed, rate_limited=was_rate_limited)
 
     def _needs_leader(self, request: object) -> bool:
         is_here = getattr(request, "datacenter", "") in ("", self._datacenter)
         return is_here and isinstance(request, QueryOptions) and not request.allow_stale
 
     async def _require_leader(self) -> None:
-        if not await self._router.call(STATUS_LEADER, DCSpecificRequest(), holds=False):
+        if not await self._router.call(STATUS_LEADER, DCSpecificRequest(), wait_for_leader=False):
             raise NoLeader
         self._router.lacks_leader = False

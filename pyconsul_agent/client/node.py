@@ -118,7 +118,7 @@ class ClientNode(LanMember):
             self._dialer, env.clock, log.named("grpc"), lambda: self._router.servers
         )
 
-    def _make_token_resolver(self, env: Env, own: OwnTokens) -> ClientTokens | None:
+    def _make_token_resolver(self, env: Env, own_tokens: OwnTokens) -> ClientTokens | None:
         config = self._config
         if config.acl is None:
             return None
@@ -127,7 +127,7 @@ class ClientNode(LanMember):
 
         log = self._log.named("acl")
         return ClientTokens(
-            self.call, own, config.acl, env.clock, log, datacenter=config.datacenter, node=config.node_name
+            self.call, own_tokens, config.acl, env.clock, log, datacenter=config.datacenter, node=config.node_name
         )
 
     # --- life -------------------------------------------------------------------------------------------------
@@ -218,7 +218,7 @@ class ClientNode(LanMember):
             was_rate_limited = True
             raise
         finally:
-            self._meter.own_call(failed=has_failed, exceeded=was_rate_limited)
+            self._meter.own_call(failed=has_failed, rate_limited=was_rate_limited)
 
     async def transfer_leader(self, request: TransferLeaderRequest) -> None:
         by_rpc = self.call(OPERATOR_RAFT_TRANSFER_LEADER, request)

@@ -151,10 +151,12 @@ class Router:
             self._leader_hint.drop(server)
             self._pool.forget(server)
 
-    async def call(self, method: Method[RequestT, ReplyT], request: RequestT, *, holds: bool = True) -> ReplyT:
+    async def call(
+        self, method: Method[RequestT, ReplyT], request: RequestT, *, wait_for_leader: bool = True
+    ) -> ReplyT:
         """Call a server. Raises RPCError with Consul's error message, or NoServers if none is known.
 
-        If `holds` is false, do not wait for a leader, and ask each server only once.
+        If `wait_for_leader` is false, do not wait for a leader, and ask each server only once.
         """
         is_read = isinstance(request, QueryOptions)
         choose = self.probable_leader if _goes_to_leader(method, request) else self.first
@@ -179,7 +181,9 @@ class Router:
                     skipped_servers += (server,)
                     if self._first_server_except(skipped_servers):
                         continue
-                if not holds and (isinstance(error, NoLeader) or (skipped_servers and isinstance(error, Unsent))):
+                if not wait_for_leader and (
+                    isinstance(error, NoLeader) or (skipped_servers and isinstance(error, Unsent))
+                ):
                     skipped_servers += (server,)
                     if self._first_server_except(skipped_servers) and held_s < self._hold_timeout_s:
                         continue
@@ -196,8 +200,8 @@ class Router:
         """Return the server to call now."""
         return self._list.first
 
-    def _first_server_except(self, others: tuple[ServerAddress, ...]) -> ServerAddress | None:
-        return next((server for server in self._list.servers if server not in others), None)
+    def _first_server_except(self, excluded: tuple[ServerAddress, ...]) -> ServerAddress | None:
+        return next((server for server in self._list.servers if server not in excluded), None)
 
     def _count_call(self) -> None:
         if not self._admit_call():
@@ -217,7 +221,7 @@ class Router:
             self.lacks_leader = True
         return error.may_retry(is_read=is_read) and held_s < self._hold_timeout_s
 
-    async def snapshot(self, request: SnapshotRequest, archive: Archive, ask: AskSnapshot) -> SnapshotAnswer:
+    async def snapshot(self, request: SnapshotRequest, archive: Archive, send_request: AskSnapshot) -> SnapshotAnswer:
         """Send a snapshot request to one server, without retrying, since an archive can be read only once.
 
         Raises RPCError.
@@ -227,7 +231,7 @@ class Router:
             raise NoServers
         self._count_call()
         try:
-            return await ask(server, request, archive)
+            return await send_request(server, request, archive)
         except ConsulError as error:
             self._list.mark_failed(server)
             if isinstance(error, NetError):

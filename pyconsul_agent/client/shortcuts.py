@@ -21,7 +21,7 @@ class ClientReads:
     def __init__(
         self, pool: RPCPool, router: Router, bucket: TokenBucket, meter: RPCMeter, log: Log, datacenter: str
     ) -> None:
-        relay = partial(Relay, pool, log, retries=router.should_retry, count=meter.own_calls, shared=True)
+        relay = partial(Relay, pool, log, retries=router.should_retry, count=meter.own_calls, shares_calls=True)
         self.datacenter = datacenter
         self._leader_relay = relay(server=router.probable_leader)
         self._any_server_relay = relay(server=router.first)
@@ -30,11 +30,11 @@ class ClientReads:
         self.decode = pool.decoder.decode
 
     def forwards(self, stale: bool) -> bool:
-        return self._bucket.unlimited and (stale or not self._router.lacks_leader)
+        return self._bucket.is_unlimited and (stale or not self._router.lacks_leader)
 
-    def forward(self, name: str, body: bytes, stale: bool, answered: ReplyCallback) -> None:
+    def forward(self, name: str, body: bytes, stale: bool, on_reply: ReplyCallback) -> None:
         relay = self._any_server_relay if stale else self._leader_relay
-        relay.forward(name, body, answered)
+        relay.forward(name, body, on_reply)
 
     def key(self, key: bytes, secret: str, stale: bool) -> None:
         return None
@@ -55,12 +55,12 @@ class ClientWrites:
         self.datacenter = datacenter
         retries = partial(router.should_retry, is_read=False)
         self._relay = Relay(
-            pool, log, server=router.probable_leader, retries=retries, count=meter.own_calls, shared=False
+            pool, log, server=router.probable_leader, retries=retries, count=meter.own_calls, shares_calls=False
         )
         self._bucket = bucket
 
     def is_open(self) -> bool:
-        return self._bucket.unlimited
+        return self._bucket.is_unlimited
 
     def write(self, body: bytes, answered: ReplyCallback) -> bool:
         self._relay.forward(KVS_APPLY.name, body, answered)

@@ -22,12 +22,20 @@ class ClientTokens:
     """Resolves secrets by asking servers. Implements `acl.resolved.TokenResolver`."""
 
     def __init__(
-        self, call: Call, own: OwnTokens, settings: ACLSettings, clock: Clock, log: Log, *, datacenter: str, node: str
+        self,
+        call: Call,
+        own_tokens: OwnTokens,
+        settings: ACLSettings,
+        clock: Clock,
+        log: Log,
+        *,
+        datacenter: str,
+        node: str,
     ) -> None:
-        self._own_tokens = own
+        self._own_tokens = own_tokens
         self._recovery_token = ResolvedToken(recovery_authorizer(node), alias=f"agent-recovery:{node}")
         authorizers = AuthorizerCache(default_allow=settings.default_allow)
-        source = TokenSource(call, settings, authorizers, clock, datacenter=datacenter, asks=datacenter)
+        source = TokenSource(call, settings, authorizers, clock, datacenter=datacenter, source_datacenter=datacenter)
         self._tokens = RemoteTokens(source.look_up, settings, authorizers, clock, log, opens_with_servers=True)
         self._watch = TokenWatch(self, log)
 
@@ -52,9 +60,9 @@ class ClientTokens:
             else await self._tokens.resolve_promptly(secret)
         )
 
-    def run_while_authorized(self, secret: str, holds: PermissionCheck, work: Awaitable[T]) -> Awaitable[T]:
-        """Await `work`, but cancel it if the token stops satisfying `holds`."""
-        return self._watch.run_while_authorized(secret, holds, work)
+    def run_while_authorized(self, secret: str, is_authorized: PermissionCheck, work: Awaitable[T]) -> Awaitable[T]:
+        """Await `work`, but cancel it if the token stops satisfying `is_authorized`."""
+        return self._watch.run_while_authorized(secret, is_authorized, work)
 
     def is_lasting(self, secret: str) -> bool:
         """Return False, because a client caches tokens and their permissions can change over time."""

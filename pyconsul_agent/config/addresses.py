@@ -78,11 +78,11 @@ def private_ipv4(addresses: Sequence[InterfaceAddress], warn: Callable[[str], No
 
 
 def _choose_among_bridges(
-    outside: Sequence[InterfaceAddress], bridges: Sequence[InterfaceAddress], warn: Callable[[str], None]
+    non_bridges: Sequence[InterfaceAddress], bridges: Sequence[InterfaceAddress], warn: Callable[[str], None]
 ) -> str:
     """Choose an address on a host whose private addresses all belong to container bridges."""
     # compat: Consul advertises the bridge, which no other host can reach.
-    for address in outside:
+    for address in non_bridges:
         if address.is_default_route and isinstance(parse_ip(address.ip), IPv4Address):
             warn(f"Advertising {address.ip}, the public address of the default route. Choose an address with -bind")
             return address.ip

@@ -53,7 +53,7 @@ def _rows(rows: list[tuple[str, str]], width: int) -> str:
     return "".join(f"{name:>{width}}: {value}\n" for name, value in rows)
 
 
-def _modern_banner(options: Options, node_id: str, encrypted: bool) -> str:
+def _modern_banner(options: Options, node_id: str, gossip_encrypted: bool) -> str:
     ports, tls = options.ports, options.tls.internal_rpc
     segment = "<all>" if options.server else ""
     auto_encrypt = options.auto_encrypt.tls or options.auto_encrypt.allow_tls
@@ -71,14 +71,14 @@ def _modern_banner(options: Options, node_id: str, encrypted: bool) -> str:
         ("Cluster Addr", f"{options.resolved.advertise} (LAN: {ports.serf_lan}, WAN: {_port(ports.serf_wan)})"),
         (
             "Encrypt",
-            f"Gossip: {_go(encrypted)}, TLS-Outgoing: {_go(tls.verify_outgoing)}, "
+            f"Gossip: {_go(gossip_encrypted)}, TLS-Outgoing: {_go(tls.verify_outgoing)}, "
             f"TLS-Incoming: {_go(tls.verify_incoming)}, Auto-Encrypt-TLS: {_go(auto_encrypt)}",
         ),
     ]
     return "==> Starting Consul agent...\n" + _rows(rows, 18) + _BANNER_FOOTER
 
 
-def _classic_banner(options: Options, encrypted: bool) -> str:
+def _classic_banner(options: Options, gossip_encrypted: bool) -> str:
     ports, tls = options.ports, options.tls.internal_rpc
     rows = [
         ("Node name", f"'{options.node_name}'"),
@@ -92,7 +92,7 @@ def _classic_banner(options: Options, encrypted: bool) -> str:
         ("Cluster Addr", f"{options.resolved.advertise} (LAN: {ports.serf_lan}, WAN: {_port(ports.serf_wan)})"),
         (
             "Gossip encrypt",
-            f"{_go(encrypted)}, RPC-TLS: {_go(tls.verify_outgoing)}, TLS-Incoming: {_go(tls.verify_incoming)}",
+            f"{_go(gossip_encrypted)}, RPC-TLS: {_go(tls.verify_outgoing)}, TLS-Incoming: {_go(tls.verify_incoming)}",
         ),
         ("Atlas", "<disabled>"),
     ]

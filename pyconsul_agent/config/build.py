@@ -247,7 +247,7 @@ def _check_section(
     schema: Mapping[str, Field],
     prefix: str,
     unknown: list[str],
-    wrong: list[str],
+    errors: list[str],
     warnings: list[str],
 ) -> dict[str, Any]:
     valid_values: dict[str, Any] = {}
@@ -262,28 +262,28 @@ def _check_section(
         elif option.metadata["kind"] == "section":
             block = _unwrap_block(value)
             if not isinstance(block, Mapping):
-                wrong.append(f"'{path}' expected a map, got '{_go_kind(value)}'")
+                errors.append(f"'{path}' expected a map, got '{_go_kind(value)}'")
                 continue
             inner = _schema(type(option.default))
-            valid_values[key] = _check_section(_lowercase_keys(block), inner, f"{path}.", unknown, wrong, warnings)
+            valid_values[key] = _check_section(_lowercase_keys(block), inner, f"{path}.", unknown, errors, warnings)
         elif "element" in option.metadata:
             valid_values[key] = [
-                _check_element(block, option.metadata["element"], f"{path}[{index}].", unknown, wrong, warnings)
-                for index, block in enumerate(_check_blocks(path, value, wrong))
+                _check_element(block, option.metadata["element"], f"{path}[{index}].", unknown, errors, warnings)
+                for index, block in enumerate(_check_blocks(path, value, errors))
             ]
         else:
-            valid_values[key] = _TYPE_CHECKERS[option.metadata["kind"]](path, value, wrong)
+            valid_values[key] = _TYPE_CHECKERS[option.metadata["kind"]](path, value, errors)
             if VALUES_WITHOUT_EFFECT.get(path) is value:
                 warnings.append(f'"{path}" has no effect in this agent')
     return valid_values
 
 
 def _check_element(
-    block: Raw, element: type[Any], prefix: str, unknown: list[str], wrong: list[str], warnings: list[str]
+    block: Raw, element: type[Any], prefix: str, unknown: list[str], errors: list[str], warnings: list[str]
 ) -> dict[str, Any]:
     """Check one block of a list. A key that is not a word is not shown, because it may be a misplaced secret URL."""
     masked_block = {key if key.replace("-", "_").isidentifier() else "(hidden)": value for key, value in block.items()}
-    return _check_section(_lowercase_keys(masked_block), _schema(element), prefix, unknown, wrong, warnings)
+    return _check_section(_lowercase_keys(masked_block), _schema(element), prefix, unknown, errors, warnings)
 
 
 def _reject_unsupported(path: str, value: Any) -> None:
@@ -317,12 +317,12 @@ def _go_kind(value: object) -> str:
     return {int: "int", float: "float64", str: "string", list: "slice"}.get(type(value), type(value).__name__)
 
 
-def _type_checker(go_type: str, accepts: Callable[[Any], bool]) -> Callable[[str, Any, list[str]], Any]:
-    def checked(path: str, value: Any, wrong: list[str]) -> Any:
-        if not accepts(value):
+def _type_checker(go_type: str, is_valid: Callable[[Any], bool]) -> Callable[[str, Any, list[str]], Any]:
+    def checked(path: str, value: Any, errors: list[str]) -> Any:
+        if not is_valid(value):
             message = f"'{path}' expected type '{go_type}', got unconvertible type '{_go_kind(value)}'"
             scalar = isinstance(value, str | int | float)
-            wrong.append(f"{message}, value: '{_go_text(value)}'" if scalar else message)
+            errors.append(f"{message}, value: '{_go_text(value)}'" if scalar else message)
         return value
 
     return checked
@@ -342,42 +342,42 @@ def _is_number(value: Any) -> bool:
     return isinstance(value, int | float) and not isinstance(value, bool)
 
 
-def _check_string_list(path: str, value: Any, wrong: list[str]) -> Any:
+def _check_string_list(path: str, value: Any, errors: list[str]) -> Any:
     if not isinstance(value, list):
-        wrong.append(f"'{path}': source data must be an array or slice, got {_go_kind(value)}")
+        errors.append(f"'{path}': source data must be an array or slice, got {_go_kind(value)}")
         return []
-    return [_text_or_none(f"{path}[{index}]", element, wrong) for index, element in enumerate(value)]
+    return [_text_or_none(f"{path}[{index}]", element, errors) for index, element in enumerate(value)]
 
 
-def _text_or_none(path: str, element: Any, wrong: list[str]) -> Any:
+def _text_or_none(path: str, element: Any, errors: list[str]) -> Any:
     """Return a string element of a list or map. As in all definitions, null becomes an empty string."""
     if isinstance(element, str | None):
         return element or ""
-    wrong.append(f"'{path}' expected type 'string', got unconvertible type '{_go_kind(element)}'")
+    errors.append(f"'{path}' expected type 'string', got unconvertible type '{_go_kind(element)}'")
     return ""
 
 
-def _check_text_map(path: str, value: Any, wrong: list[str]) -> Any:
+def _check_text_map(path: str, value: Any, errors: list[str]) -> Any:
     block = _unwrap_block(value)
     if not isinstance(block, Mapping):
-        wrong.append(f"'{path}' expected a map, got '{_go_kind(value)}'")
+        errors.append(f"'{path}' expected a map, got '{_go_kind(value)}'")
         return {}
-    return {key: _text_or_none(f"{path}[{key}]", element, wrong) for key, element in block.items()}
+    return {key: _text_or_none(f"{path}[{key}]", element, errors) for key, element in block.items()}
 
 
-def _check_blocks(path: str, value: Any, wrong: list[str]) -> Any:
+def _check_blocks(path: str, value: Any, errors: list[str]) -> Any:
     if isinstance(value, Mapping):
         return [value]
     if not isinstance(value, list) or not all(isinstance(element, Mapping | None) for element in value):
-        wrong.append(f"'{path}' expected a map, got '{_go_kind(value)}'")
+        errors.append(f"'{path}' expected a map, got '{_go_kind(value)}'")
         return []
     return [element for element in value if element is not None]
 
 
-def _check_block(path: str, value: Any, wrong: list[str]) -> Any:
+def _check_block(path: str, value: Any, errors: list[str]) -> Any:
     block = _unwrap_block(value)
     if not isinstance(block, Mapping):
-        wrong.append(f"'{path}' expected a map, got '{_go_kind(value)}'")
+        errors.append(f"'{path}' expected a map, got '{_go_kind(value)}'")
         return {}
     return dict(block)
 
@@ -410,29 +410,29 @@ def build(raw: Raw, *, warnings: tuple[str, ...] = (), dev_mode: bool = False) -
     return Options(**values, old_scripts=tuple(raw.get(LEGACY_SCRIPTS_KEY, ())), warnings=warnings, dev_mode=dev_mode)
 
 
-def _section_values(raw: Raw, section: type[Any], prefix: str, wrong: list[str]) -> dict[str, Any]:
+def _section_values(raw: Raw, section: type[Any], prefix: str, errors: list[str]) -> dict[str, Any]:
     values: dict[str, Any] = {}
     for option in fields(section):
         kind = option.metadata.get("kind", "derived")
         key = option.metadata.get("key") or option.name
         if kind == "derived" or key not in raw:
             continue
-        values[option.name] = _convert_value(kind, raw[key], option, f"{prefix}{key}", wrong)
+        values[option.name] = _convert_value(kind, raw[key], option, f"{prefix}{key}", errors)
     return values
 
 
-def _convert_value(kind: str, value: Any, option: Field, path: str, wrong: list[str]) -> Any:
+def _convert_value(kind: str, value: Any, option: Field, path: str, errors: list[str]) -> Any:
     if kind == "section":
         default: Any = option.default
-        return replace(default, **_section_values(value, type(default), f"{path}.", wrong))
+        return replace(default, **_section_values(value, type(default), f"{path}.", errors))
     if element := option.metadata.get("element"):
         return tuple(
-            element(**_section_values(block, element, f"{path}[{index}].", wrong)) for index, block in enumerate(value)
+            element(**_section_values(block, element, f"{path}[{index}].", errors)) for index, block in enumerate(value)
         )
     if kind == "duration":
-        return _parse_seconds(value, path, wrong)
+        return _parse_seconds(value, path, errors)
     if kind == "duration_map":
-        return {key: _parse_seconds(element, f"{path}[{quote(key)}]", wrong) for key, element in value.items()}
+        return {key: _parse_seconds(element, f"{path}[{quote(key)}]", errors) for key, element in value.items()}
     if kind in ("texts", "blocks"):
         return tuple(value)
     if kind == "integer":
@@ -440,9 +440,9 @@ def _convert_value(kind: str, value: Any, option: Field, path: str, wrong: list[
     return float(value) if kind == "number" else value
 
 
-def _parse_seconds(text: str, path: str, wrong: list[str]) -> float:
+def _parse_seconds(text: str, path: str, errors: list[str]) -> float:
     try:
         return seconds(parse_duration(text))
     except ValueError as error:
-        wrong.append(f'{path}: invalid duration: "{text}": {error}')
+        errors.append(f'{path}: invalid duration: "{text}": {error}')
         return 0.0

@@ -27,8 +27,8 @@ class FieldOptions(TypedDict, total=False):
     """True if a reload applies changes to this option."""
 
 
-def _option(kind: str, default: Any, more: FieldOptions) -> Any:
-    metadata = {"kind": kind, "key": "", **more}
+def _option(kind: str, default: Any, options: FieldOptions) -> Any:
+    metadata = {"kind": kind, "key": "", **options}
     if default is EMPTY_MAPPING:
         return field(default_factory=lambda: EMPTY_MAPPING, metadata=metadata)
     return field(default=default, metadata=metadata, repr=kind != "blocks")  # watch blocks may contain tokens
@@ -45,77 +45,77 @@ def secret(**more: Unpack[FieldOptions]) -> str:
     return declaration
 
 
-def flag(default: bool = False, **more: Unpack[FieldOptions]) -> bool:
+def flag(default: bool = False, **options: Unpack[FieldOptions]) -> bool:
     """Declare a boolean."""
-    return _option("flag", default, more)  # type: ignore[no-any-return]
+    return _option("flag", default, options)  # type: ignore[no-any-return]
 
 
-def tristate(**more: Unpack[FieldOptions]) -> bool | None:
+def tristate(**options: Unpack[FieldOptions]) -> bool | None:
     """Declare a boolean whose default depends on other options and is set by `validate`."""
-    return _option("flag", None, more)  # type: ignore[no-any-return]
+    return _option("flag", None, options)  # type: ignore[no-any-return]
 
 
-def integer(default: int = 0, **more: Unpack[FieldOptions]) -> int:
+def integer(default: int = 0, **options: Unpack[FieldOptions]) -> int:
     """Declare an integer."""
-    return _option("integer", default, more)  # type: ignore[no-any-return]
+    return _option("integer", default, options)  # type: ignore[no-any-return]
 
 
-def optional_integer(**more: Unpack[FieldOptions]) -> int | None:
+def optional_integer(**options: Unpack[FieldOptions]) -> int | None:
     """Declare an integer that is None unless it is set."""
-    return _option("integer", None, more)  # type: ignore[no-any-return]
+    return _option("integer", None, options)  # type: ignore[no-any-return]
 
 
-def number(default: float = 0.0, **more: Unpack[FieldOptions]) -> float:
+def number(default: float = 0.0, **options: Unpack[FieldOptions]) -> float:
     """Declare a floating-point number."""
-    return _option("number", default, more)  # type: ignore[no-any-return]
+    return _option("number", default, options)  # type: ignore[no-any-return]
 
 
-def duration(default: float = 0.0, **more: Unpack[FieldOptions]) -> float:
+def duration(default: float = 0.0, **options: Unpack[FieldOptions]) -> float:
     """Declare a duration in seconds, written in files as a Go duration string."""
-    return _option("duration", default, more)  # type: ignore[no-any-return]
+    return _option("duration", default, options)  # type: ignore[no-any-return]
 
 
-def texts(default: tuple[str, ...] = (), **more: Unpack[FieldOptions]) -> tuple[str, ...]:
+def texts(default: tuple[str, ...] = (), **options: Unpack[FieldOptions]) -> tuple[str, ...]:
     """Declare a list of strings."""
-    return _option("texts", default, more)  # type: ignore[no-any-return]
+    return _option("texts", default, options)  # type: ignore[no-any-return]
 
 
-def optional_texts(**more: Unpack[FieldOptions]) -> tuple[str, ...] | None:
+def optional_texts(**options: Unpack[FieldOptions]) -> tuple[str, ...] | None:
     """Declare a list of strings that is None unless it is set."""
-    return _option("texts", None, more)  # type: ignore[no-any-return]
+    return _option("texts", None, options)  # type: ignore[no-any-return]
 
 
-def text_map(**more: Unpack[FieldOptions]) -> Mapping[str, str]:
+def text_map(**options: Unpack[FieldOptions]) -> Mapping[str, str]:
     """Declare a map of strings."""
-    return _option("text_map", EMPTY_MAPPING, more)  # type: ignore[no-any-return]
+    return _option("text_map", EMPTY_MAPPING, options)  # type: ignore[no-any-return]
 
 
-def secret_map(**more: Unpack[FieldOptions]) -> Mapping[str, str]:
+def secret_map(**options: Unpack[FieldOptions]) -> Mapping[str, str]:
     """Declare a map of secret strings, which is omitted from `repr`."""
-    metadata = {"kind": "text_map", "key": "", **more}
+    metadata = {"kind": "text_map", "key": "", **options}
     declaration: Mapping[str, str] = field(default_factory=lambda: EMPTY_MAPPING, metadata=metadata, repr=False)
     return declaration
 
 
-def duration_map(**more: Unpack[FieldOptions]) -> Mapping[str, float]:
+def duration_map(**options: Unpack[FieldOptions]) -> Mapping[str, float]:
     """Declare a map of durations in seconds."""
-    return _option("duration_map", EMPTY_MAPPING, more)  # type: ignore[no-any-return]
+    return _option("duration_map", EMPTY_MAPPING, options)  # type: ignore[no-any-return]
 
 
-def blocks(**more: Unpack[FieldOptions]) -> tuple[Raw, ...]:
+def blocks(**options: Unpack[FieldOptions]) -> tuple[Raw, ...]:
     """Declare a list of blocks that another package interprets, such as watches."""
-    return _option("blocks", (), more)  # type: ignore[no-any-return]
+    return _option("blocks", (), options)  # type: ignore[no-any-return]
 
 
-def definitions(form: type[T], **more: Unpack[FieldOptions]) -> tuple[T, ...]:
+def definitions(form: type[T], **options: Unpack[FieldOptions]) -> tuple[T, ...]:
     """Declare a list of blocks that are decoded as `form`."""
-    declaration: tuple[T, ...] = field(default=(), metadata={"kind": "blocks", "key": "", "form": form, **more})
+    declaration: tuple[T, ...] = field(default=(), metadata={"kind": "blocks", "key": "", "form": form, **options})
     return declaration
 
 
-def block(**more: Unpack[FieldOptions]) -> Raw:
+def block(**options: Unpack[FieldOptions]) -> Raw:
     """Declare a block that another package interprets."""
-    return _option("block", EMPTY_MAPPING, more)  # type: ignore[no-any-return]
+    return _option("block", EMPTY_MAPPING, options)  # type: ignore[no-any-return]
 
 
 def derived(default: Any) -> Any:
@@ -123,12 +123,14 @@ def derived(default: Any) -> Any:
     return _option("derived", default, {})
 
 
-def section(default: Any, **more: Unpack[FieldOptions]) -> Any:
+def section(default: Any, **options: Unpack[FieldOptions]) -> Any:
     """Declare a nested block with its own keys."""
-    return _option("section", default, more)
+    return _option("section", default, options)
 
 
-def sections(element: type[T], **more: Unpack[FieldOptions]) -> tuple[T, ...]:
+def sections(element: type[T], **options: Unpack[FieldOptions]) -> tuple[T, ...]:
     """Declare a list of blocks that each have the keys of `element`."""
-    declaration: tuple[T, ...] = field(default=(), metadata={"kind": "blocks", "key": "", "element": element, **more})
+    declaration: tuple[T, ...] = field(
+        default=(), metadata={"kind": "blocks", "key": "", "element": element, **options}
+    )
     return declaration

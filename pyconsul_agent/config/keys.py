@@ -56,10 +56,10 @@ def similar_keys(name: str) -> list[str]:
     return by_end[close_suffixes[0]][:3] if close_suffixes else get_close_matches(name, names)
 
 
-def keys_needing_restart(running: Options, fresh: Options) -> list[str]:
+def keys_needing_restart(running: Options, reloaded: Options) -> list[str]:
     """Return the changed keys that a reload does not apply."""
     old = {name: value for name, _, value, _ in _walk_keys(running)}
-    return [name for name, _, value, reloads in _walk_keys(fresh) if not reloads and value != old[name]]
+    return [name for name, _, value, reloads in _walk_keys(reloaded) if not reloads and value != old[name]]
 
 
 def _walk_keys(section: Any, prefix: str = "", *, reloads: bool = False) -> Iterator[tuple[str, str, Any, bool]]:

@@ -67,28 +67,30 @@ def _to_known_address(options: Options, interfaces: Sequence[InterfaceAddress]) 
     return None
 
 
-def address_on_known_network(known: KnownAddress, interfaces: Sequence[InterfaceAddress]) -> str:
-    """Return the host's current address on the network of `known`, or "" while that network is missing.
+def address_on_known_network(known_address: KnownAddress, interfaces: Sequence[InterfaceAddress]) -> str:
+    """Return the host's current address on the network of `known_address`, or "" while that network is missing.
 
     The same address is preferred, then another address in its subnet, then an address on its interface (a new lease, or
     a moved disk). The last resort is the default route, in case the interface was renamed too. An interface that the
     machine had before and did not use is never chosen, because a host's public network may be up long before its
     private one.
     """
-    candidates = _usable_addresses(interfaces, known.ip)
-    if any(candidate.ip == known.ip for candidate in candidates):
-        return known.ip
+    candidates = _usable_addresses(interfaces, known_address.ip)
+    if any(candidate.ip == known_address.ip for candidate in candidates):
+        return known_address.ip
     candidates = [candidate for candidate in candidates if not is_container_bridge(candidate)]
-    subnet = ip_network((known.ip, known.prefix_length), strict=False)
-    in_subnet = [candidate for candidate in candidates if known.prefix_length and ip_address(candidate.ip) in subnet]
-    on_interface = [candidate for candidate in candidates if candidate.interface == known.interface]
+    subnet = ip_network((known_address.ip, known_address.prefix_length), strict=False)
+    in_subnet = [
+        candidate for candidate in candidates if known_address.prefix_length and ip_address(candidate.ip) in subnet
+    ]
+    on_interface = [candidate for candidate in candidates if candidate.interface == known_address.interface]
     on_new_route = [
         candidate
         for candidate in candidates
-        if candidate.is_default_route and candidate.interface not in known.other_interfaces
+        if candidate.is_default_route and candidate.interface not in known_address.other_interfaces
     ]
     for candidate in (*in_subnet, *on_interface, *on_new_route):
-        if is_private(candidate.ip) == is_private(known.ip):
+        if is_private(candidate.ip) == is_private(known_address.ip):
             return candidate.ip
     return ""
 

@@ -74,10 +74,10 @@ def add_error_locations(origins: Origins) -> Iterator[None]:
         raise ConfigError(origins.add_locations(str(error))) from None
 
 
-def _with_location(line: str, found: Sequence[tuple[str, Mapping[str, list[int]]]]) -> str:
-    places = [location for key in _mentioned_keys(line) if (location := _last_location(key, found))]
+def _with_location(line: str, file_locations: Sequence[tuple[str, Mapping[str, list[int]]]]) -> str:
+    places = [location for key in _mentioned_keys(line) if (location := _last_location(key, file_locations))]
     for name, number in _LIST_ELEMENT_PATTERN.findall(line):
-        places += _element_location(name, int(number), found)
+        places += _element_location(name, int(number), file_locations)
     location_text = ", ".join(list(dict.fromkeys(places))[:LOCATIONS_MAX])
     return f"{line} ({location_text})" if location_text else line
 
@@ -87,18 +87,20 @@ def _mentioned_keys(line: str) -> list[str]:
     return [*implied_keys, *_KEY_PATTERN.findall(line)]
 
 
-def _last_location(key: str, found: Sequence[tuple[str, Mapping[str, list[int]]]]) -> str:
+def _last_location(key: str, file_locations: Sequence[tuple[str, Mapping[str, list[int]]]]) -> str:
     """Return the location where a key was last set, since later files take precedence."""
-    for name, places in reversed(found):
+    for name, places in reversed(file_locations):
         if lines := places.get(key):
             return f"{name}:{lines[-1]}"
     return ""
 
 
-def _element_location(wanted: str, number: int, found: Sequence[tuple[str, Mapping[str, list[int]]]]) -> list[str]:
+def _element_location(
+    list_key: str, number: int, file_locations: Sequence[tuple[str, Mapping[str, list[int]]]]
+) -> list[str]:
     """Return the location of an element of a merged list. Within each file, single blocks come after the list."""
-    for name, places in found:
-        lines = [*places.get(f"{wanted}[]", ()), *places.get(f"{_SINGULAR_BY_PLURAL.get(wanted, '')}[]", ())]
+    for name, places in file_locations:
+        lines = [*places.get(f"{list_key}[]", ()), *places.get(f"{_SINGULAR_BY_PLURAL.get(list_key, '')}[]", ())]
         if number < len(lines):
             return [f"{name}:{lines[number]}"]
         number -= len(lines)

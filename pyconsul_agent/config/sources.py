@@ -142,14 +142,14 @@ def _uses_enrollment(sources: Sources, data_dir: str, files: Files) -> bool:
 
 
 def _with_enrolled_defaults(
-    plain: Options, parts: Sequence[Mapping[str, Any]], sources: Sources, files: Files
+    base_options: Options, parts: Sequence[Mapping[str, Any]], sources: Sources, files: Files
 ) -> Options:
     """Rebuild the options on top of the defaults for the machine's role."""
     from pyconsul_agent.config.enrolled import defaults, load_enrollment, refuse_conflicts, remembered_names
     from pyconsul_agent.config.trial import restrict_to_loopback
 
     enrollment = load_enrollment(
-        plain.data_dir,
+        base_options.data_dir,
         files,
         sources.environ,
         init=sources.init,
@@ -158,8 +158,8 @@ def _with_enrolled_defaults(
         restore=sources.restore,
         trial=sources.trial,
     )
-    merged_values = merge([defaults(enrollment.role), remembered_names(files, plain.data_dir), *parts])
-    options = build(merged_values, warnings=plain.warnings, dev_mode=plain.dev_mode)
+    merged_values = merge([defaults(enrollment.role), remembered_names(files, base_options.data_dir), *parts])
+    options = build(merged_values, warnings=base_options.warnings, dev_mode=base_options.dev_mode)
     if enrollment.address is not None and "bind_addr" in merged_values:
         enrollment = replace(enrollment, address=replace(enrollment.address, is_bound=False))
     refuse_conflicts(options, enrollment.role)

@@ -55,10 +55,10 @@ class Refused(Exception):
 class Candidate:
     """An address that a template may choose."""
 
-    def __init__(self, given: InterfaceAddress) -> None:
-        self.given = given
-        length = f"/{given.prefix_length}" if given.prefix_length else ""
-        self.ip: IPv4Interface | IPv6Interface = ip_interface(given.ip + length)
+    def __init__(self, interface_address: InterfaceAddress) -> None:
+        self.given = interface_address
+        length = f"/{interface_address.prefix_length}" if interface_address.prefix_length else ""
+        self.ip: IPv4Interface | IPv6Interface = ip_interface(interface_address.ip + length)
 
     def is_in(self, networks: Iterable[str]) -> bool:
         """Return True if the address is in any of the networks."""
@@ -139,9 +139,9 @@ def _first(found: list[Candidate]) -> list[Candidate]:
     return found[:1]
 
 
-def _sort_by_preference(found: list[Candidate]) -> list[Candidate]:
+def _sort_by_preference(candidates: list[Candidate]) -> list[Candidate]:
     """Sort the addresses in go-sockaddr's order of preference."""
-    return _sort(found, "default,type,size")
+    return _sort(candidates, "default,type,size")
 
 
 def _private_addresses(addresses: list[Candidate]) -> list[Candidate]:
@@ -182,35 +182,35 @@ _SOURCE_FUNCTIONS: dict[str, Callable[..., list[Candidate]]] = {
 # --- steps ---------------------------------------------------------------------------------------------------------
 
 
-def _matches(each: Candidate, selector: str, pattern: str) -> bool:
+def _matches(candidate: Candidate, selector: str, pattern: str) -> bool:
     selector = selector.lower()
     if selector in ("name", "address"):
-        text = each.given.interface if selector == "name" else each.given.ip
+        text = candidate.given.interface if selector == "name" else candidate.given.ip
         return _contains_match(pattern, text)
     if selector == "type":
         kinds = {"ipv4": (4,), "ipv6": (6,), "ip": (4, 6), "unix": ()}
         if pattern.lower() not in kinds:
             raise Refused(f"unsupported type {quote(pattern)}")
-        return each.ip.version in kinds[pattern.lower()]
+        return candidate.ip.version in kinds[pattern.lower()]
     if selector == "network":
         try:
-            return each.ip in ip_network(pattern, strict=False)
+            return candidate.ip in ip_network(pattern, strict=False)
         except ValueError:
             raise Refused(f"unable to parse {quote(pattern)} as a network") from None
     if selector == "rfc" and pattern in NETWORKS_BY_RFC:
-        return each.is_in(NETWORKS_BY_RFC[pattern])
+        return candidate.is_in(NETWORKS_BY_RFC[pattern])
     if selector in ("flag", "flags"):
-        return all(_has_flag(each, flag) for flag in pattern.lower().split("|"))
+        return all(_has_flag(candidate, flag) for flag in pattern.lower().split("|"))
     raise Refused(f"unsupported selector {quote(selector)} {quote(pattern)}")
 
 
-def _has_flag(each: Candidate, flag: str) -> bool:
+def _has_flag(candidate: Candidate, flag: str) -> bool:
     flags = {
         "up": True,
-        "loopback": each.given.is_loopback,
-        "forwardable": each.forwardable,
-        "global unicast": not (each.ip.is_loopback or each.ip.is_link_local or each.ip.is_multicast),
-        "link-local unicast": each.ip.is_link_local,
+        "loopback": candidate.given.is_loopback,
+        "forwardable": candidate.forwardable,
+        "global unicast": not (candidate.ip.is_loopback or candidate.ip.is_link_local or candidate.ip.is_multicast),
+        "link-local unicast": candidate.ip.is_link_local,
     }
     if flag not in flags:
         raise Refused(f"Unknown interface flag: {quote(flag)}")
@@ -255,10 +255,14 @@ def _sort(addresses: list[Candidate], selectors: str) -> list[Candidate]:
     return result
 
 
-def _keep_family_positions(before: list[Candidate], ordered: list[Candidate]) -> list[Candidate]:
-    """Return `ordered`, but keep the IPv4 and IPv6 positions of `before`: go-sockaddr does not compare their sizes."""
+def _keep_family_positions(before: list[Candidate], sorted_candidates: list[Candidate]) -> list[Candidate]:
+    """Return `sorted_candidates`, but keep the IPv4 and IPv6 positions of `before`.
+
+    go-sockaddr does not compare the sizes of networks from different families.
+    """
     families = {
-        version: iter([candidate for candidate in ordered if candidate.ip.version == version]) for version in (4, 6)
+        version: iter([candidate for candidate in sorted_candidates if candidate.ip.version == version])
+        for version in (4, 6)
     }
     return [next(families[candidate.ip.version]) for candidate in before]
 
@@ -268,8 +272,8 @@ def _unique(addresses: list[Candidate], name: str) -> list[Candidate]:
     return list({_attribute_text(candidate, name): candidate for candidate in reversed(addresses)}.values())[::-1]
 
 
-def _attribute_text(each: Candidate, name: str) -> str:
-    texts = {"address": each.given.ip, "name": each.given.interface}
+def _attribute_text(candidate: Candidate, name: str) -> str:
+    texts = {"address": candidate.given.ip, "name": candidate.given.interface}
     if name not in texts:
         raise Refused(f"unsupported attribute name {quote(name)}")
     return texts[name]
@@ -313,10 +317,10 @@ def _math(addresses: list[Candidate], what: str, change: str) -> list[Candidate]
         raise Refused(f"applying the offset {change} does not produce a valid address") from None
 
 
-def _math_base_address(each: Candidate, what: str, steps: int) -> IPv4Address | IPv6Address:
+def _math_base_address(candidate: Candidate, operation: str, steps: int) -> IPv4Address | IPv6Address:
     """Return the address that `math` counts from. Negative network offsets count back from the end."""
-    network = each.ip.network
-    return each.ip.ip if what == "address" else network[0] if steps >= 0 else network[-1] + 1
+    network = candidate.ip.network
+    return candidate.ip.ip if operation == "address" else network[0] if steps >= 0 else network[-1] + 1
 
 
 _PIPELINE_FUNCTIONS: dict[str, Callable[..., list[Candidate] | str]] = {

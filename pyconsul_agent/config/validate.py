@@ -177,9 +177,9 @@ class _AddressExpander:
         except ConfigError as error:
             raise ConfigError(multi_error([f"{key}: {error}"])) from None
 
-    def expand_each(self, key: str, given: Sequence[str]) -> tuple[str, ...]:
+    def expand_each(self, key: str, addresses: Sequence[str]) -> tuple[str, ...]:
         """Expand each element of a list. Cloud auto-join strings and elements without templates are unchanged."""
-        parts = (self.texts(key, text) if "{{" in text and not is_cloud(text) else (text,) for text in given)
+        parts = (self.texts(key, text) if "{{" in text and not is_cloud(text) else (text,) for text in addresses)
         return tuple(part for group in parts for part in group)
 
     def listeners(self, key: str, text: str, fallback: tuple[str, ...], *, unix: bool = True) -> tuple[str, ...]:

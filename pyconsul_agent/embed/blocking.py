@@ -30,8 +30,8 @@ TwinT = TypeVar("TwinT")
 class _BlockingWrapper(Generic[TwinT]):
     """Base class for synchronous wrappers that delegate to an asyncio object."""
 
-    def __init__(self, awaited: TwinT) -> None:
-        self.awaited = awaited
+    def __init__(self, wrapped: TwinT) -> None:
+        self.awaited = wrapped
         """The underlying object, for use from asyncio code."""
 
     def __repr__(self) -> str:
@@ -42,8 +42,8 @@ def _blocking(
     method: Callable[Concatenate[TwinT, P], Coroutine[Any, Any, T]],
 ) -> Callable[Concatenate[_BlockingWrapper[TwinT], P], T]:
     @wraps(method)
-    def call(self: _BlockingWrapper[TwinT], /, *arguments: P.args, **named: P.kwargs) -> T:
-        work: Coroutine[Any, Any, T] = getattr(self.awaited, method.__name__)(*arguments, **named)
+    def call(self: _BlockingWrapper[TwinT], /, *arguments: P.args, **kwargs: P.kwargs) -> T:
+        work: Coroutine[Any, Any, T] = getattr(self.awaited, method.__name__)(*arguments, **kwargs)
         return run_blocking(work)
 
     return call
@@ -55,8 +55,8 @@ class _Forwarded(Generic[T]):
     def __set_name__(self, owner: type, name: str) -> None:
         self._name = name
 
-    def __get__(self, of: _BlockingWrapper[Any] | None, owner: type) -> T:
-        value: Any = self if of is None else getattr(of.awaited, self._name)
+    def __get__(self, instance: _BlockingWrapper[Any] | None, owner: type) -> T:
+        value: Any = self if instance is None else getattr(instance.awaited, self._name)
         typed_value: T = value
         return typed_value
 
@@ -95,11 +95,11 @@ class Agent(_BlockingWrapper[agent.Agent]):
         self._wrap(twin)
         return self
 
-    def _wrap(self, twin: agent.Agent) -> None:
-        super().__init__(twin)
+    def _wrap(self, async_agent: agent.Agent) -> None:
+        super().__init__(async_agent)
         self._caller = BlockingCaller(self)
         self.kv = kv.BlockingKV(self._caller)
-        self.kv.awaited = twin.kv
+        self.kv.awaited = async_agent.kv
 
     @cached_property
     def client(self) -> Consul:
@@ -230,10 +230,10 @@ class Cluster(_BlockingWrapper[cluster.Cluster]):
         """The client agents in numerical order, including any that are stopped."""
         return [self._blocking_agent(async_agent) for async_agent in self.awaited.clients]
 
-    def _async_agent(self, one: Agent) -> agent.Agent:
-        if one not in self.agents:
-            raise ValueError(f"the agent is not one of cluster.agents: {one!r}")
-        return one.awaited
+    def _async_agent(self, blocking_agent: Agent) -> agent.Agent:
+        if blocking_agent not in self.agents:
+            raise ValueError(f"the agent is not one of cluster.agents: {blocking_agent!r}")
+        return blocking_agent.awaited
 
-    def _blocking_agent(self, twin: agent.Agent) -> Agent:
-        return self.agents[self.awaited.agents.index(twin)]
+    def _blocking_agent(self, async_agent: agent.Agent) -> Agent:
+        return self.agents[self.awaited.agents.index(async_agent)]

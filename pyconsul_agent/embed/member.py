@@ -114,9 +114,13 @@ class Member:
             self._clean_up_on_exit(instance), name="embedded agent"
         )
 
-    def _network_defaults(self, place: AgentAddress) -> Mapping[str, Any]:
+    def _network_defaults(self, agent_address: AgentAddress) -> Mapping[str, Any]:
         """Return the default network settings, which the user's configuration can override."""
-        address_config = {"bind_addr": place.address, "client_addr": place.address, "ports": place.ports}
+        address_config = {
+            "bind_addr": agent_address.address,
+            "client_addr": agent_address.address,
+            "ports": agent_address.ports,
+        }
         return {**address_config, "retry_join": self.mates} if self.mates else address_config
 
     async def ready(self, token: str) -> None:
@@ -136,12 +140,12 @@ class Member:
             raise ConsulError(f"the clock of {self.name} cannot be changed: it has joined agents outside this process")
         await _loop().fast_forward(time_s)
 
-    async def end(self, why: str) -> None:
-        """Stop the agent without notifying its peers. This is idempotent. `why` appears in later error messages."""
+    async def end(self, reason: str) -> None:
+        """Stop the agent without notifying its peers. This is idempotent. `reason` appears in later error messages."""
         guard, self._cleanup_task = self._cleanup_task, None
         instance, self.instance = self.instance, None
         if instance is not None:
-            self._stop_reason = why
+            self._stop_reason = reason
             assert guard is not None, "set together"
             guard.cancel()
             self._stopping_instance = instance

@@ -134,8 +134,8 @@ class RunningAgent(Agent):
         """Raise NotOurs, because requests to an external agent are not recorded."""
         raise self._external_agent_error("asked for its recorded requests")
 
-    def _external_agent_error(self, what: str) -> NotOurs:
-        return NotOurs(f"{self.url} cannot be {what}: it does not run in this process")
+    def _external_agent_error(self, action: str) -> NotOurs:
+        return NotOurs(f"{self.url} cannot be {action}: it does not run in this process")
 
     @property
     def name(self) -> str:

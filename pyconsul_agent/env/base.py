@@ -37,8 +37,8 @@ class Clock(Protocol):
     def monotonic(self) -> float:
         """Return monotonic seconds, on the same time base as `loop.time()`."""
 
-    def lag(self, due: float) -> float:
-        """Return how many seconds this process is behind the monotonic deadline `due`, or 0.0 if it is on time.
+    def lag(self, due_at: float) -> float:
+        """Return how many seconds this process is behind the monotonic deadline `due_at`, or 0.0 if it is on time.
 
         Check this before treating a peer as unresponsive: a stalled loop has not yet read what arrived during the
         stall.
@@ -116,16 +116,16 @@ class Net(Protocol):
 
     async def questions(
         self,
-        quick: Callable[[bytes], bytes | None],
+        try_fast_reply: Callable[[bytes], bytes | None],
         receive: Callable[[bytes, Address, Callable[[bytes], None]], None],
         host: str,
         port: int,
     ) -> Datagrams:
         """Bind a UDP socket for a request-response server. Raises NetError if the port cannot be bound.
 
-        Each datagram is passed to `quick`, whose result is sent back immediately. If it returns None, the datagram is
-        passed to `receive(data, from_, reply)`. Either way, the response is sent from the address that received the
-        request.
+        Each datagram is passed to `try_fast_reply`, whose result is sent back immediately. If it returns None, the
+        datagram is passed to `receive(data, from_, reply)`. Either way, the response is sent from the address that
+        received the request.
         """
 
     async def listen_unix(
@@ -460,7 +460,7 @@ async def open_stream(
 
 
 def stream_protocol(
-    connected: Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None] | None],
+    on_connect: Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None] | None],
     reader: asyncio.StreamReader,
     kind: type[asyncio.StreamReaderProtocol] = StreamProtocol,
 ) -> asyncio.BaseProtocol:
@@ -469,7 +469,7 @@ def stream_protocol(
 
     def with_writer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> Awaitable[None] | None:
         transport = writer.transport
-        return connected(reader, Writer(transport, transport.get_protocol(), reader, loop, stands_for=writer))
+        return on_connect(reader, Writer(transport, transport.get_protocol(), reader, loop, stands_for=writer))
 
     return kind(reader, with_writer, loop=loop)
 

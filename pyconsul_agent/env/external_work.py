@@ -85,12 +85,12 @@ class _TrackedNet:
         self.listen, self.listen_unix = net.listen, net.listen_unix
         self.datagrams, self.questions, self.group = net.datagrams, net.questions, net.group
 
-    async def connect(self, *where: Any, **options: Any) -> Any:
-        transport, protocol = await _hold_clock_during(self._loop, self._net.connect(*where, **options))
+    async def connect(self, *args: Any, **options: Any) -> Any:
+        transport, protocol = await _hold_clock_during(self._loop, self._net.connect(*args, **options))
         self._loop.wait_for(transport.is_closing)
         return transport, protocol
 
-    async def connect_unix(self, *where: Any) -> Any:
-        transport, protocol = await _hold_clock_during(self._loop, self._net.connect_unix(*where))
+    async def connect_unix(self, *args: Any) -> Any:
+        transport, protocol = await _hold_clock_during(self._loop, self._net.connect_unix(*args))
         self._loop.wait_for(transport.is_closing)
         return transport, protocol

@@ -113,15 +113,15 @@ class Job(asyncio.Future[None]):
         finally:
             _leave_task(loop, task)
 
-    def _wait_for(self, awaited: Any) -> None:
-        if not asyncio.isfuture(awaited):  # `sleep(0)`, or a `PendingResult` awaited by a job that is being cancelled
+    def _wait_for(self, future: Any) -> None:
+        if not asyncio.isfuture(future):  # `sleep(0)`, or a `PendingResult` awaited by a job that is being cancelled
             self._loop.call_soon(self._step, context=self._context)
             return
         # As asyncio tasks do, reset the flag so that others can await the future.
-        awaited._asyncio_future_blocking = False
-        awaited.add_done_callback(self._step, context=self._context)
-        self.awaited = awaited
-        if self._must_cancel and awaited.cancel():
+        future._asyncio_future_blocking = False
+        future.add_done_callback(self._step, context=self._context)
+        self.awaited = future
+        if self._must_cancel and future.cancel():
             self._must_cancel = False
 
     # --- as `asyncio.Task` ----------------------------------------------------------------------------------------

@@ -167,9 +167,11 @@ def common_name(text: str) -> x509.Name:
     return x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, text)])
 
 
-def find_extension(of: x509.Certificate | x509.CertificateSigningRequest, kind: type[ExtensionT]) -> ExtensionT | None:
+def find_extension(
+    certificate: x509.Certificate | x509.CertificateSigningRequest, kind: type[ExtensionT]
+) -> ExtensionT | None:
     """Return the extension of this type, or None."""
-    return next((ext.value for ext in of.extensions if type(ext.value) is kind), None)
+    return next((ext.value for ext in certificate.extensions if type(ext.value) is kind), None)
 
 
 def key_id(certificate: x509.Certificate) -> bytes:

@@ -35,24 +35,24 @@ class Link:
         self.delay_s = 0.0
         self.loss = 0.0
         self.connections: set[_ConnectionProxy] = set()
-        self._restored = asyncio.Event()
+        self._restore_event = asyncio.Event()
 
     def cut(self) -> None:
         """Block all traffic."""
         if not self.is_cut:
-            self.is_cut, self._restored = True, asyncio.Event()
+            self.is_cut, self._restore_event = True, asyncio.Event()
 
     def heal(self) -> None:
         """Clear all faults and deliver the buffered data."""
         self.is_cut, self.delay_s, self.loss = False, 0.0, 0.0
-        self._restored.set()
+        self._restore_event.set()
         for connection in list(self.connections):
             connection.deliver()
 
     async def handshake(self) -> None:
         """Wait as long as connecting over this link would take."""
         while self.is_cut:
-            await self._restored.wait()
+            await self._restore_event.wait()
         if self.delay_s:
             await sleep(2 * self.delay_s)
 
@@ -105,9 +105,9 @@ class _OneWayQueue:
 class _ConnectionProxy(asyncio.Protocol):
     """A proxy between a socket's transport and its protocol, acting as the counterpart of each."""
 
-    def __init__(self, link: Link, above: asyncio.BaseProtocol) -> None:
+    def __init__(self, link: Link, upper_protocol: asyncio.BaseProtocol) -> None:
         self._link = link
-        self._upper_protocol = cast(asyncio.Protocol, above)
+        self._upper_protocol = cast(asyncio.Protocol, upper_protocol)
         self._lower_transport = asyncio.Transport()
         self._in, self._out = _OneWayQueue(link), _OneWayQueue(link)
         self._is_closing = self._is_lost = self._is_socket_closed = False

@@ -136,9 +136,9 @@ class FastForwardClock:
         """Return the loop's monotonic time in seconds, including skipped time."""
         return self._loop.time()
 
-    def lag(self, due: float) -> float:
-        """Return how many seconds the loop is behind the deadline `due`."""
-        return max(self._loop.time() - due, 0.0)
+    def lag(self, due_at: float) -> float:
+        """Return how many seconds the loop is behind the deadline `due_at`."""
+        return max(self._loop.time() - due_at, 0.0)
 
     def boottime(self) -> float:
         """Return monotonic seconds for leases and TTLs, including skipped time."""

@@ -72,21 +72,21 @@ def _random_port() -> int:
     return port
 
 
-def _reserve_port(opened: contextlib.ExitStack, address: str, wanted: int) -> int:
+def _reserve_port(exit_stack: contextlib.ExitStack, address: str, requested_port: int) -> int:
     """Return a port that is free for TCP and UDP. The sockets stay open so that it is not picked twice."""
     for tries_left in reversed(range(BIND_ATTEMPTS_MAX)):
         if address == SHARED_ADDRESS:
-            wanted = _random_port()
-        stream = opened.enter_context(socket.socket())
-        datagrams = opened.enter_context(socket.socket(type=socket.SOCK_DGRAM))
+            requested_port = _random_port()
+        stream = exit_stack.enter_context(socket.socket())
+        datagrams = exit_stack.enter_context(socket.socket(type=socket.SOCK_DGRAM))
         try:
-            stream.bind((address, wanted))
+            stream.bind((address, requested_port))
             port: int = stream.getsockname()[1]
             datagrams.bind((address, port))
         except OSError:
             if not tries_left:
                 raise
-            wanted = 0
+            requested_port = 0
         else:
             return port
     raise AssertionError("unreachable: the last attempt returns or raises")

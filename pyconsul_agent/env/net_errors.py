@@ -20,19 +20,19 @@ def error_text(error: OSError) -> str:
     return text[:1].lower() + text[1:]
 
 
-def listen_failure(network: str, where: str, error: OSError, *, step: str = "bind") -> NetError:
+def listen_failure(network: str, address: str, error: OSError, *, step: str = "bind") -> NetError:
     """Return a NetError such as `listen tcp 127.0.0.1:8500: bind: address already in use`."""
-    return NetError(f"listen {network} {where}: {step}: {error_text(error)}")
+    return NetError(f"listen {network} {address}: {step}: {error_text(error)}")
 
 
-def dial_failure(network: str, where: str, error: OSError, *, step: str = "connect") -> NetError:
+def dial_failure(network: str, address: str, error: OSError, *, step: str = "connect") -> NetError:
     """Return DialRefused, NetTimeout or DialError, such as `dial tcp 127.0.0.1:8500: connect: connection refused`.
 
     A TimeoutError without errno comes from our own deadline: `dial tcp 10.0.0.1:8500: i/o timeout`.
     """
     if isinstance(error, TimeoutError) and not error.errno:
-        return NetTimeout(f"dial {network} {where}: i/o timeout")
-    text = f"dial {network} {where}: {step}: {error_text(error)}"
+        return NetTimeout(f"dial {network} {address}: i/o timeout")
+    text = f"dial {network} {address}: {step}: {error_text(error)}"
     if isinstance(error, ConnectionRefusedError):
         return DialRefused(text)
     if error.errno == errno.ETIMEDOUT:

@@ -30,9 +30,9 @@ class Notifier:
                 if not waiter.done():
                     waiter.set_result(None)
 
-    async def after(self, seen: int) -> None:
-        """Wait until `version` differs from `seen`. Read `seen` before checking the state."""
-        if self.version == seen:
+    async def after(self, seen_version: int) -> None:
+        """Wait until `version` differs from `seen_version`. Read `seen_version` before checking the state."""
+        if self.version == seen_version:
             waiter = asyncio.get_running_loop().create_future()
             self._waiters[waiter] = None
             try:

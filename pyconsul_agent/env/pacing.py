@@ -46,26 +46,26 @@ class WakeQueue:
     """Wakes waiters in order, at most `WAKES_PER_ITERATION` per loop iteration. The first batch wakes immediately."""
 
     def __init__(self) -> None:
-        self._waiting: deque[tuple[Callable[[], None], int]] = deque()
+        self._pending_wakes: deque[tuple[Callable[[], None], int]] = deque()
         self._woken_count = 0
 
-    def wake(self, sleeper: Callable[[], None], rows: int = 0) -> None:
-        """Call `sleeper`, now or in a later iteration."""
+    def wake(self, callback: Callable[[], None], rows: int = 0) -> None:
+        """Call `callback`, now or in a later iteration."""
         if self._woken_count >= WAKES_PER_ITERATION:
-            self._waiting.append((sleeper, rows))
+            self._pending_wakes.append((callback, rows))
             return
         if not self._woken_count:
             asyncio.get_running_loop().call_soon(self._next_iteration)
         self._woken_count += 1 + rows // ROWS_PER_WAKE
-        sleeper()
+        callback()
 
-    def wake_soon(self, sleeper: Callable[[], None], rows: int = 0) -> None:
-        """Like `wake`, but never call `sleeper` before the current callback has returned."""
-        if not self._woken_count and not self._waiting:
+    def wake_soon(self, callback: Callable[[], None], rows: int = 0) -> None:
+        """Like `wake`, but never call `callback` before the current callback has returned."""
+        if not self._woken_count and not self._pending_wakes:
             asyncio.get_running_loop().call_soon(self._next_iteration)
-        self._waiting.append((sleeper, rows))
+        self._pending_wakes.append((callback, rows))
 
     def _next_iteration(self) -> None:
         self._woken_count = 0
-        while self._waiting and self._woken_count < WAKES_PER_ITERATION:
-            self.wake(*self._waiting.popleft())
+        while self._pending_wakes and self._woken_count < WAKES_PER_ITERATION:
+            self.wake(*self._pending_wakes.popleft())

@@ -26,14 +26,16 @@ def read_text(name: str) -> str:
     return (PACKAGE_DIR / name).read_text("utf-8")
 
 
-def program_command(program: str, *imported: str) -> list[str]:
+def program_command(program: str, *imported_files: str) -> list[str]:
     """Return the command that runs one of `PROGRAMS` from memory, with the other programs that it imports.
 
     With `-P`, modules come from PYTHONPATH and the installation, never from the agent's working directory.
     """
     source = read_text(program)
-    if imported:
-        modules = "".join(_DEFINE_MODULE.format(name=module_name(name), source=read_text(name)) for name in imported)
+    if imported_files:
+        modules = "".join(
+            _DEFINE_MODULE.format(name=module_name(name), source=read_text(name)) for name in imported_files
+        )
         source = f"{modules}exec({source!r})"
     return [sys.executable, "-P", "-c", source]
 

@@ -100,14 +100,14 @@ def is_encrypted(key: str) -> bool:
     return "BEGIN ENCRYPTED" in key or "Proc-Type: 4,ENCRYPTED" in key
 
 
-def _missing_block_error(path: str, what: str, text: str) -> ValueError:
+def _missing_block_error(path: str, description: str, text: str) -> ValueError:
     """Return the error for a file that lacks the expected block, naming its actual format if recognized."""
     form = ""
     if text.startswith("0\ufffd"):  # a DER sequence with a long-form length
         form = " in PEM form: the file is binary, possibly DER or PKCS #12"
     elif text.lstrip().startswith(BEGIN_IN_BASE64):
         form = " in PEM form: the file is base64-encoded PEM, so decode it first"
-    return ValueError(f"{path} contains no {what}{form}")
+    return ValueError(f"{path} contains no {description}{form}")
 
 
 def read_ca_certificates(path: str, read: FileReader) -> list[bytes]:

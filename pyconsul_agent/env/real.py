@@ -40,8 +40,8 @@ class RealClock:
     monotonic = staticmethod(time.monotonic)
     wall_ns = staticmethod(time.time_ns)
 
-    def lag(self, due: float) -> float:
-        return max(time.monotonic() - due, 0.0)
+    def lag(self, due_at: float) -> float:
+        return max(time.monotonic() - due_at, 0.0)
 
     def boottime(self) -> float:
         return boot_clock.now()

@@ -115,14 +115,14 @@ class RealDatagrams:
         loop: asyncio.AbstractEventLoop,
         sock: socket.socket,
         receive: Callable[[bytes, Address], None],
-        failed: Callable[[NetError], None] | None = None,
+        on_error: Callable[[NetError], None] | None = None,
     ) -> None:
         self.dropped = 0
         """The number of datagrams that the operating system refused to send."""
         self._loop = loop
         self._socket = sock
         self._on_datagram = receive
-        self._on_error = failed
+        self._on_error = on_error
         self._is_ipv6 = sock.family == socket.AF_INET6
         self._local_address: Address = sock.getsockname()[:2]
         self._closed = False
@@ -306,13 +306,13 @@ class RealNet:
 
     async def questions(
         self,
-        quick: Callable[[bytes], bytes | None],
+        try_fast_reply: Callable[[bytes], bytes | None],
         receive: Callable[[bytes, Address, Callable[[bytes], None]], None],
         host: str,
         port: int,
     ) -> Datagrams:
         sock = bind_socket(socket.SOCK_DGRAM, "udp", host, port)
-        return RealUDPServer(asyncio.get_running_loop(), sock, quick, receive)
+        return RealUDPServer(asyncio.get_running_loop(), sock, try_fast_reply, receive)
 
     async def listen_unix(
         self, factory: ProtocolFactory, path: str, *, mode: int, owner: tuple[int, int] = (-1, -1)
@@ -356,12 +356,12 @@ def numeric_address(host: str, port: int) -> tuple[socket.AddressFamily, Any]:
     return family, address
 
 
-async def connect_socket(sock: socket.socket, to: Any) -> None:
+async def connect_socket(sock: socket.socket, address: Any) -> None:
     """Connect like `loop.sock_connect`, whose uvloop version waits for one of four resolver threads even for a numeric
     address.
     """
     try:
-        sock.connect(to)
+        sock.connect(address)
         return
     except BlockingIOError:  # the connection is in progress
         loop = asyncio.get_running_loop()

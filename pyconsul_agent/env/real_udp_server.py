@@ -43,14 +43,14 @@ class RealUDPServer:
         self,
         loop: asyncio.AbstractEventLoop,
         sock: socket.socket,
-        quick: Callable[[bytes], bytes | None],
+        try_fast_reply: Callable[[bytes], bytes | None],
         receive: DatagramCallback,
     ) -> None:
         self.dropped = 0
         """The number of datagrams that the operating system refused to send."""
         self._loop = loop
         self._socket = sock
-        self._try_fast_reply = quick
+        self._try_fast_reply = try_fast_reply
         self._on_datagram = receive
         self._local_address: Address = sock.getsockname()[:2]
         self._closed = False

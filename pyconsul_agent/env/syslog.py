@@ -100,13 +100,13 @@ class SyslogSink:
             self._connect()
             self._write_record(self._socket, data)
 
-    def _write_record(self, to: socket.socket, data: bytes) -> None:
+    def _write_record(self, sock: socket.socket, data: bytes) -> None:
         """Write one record, or raise OSError.
 
         Close a stream after a partial write, which would corrupt the next record.
         """
-        if to.type == socket.SOCK_DGRAM:
-            to.send(data)
-        elif to.send(data + b"\0") <= len(data):
+        if sock.type == socket.SOCK_DGRAM:
+            sock.send(data)
+        elif sock.send(data + b"\0") <= len(data):
             self.close()
             raise BlockingIOError("record cut")

@@ -47,12 +47,12 @@ class TaskOwner:
         await asyncio.gather(*tasks, return_exceptions=True)
 
 
-async def run_until_first_done(*works: Coroutine[Any, Any, object]) -> None:
+async def run_until_first_done(*coroutines: Coroutine[Any, Any, object]) -> None:
     """Run the coroutines until one finishes, then cancel the others, wait for them, and raise its error, if any.
 
     Use this instead of a TaskGroup if the caller continues afterwards. See `env.timeouts`.
     """
-    tasks = [asyncio.get_running_loop().create_task(work) for work in works]
+    tasks = [asyncio.get_running_loop().create_task(work) for work in coroutines]
     try:
         done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
     finally:
@@ -64,11 +64,11 @@ async def run_until_first_done(*works: Coroutine[Any, Any, object]) -> None:
             raise end
 
 
-async def run_all(works: Sequence[Coroutine[Any, Any, object]]) -> None:
+async def run_all(coroutines: Sequence[Coroutine[Any, Any, object]]) -> None:
     """Run the coroutines concurrently to completion, then raise the error of the first that failed, in list order."""
-    if len(works) == 1:
-        await works[0]
+    if len(coroutines) == 1:
+        await coroutines[0]
         return
-    for end in await asyncio.gather(*works, return_exceptions=True):
+    for end in await asyncio.gather(*coroutines, return_exceptions=True):
         if isinstance(end, BaseException):
             raise end

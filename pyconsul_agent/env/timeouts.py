@@ -45,6 +45,6 @@ def timeout(delay_s: float | None) -> Timeout:
     return Timeout(None if delay_s is None else asyncio.get_running_loop().time() + delay_s)
 
 
-def timeout_at(when: float | None) -> Timeout:
-    """Like `asyncio.timeout_at`: raise TimeoutError if the block is still running at loop time `when`."""
-    return Timeout(when)
+def timeout_at(deadline: float | None) -> Timeout:
+    """Like `asyncio.timeout_at`: raise TimeoutError if the block is still running at loop time `deadline`."""
+    return Timeout(deadline)

@@ -172,9 +172,9 @@ class CheckTLS:
             configure_context(context, protocol, verify=verify)
         return context
 
-    def name(self, given: str, host: str) -> str:
+    def name(self, server_name: str, host: str) -> str:
         """Return the name to verify: the check's own, or else the agent's setting, or else the host."""
-        return given or self._name or host
+        return server_name or self._name or host
 
 
 class Contexts(Record):
@@ -251,22 +251,24 @@ def load_contexts(
     https: TLSSettings,
     check_name: str = "",
     *,
-    issued: IssuedCertificate | None = None,
+    issued_certificate: IssuedCertificate | None = None,
     is_issued: bool = False,
     grpc: TLSSettings | None = None,
 ) -> Contexts:
     """Read the TLS files and build the contexts. Raises ConfigError, in Consul's wording where it has an equivalent.
 
     With `check_name`, checks use the same CAs and certificate as calls to servers, and verify this name. With
-    `is_issued`, the servers provide the certificate, which is passed as `issued` once it has arrived.
+    `is_issued`, the servers provide the certificate, which is passed as `issued_certificate` once it has arrived.
     """
     for_rpc, for_https = _load_material(files, rpc), _load_material(files, https)
-    if issued is not None:
-        authorities = [*for_rpc.authorities, *issued.authorities]
-        rpc = replace(rpc, verify_server_hostname=rpc.verify_server_hostname or issued.verify_server_hostname)
-        for_rpc = TLSMaterial(rpc, authorities, issued.chain, issued.key)
+    if issued_certificate is not None:
+        authorities = [*for_rpc.authorities, *issued_certificate.authorities]
+        rpc = replace(
+            rpc, verify_server_hostname=rpc.verify_server_hostname or issued_certificate.verify_server_hostname
+        )
+        for_rpc = TLSMaterial(rpc, authorities, issued_certificate.chain, issued_certificate.key)
         if not for_https.chain:
-            for_https = issued.apply_to(for_https)
+            for_https = issued_certificate.apply_to(for_https)
     for settings, material in ((rpc, for_rpc), (https, for_https)):
         if settings.verify_incoming and not material.chain and not is_issued:
             raise ConfigError(
@@ -274,7 +276,9 @@ def load_contexts(
                 "or auto_encrypt/auto_config be enabled"
             )
     native = for_rpc.server(verify=True, alpn=tuple(RPC_PROTOCOLS)) if for_rpc.authorities else None
-    for_checks = replace(for_rpc, authorities=for_rpc.authorities + (issued.mesh_authorities if issued else []))
+    for_checks = replace(
+        for_rpc, authorities=for_rpc.authorities + (issued_certificate.mesh_authorities if issued_certificate else [])
+    )
     return Contexts(
         rpc_settings=rpc,
         rpc_material=for_rpc,
@@ -284,18 +288,18 @@ def load_contexts(
         rpc_native=native,
         rpc_calls=for_rpc.client(check_hostname=rpc.verify_server_hostname) if rpc.verify_outgoing else None,
         https=for_https.server(verify=https.verify_incoming, alpn=("http/1.1",)),
-        grpc=None if grpc is None else _grpc_context(_load_material(files, grpc), issued),
+        grpc=None if grpc is None else _grpc_context(_load_material(files, grpc), issued_certificate),
         checks=CheckTLS(for_checks, check_name) if check_name else CheckTLS(),
         rpc_certificate=for_rpc.chain[0] if for_rpc.chain else b"",
         https_certificate=for_https.chain[0] if for_https.chain else b"",
-        issued_certificate=issued.chain[0] if issued else b"",
-        issued_lifetime_s=issued.lifetime_s if issued else 0.0,
+        issued_certificate=issued_certificate.chain[0] if issued_certificate else b"",
+        issued_lifetime_s=issued_certificate.lifetime_s if issued_certificate else 0.0,
     )
 
 
-def _grpc_context(material: TLSMaterial, issued: IssuedCertificate | None) -> ssl.SSLContext | None:
-    if issued is not None and material.settings.use_auto_cert and not material.chain:
-        material = issued.apply_to(material)
+def _grpc_context(material: TLSMaterial, issued_certificate: IssuedCertificate | None) -> ssl.SSLContext | None:
+    if issued_certificate is not None and material.settings.use_auto_cert and not material.chain:
+        material = issued_certificate.apply_to(material)
     return material.server(verify=material.settings.verify_incoming, alpn=("h2",))
 
 

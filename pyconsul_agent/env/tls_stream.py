@@ -62,7 +62,7 @@ class TLSLayer(asyncio.Protocol, asyncio.Transport):
 
     def __init__(
         self,
-        above: asyncio.BaseProtocol,
+        upper_protocol: asyncio.BaseProtocol,
         context: ssl.SSLContext,
         finished: HandshakeCallback,
         *,
@@ -78,7 +78,7 @@ class TLSLayer(asyncio.Protocol, asyncio.Transport):
         self.tls = context.wrap_bio(
             self._in, self._out, server_side=server_side, server_hostname=server_name, session=session
         )
-        self._upper_protocol = above
+        self._upper_protocol = upper_protocol
         self._lower_transport: asyncio.Transport | None = None
         self.lost = False
         """Whether the underlying connection has closed."""

@@ -70,11 +70,11 @@ class ChunkAssembler:
                 if chunk is not None:
                     self._restore_chunk(op_num, chunk)
 
-    def _restore_chunk(self, op_num: int, piece: Any) -> None:
-        if not isinstance(piece, Mapping):
+    def _restore_chunk(self, op_num: int, chunk: Any) -> None:
+        if not isinstance(chunk, Mapping):
             raise DecodeError("malformed chunk record")
-        sequence_num, count, term = (piece.get(name, 0) for name in (b"SequenceNum", b"NumChunks", b"Term"))
-        data = piece.get(b"Data") or b""
+        sequence_num, count, term = (chunk.get(name, 0) for name in (b"SequenceNum", b"NumChunks", b"Term"))
+        data = chunk.get(b"Data") or b""
         if not all(type(number) is int for number in (sequence_num, count, term)) or type(data) is not bytes:
             raise DecodeError("malformed chunk record")
         if not 0 <= sequence_num < count <= CHUNKS_MAX:

@@ -114,7 +114,7 @@ class Discovery:
         finally:
             self._streams.remove(stream)
 
-    async def authorized(self, proxy_id: str, token: str) -> NodeService | None:
+    async def authorize_proxy(self, proxy_id: str, token: str) -> NodeService | None:
         """Authorize the token and return the proxy, or None if its ID is not registered. Raises GRPCError."""
         try:
             caller = await self._tokens.resolve_promptly(token)
@@ -142,7 +142,7 @@ class Discovery:
             service = self.state.service(proxy_id)
             return service is None or caller.authorizer.service_write(_name_to_authorize(service))
 
-        with suppress(PermissionRevoked):  # the next call to `authorized` reports the cause
+        with suppress(PermissionRevoked):  # the next call to `authorize_proxy` reports the cause
             await self._tokens.run_while_authorized(token, holds, wait)
 
 
@@ -165,7 +165,7 @@ class _ProxyStream:
         self.proxy_id = proxy_id
         self._token = token
         self._loop = asyncio.get_running_loop()
-        self._changed: asyncio.Future[None] = self._loop.create_future()
+        self._change_future: asyncio.Future[None] = self._loop.create_future()
         self._watch = ProxyWatch(discovery.sources, proxy_id, token, self._wake, discovery.log)
         self._delta = Delta()
         self._problems: list[str] = []
@@ -200,7 +200,7 @@ class _ProxyStream:
         review_at = self._loop.time() + RESEND_INTERVAL_S
         try:
             while True:
-                futures: list[asyncio.Future[Any]] = [incoming, self._changed]
+                futures: list[asyncio.Future[Any]] = [incoming, self._change_future]
                 next_event = asyncio.wait(
                     futures, timeout=review_at - self._loop.time(), return_when=asyncio.FIRST_COMPLETED
                 )
@@ -221,9 +221,9 @@ class _ProxyStream:
             await asyncio.gather(incoming, return_exceptions=True)
 
     async def _respond(self, send: Send, *, is_review: bool) -> None:
-        service = await self._discovery.authorized(self.proxy_id, self._token)
-        if has_changed := self._changed.done():
-            self._changed = self._loop.create_future()
+        service = await self._discovery.authorize_proxy(self.proxy_id, self._token)
+        if has_changed := self._change_future.done():
+            self._change_future = self._loop.create_future()
         if service is None:
             if is_review:
                 raise GRPCError(Status.NOT_FOUND, f'no proxy "{self.proxy_id}" is registered with this agent')
@@ -277,14 +277,14 @@ class _ProxyStream:
         self._delta.set_resources(resources, is_complete=snapshot.is_complete)
         self._offered_resources = resources, snapshot
 
-    def _log_problems(self, built: ProxyResources) -> None:
+    def _log_problems(self, resources: ProxyResources) -> None:
         """Log each problem once. A service deployed together with its gateway gets a grace period to appear."""
         now, log = self._loop.time(), self._discovery.log
-        for problem in built.problems:
+        for problem in resources.problems:
             if problem not in self._problems:
                 log.warn("Part of a proxy's configuration was left out", proxy=self.proxy_id, error=problem)
-        self._problems = built.problems
-        self._absent_since = {name: self._absent_since.get(name, now) for name in sorted(built.absent)}
+        self._problems = resources.problems
+        self._absent_since = {name: self._absent_since.get(name, now) for name in sorted(resources.absent)}
         for name, absent_since in self._absent_since.items():
             if now - absent_since >= NO_INSTANCES_GRACE_S:
                 log.warn(
@@ -306,8 +306,8 @@ class _ProxyStream:
             self._wake()
 
     def _wake(self) -> None:
-        if not self._changed.done():
-            self._changed.set_result(None)
+        if not self._change_future.done():
+            self._change_future.set_result(None)
 
 
 def rejection_reason(text: str, characters_max: int = STATUS_TEXT_MAX) -> str:

@@ -136,8 +136,8 @@ def _parse_timeout_s(config: Mapping[str, Any], key: str, default_ms: int) -> fl
     return _parse_number(key, config.get(key) or default_ms, TIMEOUT_MS_MAX) / 1000
 
 
-def _parse_number(name: str, value: object, most: int) -> int:
+def _parse_number(name: str, value: object, maximum: int) -> int:
     text = str(value).removesuffix(".0")
-    if not (text.isdecimal() and len(text) <= len(str(most)) and 1 <= int(text) <= most):
-        raise ConfigError(f'{name} must be a number from 1 to {most}, not "{value}"')
+    if not (text.isdecimal() and len(text) <= len(str(maximum)) and 1 <= int(text) <= maximum):
+        raise ConfigError(f'{name} must be a number from 1 to {maximum}, not "{value}"')
     return int(text)

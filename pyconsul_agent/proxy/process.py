@@ -64,7 +64,9 @@ async def _main(connection: Connection, options: Options, log: Log) -> None:
                     count=proxy.listeners.connections,
                     at_most=f"{DRAIN_TIMEOUT_S:g}s",
                 )
-            await run_until_first_done(proxy.listeners.drained(), signals.acquire(), asyncio.sleep(DRAIN_TIMEOUT_S))
+            await run_until_first_done(
+                proxy.listeners.wait_drained(), signals.acquire(), asyncio.sleep(DRAIN_TIMEOUT_S)
+            )
     finally:
         undo()
 

@@ -115,8 +115,8 @@ class Proxy:
             self._log.info("Parsed TLS identity", uri=new.leaf.value.identity.uri)
         return self.credentials
 
-    def _close_unwanted_listeners(self, wanted: tuple[Listener, ...]) -> None:
-        wanted_keys = {(listener.bind, listener.mode) for listener in wanted}
+    def _close_unwanted_listeners(self, wanted_listeners: tuple[Listener, ...]) -> None:
+        wanted_keys = {(listener.bind, listener.mode) for listener in wanted_listeners}
         for bind, listener in list(self._open.items()):
             if (bind, listener.mode) not in wanted_keys:
                 self.listeners.remove(bind)
@@ -131,11 +131,11 @@ class Proxy:
 
 
 async def registered_config(
-    caller: Caller, proxy_id: str, datacenter: str = "", known: str = ""
+    caller: Caller, proxy_id: str, datacenter: str = "", known_hash: str = ""
 ) -> tuple[ProxyConfig, str]:
-    """Return the configuration and its hash, waiting until the hash differs from `known`. Raises ConsulError."""
+    """Return the configuration and its hash, waiting until the hash differs from `known_hash`. Raises ConsulError."""
     reply = await caller.get(
-        f"/v1/agent/service/{quote_name(proxy_id)}", {"hash": known, "wait": "60s"} if known else {}
+        f"/v1/agent/service/{quote_name(proxy_id)}", {"hash": known_hash, "wait": "60s"} if known_hash else {}
     )
     if reply.status == NOT_FOUND:
         raise NotRegistered(f'no service with the ID "{proxy_id}" is registered with the agent')

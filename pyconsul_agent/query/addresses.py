@@ -22,24 +22,24 @@ ReplyT = TypeVar("ReplyT", bound=QueryMeta)
 ANY_FAMILY = 0
 
 
-def host_address(default: str, tagged: Mapping[str, str], family: int, *, wan: bool) -> str:
+def host_address(default: str, tagged_addresses: Mapping[str, str], family: int, *, wan: bool) -> str:
     """Return the address to use for an IP version (4, 6 or ANY_FAMILY)."""
-    v4, v6 = tagged.get("lan_ipv4", ""), tagged.get("lan_ipv6", "")
+    v4, v6 = tagged_addresses.get("lan_ipv4", ""), tagged_addresses.get("lan_ipv6", "")
     if wan:
-        default = tagged.get("wan") or default
-        v4, v6 = tagged.get("wan_ipv4") or v4, tagged.get("wan_ipv6") or v6
+        default = tagged_addresses.get("wan") or default
+        v4, v6 = tagged_addresses.get("wan_ipv4") or v4, tagged_addresses.get("wan_ipv6") or v6
     if family == 4:
         return v4 or default
     return v6 or default if family == 6 else v6 or v4 or default
 
 
 def service_endpoint(
-    address: str, port: int, tagged: Mapping[str, ServiceAddress], family: int, *, wan: bool
+    address: str, port: int, tagged_addresses: Mapping[str, ServiceAddress], family: int, *, wan: bool
 ) -> tuple[str, int]:
     """Like `host_address`, but return a service instance's address and port."""
-    texts = {tag: entry.address for tag, entry in tagged.items()}
-    if wan and "wan" in tagged:
-        port = tagged["wan"].port or port
+    texts = {tag: entry.address for tag, entry in tagged_addresses.items()}
+    if wan and "wan" in tagged_addresses:
+        port = tagged_addresses["wan"].port or port
     return host_address(address, texts, family, wan=wan), port
 
 

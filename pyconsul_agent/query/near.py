@@ -13,20 +13,20 @@ CoordinateSet = Mapping[str, VivaldiCoordinate]
 """A node's coordinates by network segment."""
 
 
-def distance_s(one: VivaldiCoordinate, other: VivaldiCoordinate) -> float:
+def distance_s(origin: VivaldiCoordinate, other: VivaldiCoordinate) -> float:
     """Estimate the round-trip time in seconds, which is infinite if the dimensions differ."""
-    first, second = one.vec or (), other.vec or ()
+    first, second = origin.vec or (), other.vec or ()
     if len(first) != len(second):
         return math.inf
-    raw = math.dist(first, second) + one.height + other.height
-    adjusted_s = raw + one.adjustment + other.adjustment
+    raw = math.dist(first, second) + origin.height + other.height
+    adjusted_s = raw + origin.adjustment + other.adjustment
     return adjusted_s if adjusted_s > 0.0 else raw
 
 
-def distance_between_sets_s(one: CoordinateSet, other: CoordinateSet) -> float:
+def distance_between_sets_s(origin: CoordinateSet, other: CoordinateSet) -> float:
     """Return the distance in a segment that both sets share, or infinity if there is none."""
-    shared_segments = sorted(set(one) & set(other))
-    return distance_s(one[shared_segments[0]], other[shared_segments[0]]) if shared_segments else math.inf
+    shared_segments = sorted(set(origin) & set(other))
+    return distance_s(origin[shared_segments[0]], other[shared_segments[0]]) if shared_segments else math.inf
 
 
 def sort_near(
@@ -42,14 +42,14 @@ def sort_near(
     return sorted(rows, key=lambda row: distances[node_of(row)])
 
 
-def nearest_datacenters(names: Sequence[str], here: VivaldiCoordinate, maps: Sequence[DatacenterMap]) -> list[str]:
+def nearest_datacenters(names: Sequence[str], origin: VivaldiCoordinate, maps: Sequence[DatacenterMap]) -> list[str]:
     """Sort datacenters by the median distance to their servers.
 
     The sort is stable; those without coordinates come last.
     """
     coords_by_dc = {entry.datacenter: [row.coord for row in entry.coordinates or () if row.coord] for entry in maps}
     distances = {
-        name: _high_median([distance_s(here, other) for other in coords_by_dc.get(name) or ()] or [math.inf])
+        name: _high_median([distance_s(origin, other) for other in coords_by_dc.get(name) or ()] or [math.inf])
         for name in names
     }
     return sorted(names, key=lambda name: distances[name])

@@ -115,14 +115,14 @@ def _expand(text: str, variables: Mapping[str, str], groups: tuple[str, ...], ch
     return "".join(parts)
 
 
-def _evaluate_expression(found: re.Match[str], variables: Mapping[str, str], groups: tuple[str, ...]) -> str:
-    if (variable := found["variable"]) is not None:
+def _evaluate_expression(match: re.Match[str], variables: Mapping[str, str], groups: tuple[str, ...]) -> str:
+    if (variable := match["variable"]) is not None:
         if variable not in variables:
             raise BadTemplate(f"unknown variable accessed: {variable}")
         return variables[variable]
-    if (text := found["text"]) is not None:
+    if (text := match["text"]) is not None:
         return text
-    number = int(found["group"])
+    number = int(match["group"])
     return groups[number] if 0 <= number < len(groups) else ""
 
 

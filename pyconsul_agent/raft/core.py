@@ -72,7 +72,7 @@ class Raft:
     def __init__(
         self,
         config: RaftConfig,
-        me: Server,
+        local_server: Server,
         initial: InitialState,
         reader: LogReader,
         rng: random.Random,
@@ -81,11 +81,11 @@ class Raft:
     ) -> None:
         """Initialize the server from its stored state.
 
-        `me` holds this server's ID and advertised "ip:port"; its suffrage is ignored. `new_log_id` is proposed if this
-        server leads a log that has no ID. It must be unique, and newer IDs must sort higher.
+        `local_server` holds this server's ID and advertised "ip:port"; its suffrage is ignored. `new_log_id` is
+        proposed if this server leads a log that has no ID. It must be unique, and newer IDs must sort higher.
         """
         hard_state = initial.hard_state
-        s = State(config=config, me=me, rng=rng, log=Log(config, initial, reader))
+        s = State(config=config, me=local_server, rng=rng, log=Log(config, initial, reader))
         # A received snapshot is stored before the term that came with it. After a crash between the two writes, the
         # stored term is older than the term of our last entry.
         s.term = max(hard_state.term, s.log.last_term)
@@ -99,7 +99,7 @@ class Raft:
                 now + config.read_lease_s
             )  # we do not know which leader we followed before the restart
         election.on_start(s, now)
-        s.event("raft_follower", address=me.address, leader="")
+        s.event("raft_follower", address=local_server.address, leader="")
         self._s = s
 
     # -- inputs from peers and time -----------------------------------------------------------------------------
@@ -179,9 +179,9 @@ class Raft:
             transfer.tick(s, now)
             replication.check_quorum(s, now)
 
-    def expire(self, due: float) -> None:
-        """Treat the leader as timed out, so that the election timer fires at `due`. Used by scenario files."""
-        election.expire_leader(self._s, due)
+    def expire(self, due_at: float) -> None:
+        """Treat the leader as timed out, so that the election timer fires at `due_at`. Used by scenario files."""
+        election.expire_leader(self._s, due_at)
 
     # -- inputs from this server --------------------------------------------------------------------------------
     def set_trailing_logs(self, entries: int) -> None:
@@ -266,11 +266,11 @@ class Raft:
         s.timer_at = float("inf")
 
     # -- effects ------------------------------------------------------------------------------------------------
-    def ready(self, now: float, *, room: bool = True) -> Ready | None:
+    def ready(self, now: float, *, has_room: bool = True) -> Ready | None:
         """Return the next batch of effects, or None if there is nothing to do before `deadline`.
 
-        Pass `room=False` while the state machine is behind. Committed entries are then withheld, and everything else
-        continues. Call again once it has caught up.
+        Pass `has_room=False` while the state machine is behind. Committed entries are then withheld, and everything
+        else continues. Call again once it has caught up.
 
         Until `advance` is called for a Ready with `must_sync`, further Readies have nothing to store, no `after_sync`
         and no `committed`. This lets the driver respond to heartbeats during a disk write.
@@ -295,7 +295,7 @@ class Raft:
             elif s.reverting:
                 revert = s.revert_dispatched = True
         # Do this first, because a committed entry may set the log ID.
-        committed_entries = () if install or revert or not room else self._take_committed()
+        committed_entries = () if install or revert or not has_room else self._take_committed()
         hard_state = self._hard_state() if s.hard_dirty or s.log_identity_dirty else None
         trims = log.truncate_from is not None or log.compact_to is not None or s.settle
         stores = bool(entries) or hard_state is not None or install is not None or revert or trims

@@ -104,11 +104,11 @@ def _quick_retry_deadline(s: State, now: float) -> float:
     return now + s.random_timeout(min(QUICK_DELAY_S, s.config.election_timeout_s))
 
 
-def expire_leader(s: State, due: float) -> None:
-    """Discard the last leader contact, and set the election timer to `due`."""
+def expire_leader(s: State, due_at: float) -> None:
+    """Discard the last leader contact, and set the election timer to `due_at`."""
     s.trusted_contact = s.forget_at = None
     s.lease_bound_until = float("-inf")
-    s.timer_at = due
+    s.timer_at = due_at
 
 
 def can_campaign(s: State) -> bool:
@@ -171,15 +171,15 @@ def _voters(s: State) -> Sequence[Server]:
     return servers_of(s.latest) if s.recovering else s.current_voters()
 
 
-def _is_quorum(s: State, server_ids: set[str], weak: Mapping[str, int]) -> bool:
+def _is_quorum(s: State, server_ids: set[str], weak_logs: Mapping[str, int]) -> bool:
     """Return whether these servers can elect us.
 
     After a recovery an acknowledged entry may be on one survivor alone, so a majority proves nothing: only a log that
     every survivor accepts holds all such entries.
 
-    `weak` has the other voters that may have lost their logs. Suppose that A and B commit an entry while C is down, and
-    that B then loses its disk and A stops. The votes of B and C are a majority, but neither has the entry. So the
-    voters with complete logs must intersect every quorum without the help of the weak ones. That also covers a vote
+    `weak_logs` has the other voters that may have lost their logs. Suppose that A and B commit an entry while C is
+    down, and that B then loses its disk and A stops. The votes of B and C are a majority, but neither has the entry. So
+    the voters with complete logs must intersect every quorum without the help of the weak ones. That also covers a vote
     that B cast in this term and has forgotten.
 
     Servers that merely started empty are usually new. If every voter agrees, no better log exists, and waiting for one
@@ -187,7 +187,7 @@ def _is_quorum(s: State, server_ids: set[str], weak: Mapping[str, int]) -> bool:
     """
     electors = _voters(s)
     quorum = len(electors) if s.recovering else quorum_size(len(electors))
-    logs = {**weak, s.me.id: s.log_state}
+    logs = {**weak_logs, s.me.id: s.log_state}
     states = [logs.get(server.id, LogState.COMPLETE) for server in electors if server.id in server_ids]
     if len(states) < quorum:
         return False
@@ -406,12 +406,12 @@ def handle_pre_vote_request(s: State, token: int, request: RequestPreVoteRequest
         _avoid_split_vote(s, request, candidate_server.id, now, granted=is_granted)
 
 
-def _avoid_split_vote(s: State, request: RequestPreVoteRequest, rival: str, now: float, *, granted: bool) -> None:
+def _avoid_split_vote(s: State, request: RequestPreVoteRequest, rival_id: str, now: float, *, granted: bool) -> None:
     """Avoid a split vote between two candidates: the newer log campaigns first, and the lower ID breaks a tie."""
     rival_position, own_position = (request.last_log_term, request.last_log_index), (s.log.last_term, s.log.last)
     if granted:
         s.timer_at = max(s.timer_at, _quick_retry_deadline(s, now))
-        if s.pre_vote is not None and (rival_position > own_position or rival < s.me.id):
+        if s.pre_vote is not None and (rival_position > own_position or rival_id < s.me.id):
             s.pre_vote.requests.clear()
     elif rival_position < own_position and s.role is Role.FOLLOWER:
         s.timer_at = min(s.timer_at, max(now, s.lease_bound_until))

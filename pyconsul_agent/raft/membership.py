@@ -86,7 +86,7 @@ def bootstrap(s: State, configuration: Configuration, now: float) -> None:
 
 
 # -- changes ----------------------------------------------------------------------------------------------------
-def queue_change(s: State, wanted: Change, now: float) -> int:
+def queue_change(s: State, change: Change, now: float) -> int:
     """Queue a membership change and return its ticket."""
     ticket = s.new_ticket()
     if s.role is not Role.LEADER:
@@ -96,7 +96,7 @@ def queue_change(s: State, wanted: Change, now: float) -> int:
     elif len(s.changes) >= CHANGES_QUEUED_MAX:
         s.answer(ticket, 0, RaftError("too many configuration changes are waiting"))
     else:
-        s.changes.append((ticket, wanted, now + s.config.heartbeat_timeout_s))
+        s.changes.append((ticket, change, now + s.config.heartbeat_timeout_s))
     return ticket
 
 
@@ -147,41 +147,41 @@ def leave_if_removed(s: State, now: float) -> None:
         become_follower(s, now)
 
 
-def next_configuration(current: Configuration, current_index: int, wanted: Change) -> Configuration:
+def next_configuration(current: Configuration, current_index: int, change: Change) -> Configuration:
     """Return `current` with one change applied, in the same order. Raises RaftError if it is outdated or invalid."""
-    if wanted.previous_index and wanted.previous_index != current_index:
-        raise RaftError(f"configuration changed since {wanted.previous_index} (latest is {current_index})")
+    if change.previous_index and change.previous_index != current_index:
+        raise RaftError(f"configuration changed since {change.previous_index} (latest is {current_index})")
     servers = list(servers_of(current))
-    position = next((i for i, server in enumerate(servers) if server.id == wanted.server.id), None)
-    if wanted.kind == "add_voter":
-        _add_server(servers, position, wanted.server, Suffrage.VOTER, keep=(Suffrage.VOTER,))
-    elif wanted.kind == "add_nonvoter":
-        _add_server(servers, position, wanted.server, Suffrage.NONVOTER, keep=(Suffrage.VOTER, Suffrage.STAGING))
-    elif wanted.kind == "demote_voter":
+    position = next((i for i, server in enumerate(servers) if server.id == change.server.id), None)
+    if change.kind == "add_voter":
+        _add_server(servers, position, change.server, Suffrage.VOTER, keep=(Suffrage.VOTER,))
+    elif change.kind == "add_nonvoter":
+        _add_server(servers, position, change.server, Suffrage.NONVOTER, keep=(Suffrage.VOTER, Suffrage.STAGING))
+    elif change.kind == "demote_voter":
         if position is not None:
             servers[position] = replace(servers[position], suffrage=int(Suffrage.NONVOTER))
-    elif wanted.kind == "move_servers":
-        servers = [replace(server, address=wanted.addresses.get(server.id, server.address)) for server in servers]
-    elif wanted.kind == "remove_server":
+    elif change.kind == "move_servers":
+        servers = [replace(server, address=change.addresses.get(server.id, server.address)) for server in servers]
+    elif change.kind == "remove_server":
         if position is not None:
             del servers[position]
     else:
-        raise RaftError(f"unknown configuration change {wanted.kind!r}")
+        raise RaftError(f"unknown configuration change {change.kind!r}")
     result = Configuration(servers=tuple(servers))
     validate(result)
     return result
 
 
 def _add_server(
-    servers: list[Server], place: int | None, server: Server, suffrage: Suffrage, *, keep: tuple[Suffrage, ...]
+    servers: list[Server], position: int | None, server: Server, suffrage: Suffrage, *, keep: tuple[Suffrage, ...]
 ) -> None:
     """Add a server to a configuration. If it is already present with a suffrage in `keep`, update only its address."""
-    if place is None:
+    if position is None:
         servers.append(replace(server, suffrage=int(suffrage)))
-    elif servers[place].suffrage in keep:
-        servers[place] = replace(servers[place], address=server.address)
+    elif servers[position].suffrage in keep:
+        servers[position] = replace(servers[position], address=server.address)
     else:
-        servers[place] = replace(server, suffrage=int(suffrage))
+        servers[position] = replace(server, suffrage=int(suffrage))
 
 
 def check_restart_allowed(s: State) -> None:

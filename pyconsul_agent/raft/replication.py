@@ -70,8 +70,8 @@ def append(
     return entry
 
 
-def sync_peers(s: State, now: float, appended: int = 0) -> None:
-    """Update `peers` to match the latest configuration, whose entry is at index `appended`.
+def sync_peers(s: State, now: float, appended_index: int = 0) -> None:
+    """Update `peers` to match the latest configuration, whose entry is at index `appended_index`.
 
     A removed server stays a peer briefly, so that it can receive its own removal.
     """
@@ -79,14 +79,16 @@ def sync_peers(s: State, now: float, appended: int = 0) -> None:
     for server_id, server in members.items():
         peer = s.peers.get(server_id)
         if peer is None:
-            s.peers[server_id] = Peer(server=server, next=appended or s.log.last + 1, contact=now, heartbeat_at=now)
+            s.peers[server_id] = Peer(
+                server=server, next=appended_index or s.log.last + 1, contact=now, heartbeat_at=now
+            )
         else:
             if peer.server.address != server.address:
                 peer.failures, peer.retry_at = 0, now
             peer.server, peer.leaving_index = server, 0
     for server_id, peer in list(s.peers.items()):
         if server_id not in members and not peer.leaving_index:
-            peer.leaving_index = appended or s.log.last
+            peer.leaving_index = appended_index or s.log.last
             peer.leaving_until = now + s.config.heartbeat_timeout_s
 
 
@@ -333,28 +335,30 @@ def _on_higher_term(s: State, term: int, now: float) -> None:
         s.trusted_contact, s.timer_at = None, now
 
 
-def _on_append_accepted(s: State, peer: Peer, sequence: int, sent: InflightRequest, now: float) -> None:
+def _on_append_accepted(s: State, peer: Peer, sequence: int, inflight: InflightRequest, now: float) -> None:
     peer.failures, peer.retry_at = 0, now
-    peer.match = max(peer.match, sent.last)
-    peer.next = max(peer.next, sent.last + 1)
-    lease.record_ack(peer, sequence, sent.at)
+    peer.match = max(peer.match, inflight.last)
+    peer.next = max(peer.next, inflight.last + 1)
+    lease.record_ack(peer, sequence, inflight.at)
 
 
-def _on_append_rejected(s: State, peer: Peer, sent: InflightRequest, reply: AppendEntriesResponse, now: float) -> None:
+def _on_append_rejected(
+    s: State, peer: Peer, inflight: InflightRequest, reply: AppendEntriesResponse, now: float
+) -> None:
     _leave_pipeline(s, peer)
     peer.match = min(peer.match, reply.last_log)  # it may have lost entries that it had acknowledged
-    peer.next = max(min(sent.previous, reply.last_log + 1), 1)
-    if reply.no_retry_backoff and sent.previous > 0:
+    peer.next = max(min(inflight.previous, reply.last_log + 1), 1)
+    if reply.no_retry_backoff and inflight.previous > 0:
         return
     peer.failures += 1
     peer.retry_at = now + backoff(s, peer.failures)
 
 
-def _on_append_failed(s: State, peer: Peer, sent: InflightRequest, now: float) -> None:
+def _on_append_failed(s: State, peer: Peer, inflight: InflightRequest, now: float) -> None:
     if peer.leaving_index:
         _remove_peer(s, peer)
         return
-    earliest = min([sent.previous, *(other.previous for other in peer.appends.values())])
+    earliest = min([inflight.previous, *(other.previous for other in peer.appends.values())])
     _leave_pipeline(s, peer)
     peer.next = max(min(peer.next, earliest + 1), 1)
     peer.failures += 1

@@ -36,7 +36,7 @@ class LeaderRecord:
         self._log = log
         self._throttled_log = ThrottledLog(env.clock.monotonic)
         self._path = f"{data_dir}/{RECORD_FILE}"
-        self.spans = self._stored = self._load()
+        self.spans = self._stored_spans = self._load()
         self.has_leader = False
         self._has_own_span = False
 
@@ -66,7 +66,7 @@ class LeaderRecord:
                     self._log.warn, f"cannot write {RECORD_FILE}, trying again", error=format_os_error(error)
                 )
             else:
-                self._stored = spans
+                self._stored_spans = spans
 
     def _extend_span(self, now_ms: int) -> None:
         # Drop spans that start in the future. They were recorded while the clock was ahead.
@@ -81,10 +81,10 @@ class LeaderRecord:
         self.spans, self._has_own_span = tuple(spans), True
 
     def _is_store_due(self) -> bool:
-        if self.spans == self._stored:
+        if self.spans == self._stored_spans:
             return False
         current = self.spans[-1]
-        if not self.has_leader or not self._stored or self._stored[-1].first_ms != current.first_ms:
+        if not self.has_leader or not self._stored_spans or self._stored_spans[-1].first_ms != current.first_ms:
             return True
         allowed_ms = min((current.last_ms - current.first_ms) // UNSAVED_TIME_DIVISOR, UNSAVED_MS_MAX)
-        return abs(current.last_ms - self._stored[-1].last_ms) >= allowed_ms
+        return abs(current.last_ms - self._stored_spans[-1].last_ms) >= allowed_ms

@@ -56,12 +56,16 @@ def make_plan(reports: Sequence[ServerReport], missing: Mapping[str, str]) -> Pl
     )
 
 
-def _plan_with_leader(led: Sequence[ServerReport], reports: Sequence[ServerReport], missing: Mapping[str, str]) -> Plan:
+def _plan_with_leader(
+    reports_with_leader: Sequence[ServerReport], reports: Sequence[ServerReport], missing: Mapping[str, str]
+) -> Plan:
     """Return the plan for a cluster with a leader. If two clusters have one, the earlier cluster counts."""
-    server = min(led, key=lambda report: (report.restored, not report.machines))
+    server = min(reports_with_leader, key=lambda report: (report.restored, not report.machines))
     has_stragglers = any(report.restored < server.restored and not report.is_stopped for report in reports)
     # A server that found its predecessors down needs no confirmation, but a machine that cannot tell still does.
-    awaited_names = {name for report in led if report.restored == server.restored for name in report.awaited}
+    awaited_names = {
+        name for report in reports_with_leader if report.restored == server.restored for name in report.awaited
+    }
     has_absentees = any(machine.name.lower() in awaited_names and not machine.is_current for machine in server.machines)
     is_incomplete = has_stragglers or has_absentees or not server.is_authorized
     is_unconfirmed = server.restored and not server.is_confirmed and is_incomplete

@@ -59,7 +59,7 @@ class AwaitedMachines(GoStruct):
 
 async def restore_from_archive(
     options: Options,
-    asked: Enrolled,
+    enrollment: Enrolled,
     env: Env,
     log: Log,
     key: issuing.Key,
@@ -72,7 +72,7 @@ async def restore_from_archive(
 
     `raft_server` returns this server's Raft ID and address, given its node ID. Raises ConfigError.
     """
-    saved_cluster, name = await _read(env, asked), options.node_name.lower()
+    saved_cluster, name = await _read(env, enrollment), options.node_name.lower()
     if (saved_cluster.trust.datacenter, saved_cluster.trust.domain) != (options.datacenter, options.domain.strip(".")):
         raise ConfigError(
             f"-restore: the archive needs -datacenter={saved_cluster.trust.datacenter} "
@@ -80,7 +80,7 @@ async def restore_from_archive(
         )
     if name in saved_cluster.machines and saved_cluster.machines[name].role != SERVER:
         raise ConfigError(f"-restore: {name} is a client in the archive: choose another name with -node")
-    survivors, found_down = ([], False) if asked.is_trial else await _probe_survivors(saved_cluster, census)
+    survivors, found_down = ([], False) if enrollment.is_trial else await _probe_survivors(saved_cluster, census)
     now_ms, public = env.clock.wall_ns() // 10**6, key.public_key()
     now = now_ms // 1000
     if now < certificates.valid_from(saved_cluster.trust.authorities[0].certificate):
@@ -91,7 +91,7 @@ async def restore_from_archive(
     awaited_machines = AwaitedMachines(
         until=now + AWAIT_MACHINES_S, names=tuple(other_addresses), hosts=tuple(other_addresses.values())
     )
-    if asked.is_trial:
+    if enrollment.is_trial:
         awaited_machines = AwaitedMachines()
     try:
         env.files.write_atomic(f"{options.data_dir}/{RESTORE_FILE}", gojson.encode(awaited_machines))
@@ -115,7 +115,7 @@ async def restore_from_archive(
         log.warn("The Connect CA is encrypted in the archive: run `snapshot restore -ca-key-file` to restore it")
     trust = saved_cluster.restored_trust(name, certificates.fingerprint(public), now, found_down=found_down)
     servers = tuple(server.address for server in saved_cluster.meta.configuration.servers or ())
-    if asked.is_trial:
+    if enrollment.is_trial:
         trust, servers = rules.trial_trust(trust, env.token_bytes(grants.SECRET_BYTES)), ()
     elif not found_down:
         log.warn(rules.UNCONFIRMED_WARNING)
@@ -128,18 +128,18 @@ async def restore_from_archive(
         name=options.node_name,
         grant=grants.make_grant(trust, SERVER, public, now, int(options.enrollment.certificate_ttl)),
         servers=servers,
-        restored_from=asked.restore,
-        is_trial=asked.is_trial,
+        restored_from=enrollment.restore,
+        is_trial=enrollment.is_trial,
     )
 
 
-async def _read(env: Env, asked: Enrolled) -> SavedCluster:
+async def _read(env: Env, enrollment: Enrolled) -> SavedCluster:
     def read() -> SavedCluster:
-        path = asked.backup_key_file
+        path = enrollment.backup_key_file
         with _translate_file_errors("-backup-key-file", path):
             keys = decode_keys(env.files.read(path, bytes_max=KEY_FILE_BYTES_MAX)) if path else []
-        with _translate_file_errors("-restore", asked.restore):
-            return SavedCluster(env.files, asked.restore, keys)
+        with _translate_file_errors("-restore", enrollment.restore):
+            return SavedCluster(env.files, enrollment.restore, keys)
 
     return await env.blocking(read)
 
@@ -157,17 +157,21 @@ def _translate_file_errors(flag: str, path: str) -> Iterator[None]:
         raise ConfigError(f"{flag}: cannot use {path}: {error.reason}") from None
 
 
-async def _probe_survivors(saved: SavedCluster, census: ServerProber) -> tuple[list[str], bool]:
+async def _probe_survivors(saved_cluster: SavedCluster, census: ServerProber) -> tuple[list[str], bool]:
     """Return the cluster's servers that respond, and whether those that might be running are too few for a quorum.
 
     Raises ConfigError if the cluster still has a quorum, or if its servers would be unable to join the restored
     cluster.
     """
     await sleep(SETTLE_S)
-    servers = saved.meta.configuration.servers or ()
-    count = await census.probe_servers(saved.authorities, [server.address for server in servers], with_seeds=True)
+    servers = saved_cluster.meta.configuration.servers or ()
+    count = await census.probe_servers(
+        saved_cluster.authorities, [server.address for server in servers], with_seeds=True
+    )
     greetings = {server: handshake.greeting for server, handshake in count.greetings.items()}
-    survivors = {server: greeting for server, greeting in greetings.items() if greeting.begins == saved.trust.begins}
+    survivors = {
+        server: greeting for server, greeting in greetings.items() if greeting.begins == saved_cluster.trust.begins
+    }
     voters = [server.address for server in servers if server.suffrage == Suffrage.VOTER]
     lacks_log_flags = [survivors[voter].lacks_log for voter in voters if voter in survivors]
     if any(greeting.has_leader for greeting in survivors.values()) or rules.have_quorum(len(voters), lacks_log_flags):
@@ -176,7 +180,7 @@ async def _probe_survivors(saved: SavedCluster, census: ServerProber) -> tuple[l
             "token instead, or add -trial to rehearse; `snapshot restore` replaces the data of a running cluster"
         )
     for server, greeting in survivors.items():
-        if ca_fingerprints(greeting.succession[-1:])[0] not in saved.authorities:
+        if ca_fingerprints(greeting.succession[-1:])[0] not in saved_cluster.authorities:
             raise ConfigError(
                 "-restore: the CA was replaced after this archive, so no machine would rejoin: restore the newest "
                 f"backup from the server at {server}, and then this one with `snapshot restore` if you need its data"

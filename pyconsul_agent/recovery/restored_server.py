@@ -87,7 +87,7 @@ class RestoreRejoin:
         self._fatal = fatal
         self._throttled_log = ThrottledLog(env.clock.monotonic)
         self._path = f"{options.data_dir}/{RESTORE_FILE}"
-        self._awaited_machines = self._stored = self._load_awaited()
+        self._awaited_machines = self._stored_machines = self._load_awaited()
         self._store_lock = asyncio.Lock()
         self._poll_lock = asyncio.Lock()
         self._rival, self._reused_until = "", 0.0
@@ -186,7 +186,7 @@ class RestoreRejoin:
                 continue
             hosts = {*self._lan.wrong_keys(0.0), *(parse_address(server)[0] for server in self._rival_addresses)}
             servers = [endpoint(host, self._options.ports.server) for host in hosts]
-            count = await self._prober.probe_servers([], servers, pinned=trust.removed)
+            count = await self._prober.probe_servers([], servers, pinned_fingerprints=trust.removed)
             self._rival_addresses = [
                 server for server, handshake in count.greetings.items() if handshake.greeting.has_leader
             ]
@@ -254,7 +254,7 @@ class RestoreRejoin:
 
     async def _store(self) -> None:
         async with self._store_lock:
-            if (awaited_machines := self._awaited_machines) == self._stored:
+            if (awaited_machines := self._awaited_machines) == self._stored_machines:
                 return
             try:
                 await self._env.blocking(
@@ -265,7 +265,7 @@ class RestoreRejoin:
                     self._log.warn, f"cannot write {RESTORE_FILE}, trying again", error=format_os_error(error)
                 )
             else:
-                self._stored = awaited_machines
+                self._stored_machines = awaited_machines
 
     def _log_absent_machines(self) -> None:
         if not self._awaited_machines.names:

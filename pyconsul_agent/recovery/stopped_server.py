@@ -102,13 +102,14 @@ async def report(env: Env, data_dir: str, identity: Identity, log: Log) -> Serve
     )
 
 
-def have_quorum(voters: Collection[str], survivors: Sequence[Survivor], others: Collection[str]) -> bool:
+def have_quorum(voters: Collection[str], survivors: Sequence[Survivor], other_servers: Collection[str]) -> bool:
     """Return whether the survivors can elect a leader without a recovery.
 
-    `others` are the IDs of survivors on other hosts. Their logs are assumed to be intact, unless one here is damaged.
+    `other_servers` are the IDs of survivors on other hosts. Their logs are assumed to be intact, unless one here is
+    damaged.
     """
     is_damaged = any(not survivor.is_complete for survivor in survivors)
-    lacks_log = dict.fromkeys(others, is_damaged)
+    lacks_log = dict.fromkeys(other_servers, is_damaged)
     lacks_log.update((survivor.node_id, not survivor.is_complete) for survivor in survivors)
     return rules.have_quorum(len(voters), (lacks_log[voter] for voter in voters if voter in lacks_log))
 

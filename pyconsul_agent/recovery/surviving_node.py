@@ -152,7 +152,7 @@ class SurvivingNode:
         trust, is_recovering = self._identity_store.trust, self._identity_store.identity.is_recovering
         # A recovered server that missed a rotation has no CA that this machine accepts, but its key is known.
         count = await self._prober.probe_servers(
-            self._trusted_cas(), servers, pinned=trust.servers, with_seeds=with_seeds
+            self._trusted_cas(), servers, pinned_fingerprints=trust.servers, with_seeds=with_seeds
         )
         for server, handshake in count.greetings.items():
             if self._identity_store.trust != trust or not accepts_server(trust, handshake.fingerprint):
@@ -167,25 +167,25 @@ class SurvivingNode:
             except ConsulError as error:
                 self._throttled_log.emit(self._log.warn, "cannot query a server", server=server, error=str(error))
 
-    async def _adopt_newer_trust(self, server: str, greeted: ServerGreeting) -> None:
+    async def _adopt_newer_trust(self, server: str, server_greeting: ServerGreeting) -> None:
         """Adopt another survivor's trust record if it ranks higher.
 
         Each survivor has created its own CA, but Raft needs all of them to share one.
         """
         trust = self._identity_store.trust
-        if _rank(greeted.greeting) <= _rank(trust):
+        if _rank(server_greeting.greeting) <= _rank(trust):
             return
         reply = await self._send_request(
-            server, greeted, replace(self._identity_store.request(), recovery=trust.takeover.recovery)
+            server, server_greeting, replace(self._identity_store.request(), recovery=trust.takeover.recovery)
         )
         if reply.is_removed:
             self._fatal(Removed(reply.refusal))
         elif reply.grant is not None and _rank(reply.grant.trust) > _rank(self._identity_store.trust):
             self._identity_store.accept_grant(reply.grant)
 
-    async def _stop_if_removed(self, server: str, greeted: ServerGreeting) -> None:
-        if greeted.fingerprint != self._identity_store.fingerprint:
-            reply = await self._send_request(server, greeted, self._identity_store.request())
+    async def _stop_if_removed(self, server: str, server_greeting: ServerGreeting) -> None:
+        if server_greeting.fingerprint != self._identity_store.fingerprint:
+            reply = await self._send_request(server, server_greeting, self._identity_store.request())
             if reply.is_removed:
                 self._fatal(Removed(reply.refusal))
 
@@ -221,7 +221,7 @@ class SurvivingNode:
     async def _collect_evidence(self) -> Evidence:
         trust = self._identity_store.trust
         servers = {*self._identity_store.identity.servers, *self._live_generations()} - {self._own_address()}
-        count = await self._prober.probe_servers(self._trusted_cas(), servers, pinned=trust.servers)
+        count = await self._prober.probe_servers(self._trusted_cas(), servers, pinned_fingerprints=trust.servers)
         running_servers = [
             handshake
             for handshake in count.greetings.values()
@@ -239,14 +239,14 @@ class SurvivingNode:
             lacks_log=self._lacks_log(),
         )
 
-    async def _send_request(self, server: str, greeted: ServerGreeting, request: GrantRequest) -> GrantReply:
+    async def _send_request(self, server: str, server_greeting: ServerGreeting, request: GrantRequest) -> GrantReply:
         """Send a request to the same server, in the same cluster, that sent this greeting."""
         return await self._enrollment_client.ask(
             *parse_address(server),
             request,
             authorities=[],
-            pinned=[greeted.fingerprint],
-            restored=greeted.greeting.restored,
+            pinned=[server_greeting.fingerprint],
+            restored=server_greeting.greeting.restored,
             wrong_clock=partial(self._throttled_log.emit, self._log.error),
         )
 

@@ -57,19 +57,19 @@ class TokenSource:
         clock: Clock,
         *,
         datacenter: str,
-        asks: str,
+        source_datacenter: str,
         copies: ReplicatedACLs | None = None,
     ) -> None:
         """Create a source that resolves permissions for `datacenter`.
 
-        Anything that is not in `copies` is fetched from the datacenter named by `asks`.
+        Anything that is not in `copies` is fetched from the datacenter named by `source_datacenter`.
         """
         self._call = call
         self._authorizers = authorizers
         self._clock = clock
         self._datacenter = datacenter
-        self._source_datacenter = asks
-        self._replicated = copies
+        self._source_datacenter = source_datacenter
+        self._replicated_copies = copies
         self._policies: RowCache[ACLPolicy] = RowCache(settings.policy_ttl_s)
         self._roles: RowCache[ACLRole] = RowCache(settings.role_ttl_s)
 
@@ -101,7 +101,7 @@ class TokenSource:
         return ResolvedToken(self._authorizers.authorizer_for(self._policy_texts(token, links)), token, links)
 
     def _policy_texts(self, token: ACLToken, links: TokenLinks) -> list[PolicyText]:
-        copies = self._replicated
+        copies = self._replicated_copies
         return effective_policies(
             token,
             role=lambda each: (copies.role(each) if copies else None) or links.roles.get(each),
@@ -122,7 +122,7 @@ class TokenSource:
             )
             return (await self._call(methods.POLICY_RESOLVE, request)).policies or ()
 
-        copies = self._replicated
+        copies = self._replicated_copies
         # A replicated role may still link to deleted policies, for which the primary refuses requests. So use it only
         # if policies are replicated too, and resolve its links from those alone.
         copied_role = copies.role if copies and copies.has_policies() else lambda each: None
@@ -134,7 +134,10 @@ class TokenSource:
         return TokenLinks(roles, await self._rows(self._policies, ids_to_fetch, ask_policies))
 
     async def _rows(
-        self, known: RowCache[RowT], ids: Iterable[str], ask: Callable[[tuple[str, ...]], Awaitable[Sequence[RowT]]]
+        self,
+        known: RowCache[RowT],
+        ids: Iterable[str],
+        fetch_rows: Callable[[tuple[str, ...]], Awaitable[Sequence[RowT]]],
     ) -> dict[str, RowT]:
         """Return rows from the cache, fetching the rest.
 
@@ -143,7 +146,7 @@ class TokenSource:
         now, unique_ids = self._clock.monotonic(), dict.fromkeys(ids)
         rows = {row_id: row for row_id in unique_ids if (row := known.get_fresh(row_id, now)) is not None}
         if missing := tuple(row_id for row_id in unique_ids if row_id not in rows):
-            for row in await ask(missing):
+            for row in await fetch_rows(missing):
                 rows[row.id] = row
                 known.put(row.id, row, now)
         return rows

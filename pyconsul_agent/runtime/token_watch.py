@@ -37,8 +37,8 @@ class TokenWatch:
             self._timer.cancel()
         await self._tasks.close()
 
-    async def run_while_authorized(self, secret: str, holds: PermissionCheck, work: Awaitable[T]) -> T:
-        """Await `work`, but cancel it and raise PermissionRevoked if the token stops satisfying `holds`."""
+    async def run_while_authorized(self, secret: str, is_authorized: PermissionCheck, work: Awaitable[T]) -> T:
+        """Await `work`, but cancel it and raise PermissionRevoked if the token stops satisfying `is_authorized`."""
         loop = asyncio.get_running_loop()
         self._timer = self._timer or loop.call_later(RECHECK_INTERVAL_S, self._recheck_all)
         try:
@@ -47,7 +47,7 @@ class TokenWatch:
                 def end() -> None:
                     limit.reschedule(loop.time())
 
-                self._waiters_by_secret.setdefault(secret, {})[end] = holds
+                self._waiters_by_secret.setdefault(secret, {})[end] = is_authorized
                 try:
                     result = await work
                 finally:
@@ -57,7 +57,7 @@ class TokenWatch:
                 raise
             raise PermissionRevoked from None
         caller = await self._resolve(secret)
-        if caller is None or not holds(caller):
+        if caller is None or not is_authorized(caller):
             raise PermissionRevoked
         return result
 

@@ -153,9 +153,11 @@ class RemoteTokens:
             del self._pending_lookups[secret]
             answer.cancel()  # release the waiters if this task was cancelled
 
-    def _cache_token(self, secret: str, resolved: ResolvedToken) -> None:
-        has_links = resolved.fetched is not None and any(resolved.fetched)
-        self._token_cache.put(secret, resolved, self._clock.monotonic(), self._linked_ttl_s if has_links else None)
+    def _cache_token(self, secret: str, resolved_token: ResolvedToken) -> None:
+        has_links = resolved_token.fetched is not None and any(resolved_token.fetched)
+        self._token_cache.put(
+            secret, resolved_token, self._clock.monotonic(), self._linked_ttl_s if has_links else None
+        )
 
     async def _fetch_token(self, secret: str) -> Outcome:
         """Look up a secret.

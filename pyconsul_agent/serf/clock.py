@@ -15,7 +15,7 @@ class LamportClock:
         """Advance the clock after stamping a message with the current time."""
         self.time = min(self.time + 1, UINT64_MAX)
 
-    def witness(self, seen: int) -> None:
-        """Advance the clock past `seen`, a time received from a peer."""
-        if seen >= self.time:
-            self.time = min(seen + 1, UINT64_MAX)
+    def witness(self, observed_time: int) -> None:
+        """Advance the clock past `observed_time`, a time received from a peer."""
+        if observed_time >= self.time:
+            self.time = min(observed_time + 1, UINT64_MAX)

@@ -85,12 +85,12 @@ class NameConflicts:
                 text = "majority in name conflict resolution"
                 self._emit(log_line(LogLevel.INFO, text, answers=vote.answers, agreed=vote.agreed))
 
-    def _start_name_vote(self, me: Node, now: float) -> None:
+    def _start_name_vote(self, local_node: Node, now: float) -> None:
         if self._query_name_owner is None or self._vote is not None:
             return
         try:
-            number = self._query_name_owner(me, now)
+            number = self._query_name_owner(local_node, now)
         except ValueError as error:
             self._emit(log_line(LogLevel.ERROR, "failed to start the name conflict query", error=str(error)))
             return
-        self._vote = NameVote(number, me.endpoint)
+        self._vote = NameVote(number, local_node.endpoint)

@@ -247,14 +247,14 @@ class LanRules(Record):
                 return reason
         return None
 
-    def _id_conflict(self, member: Member, node_id: str, seen: dict[str, str]) -> str | None:
+    def _id_conflict(self, member: Member, node_id: str, names_by_id: dict[str, str]) -> str | None:
         text = f"Member '{member.name}' has conflicting node ID '{node_id}' with"
         if node_id == self.node_id and member.name != self.name:
             return f"{text} this agent's ID"
         build = parse_version(member.tags.get("build", ""))
         if build is None or build < UNIQUE_ID_BUILD:
             return None
-        other = seen.setdefault(node_id, member.name)
+        other = names_by_id.setdefault(node_id, member.name)
         return f"{text} member '{other}'" if other != member.name else None
 
     def _placement_error(self, member: Member) -> str | None:

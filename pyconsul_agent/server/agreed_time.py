@@ -44,12 +44,12 @@ def server_clock_offsets(lan: GossipPool) -> list[float | None]:
 class AgreedTime:
     """The wall clock, corrected if it has just jumped ahead or is ahead of most servers' clocks.
 
-    `others` returns the offsets, as `server_clock_offsets` does.
+    `peer_clock_offsets` returns the offsets, as `server_clock_offsets` does.
     """
 
-    def __init__(self, clock: Clock, others: Callable[[], Sequence[float | None]], log: Log) -> None:
+    def __init__(self, clock: Clock, peer_clock_offsets: Callable[[], Sequence[float | None]], log: Log) -> None:
         self._clock = clock
-        self._peer_clock_offsets = others
+        self._peer_clock_offsets = peer_clock_offsets
         self._log = log
         self._trusted_epoch_s = self._epoch_s()
         self._jumped_at: float | None = None

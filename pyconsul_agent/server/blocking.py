@@ -204,14 +204,14 @@ class BlockingQueries:
         """Return the deadline, in event loop time, for a blocking read that starts now."""
         return asyncio.get_running_loop().time() + wait_s(options, self._random, self._time_limits)
 
-    async def sleep(self, options: QueryOptions, watch: WatchSet, deadline: float, ends: Callable[[], None]) -> bool:
+    async def sleep(self, options: QueryOptions, watch: WatchSet, deadline: float, on_end: Callable[[], None]) -> bool:
         """Block until a change or the deadline, and return whether the read may block again.
 
         This is for reads that cannot use `run`.
 
         Raises RPCError like `run`.
 
-        `ends` is called exactly once: during the first commit that touches `watch`, or else at the deadline.
+        `on_end` is called exactly once: during the first commit that touches `watch`, or else at the deadline.
         """
         blocked_read, has_ended = _BlockedRead(self._wake_queue), False
 
@@ -219,7 +219,7 @@ class BlockingQueries:
             nonlocal has_ended
             if not has_ended:
                 has_ended = True
-                ends()
+                on_end()
                 blocked_read()
 
         if (token := self._store.watchers.register(watch, touched)) is None:
@@ -231,7 +231,7 @@ class BlockingQueries:
             self._store.watchers.unregister(token)
             self._deadlines.remove(blocked_read, instant)
         if not has_ended:
-            ends()
+            on_end()
         await self._consistency.verify_before_read(options)
         return can_block
 

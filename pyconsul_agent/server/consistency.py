@@ -65,11 +65,11 @@ class LeaderWait:
             del self.forwarded[limit]
             limit.reschedule(asyncio.get_running_loop().time())
 
-    async def pause(self, seen: int) -> None:
-        """Wait until `notifier` advances past version `seen`, or until a random delay has passed."""
+    async def pause(self, seen_version: int) -> None:
+        """Wait until `notifier` advances past version `seen_version`, or until a random delay has passed."""
         with contextlib.suppress(TimeoutError):
             async with timeout(self._random.uniform(0.0, self.timeout_s / JITTER_FRACTION)):
-                await self.notifier.after(seen)
+                await self.notifier.after(seen_version)
 
 
 class Consistency:

@@ -82,7 +82,7 @@ def make_core(
         config=replace(
             RaftConfig.scaled(config.raft_multiplier), trailing_logs=config.trailing_logs, pre_vote=config.pre_vote
         ),
-        me=config.raft_server,
+        local_server=config.raft_server,
         storage=storage,
         machine=machine,
         dialer=dialer,

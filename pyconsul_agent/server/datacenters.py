@@ -14,10 +14,10 @@ class Datacenters:
     """All datacenters, as seen from this one. An empty `primary` means that this datacenter is the primary."""
 
     def __init__(
-        self, own: str, primary: str, directory: ServerDirectory, lan: GossipPool, wan: GossipPool | None
+        self, local: str, primary: str, directory: ServerDirectory, lan: GossipPool, wan: GossipPool | None
     ) -> None:
-        self.own = own
-        self.primary = primary or own
+        self.own = local
+        self.primary = primary or local
         self._directory = directory
         self._lan = lan
         self._wan = wan

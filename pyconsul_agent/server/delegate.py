@@ -187,18 +187,18 @@ class ServerDelegate(LanMember):
         """Return whether `watch_catalog` reports every change to the data that this token can read."""
         return self.tokens.is_lasting(secret)
 
-    def watch_catalog(self, changed: Callable[[], None]) -> None:
-        """Call `changed` whenever nodes, services, checks or token permissions change, or the state is replaced."""
+    def watch_catalog(self, on_change: Callable[[], None]) -> None:
+        """Call `on_change` whenever nodes, services, checks or token permissions change, or the state is replaced."""
         watch = WatchSet()
         for table in (NODES, SERVICES, CHECKS, *acl.AUTHORIZATION_TABLES):
             watch.table(table)
-        self._store.watchers.register(watch, changed)
+        self._store.watchers.register(watch, on_change)
 
-    def watch_coordinates(self, changed: Callable[[], None]) -> None:
-        """Call `changed` whenever network coordinates have changed."""
+    def watch_coordinates(self, on_change: Callable[[], None]) -> None:
+        """Call `on_change` whenever network coordinates have changed."""
         watch = WatchSet()
         watch.table(COORDINATES)
-        self._store.watchers.register(watch, changed)
+        self._store.watchers.register(watch, on_change)
 
 
 def _format_bool(value: bool) -> str:

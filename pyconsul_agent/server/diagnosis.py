@@ -46,9 +46,9 @@ class DiagnosisInputs(Record, kw_only=True):
 
 
 def collect_inputs(
-    raft: RaftNode, lan: GossipPool, config: ServerConfig, expect: int, remembered: Mapping[str, str]
+    raft: RaftNode, lan: GossipPool, config: ServerConfig, expect: int, remembered_names: Mapping[str, str]
 ) -> DiagnosisInputs:
-    """Collect the current state of raft and gossip. See `DiagnosisInputs` for `expect` and `remembered`."""
+    """Collect the current state of raft and gossip. See `DiagnosisInputs` for `expect` and `remembered_names`."""
     return DiagnosisInputs(
         own_id=config.node_id,
         leader=raft.leader_address,
@@ -60,7 +60,7 @@ def collect_inputs(
         expect=expect,
         refusals=raft.refusals,
         dial_errors=raft.dial_errors,
-        remembered=remembered,
+        remembered=remembered_names,
         recovering=raft.recovering,
         is_stray=raft.is_stray,
         has_lost_log=raft.log_state == LogState.LOST,
@@ -86,10 +86,10 @@ def diagnose(facts: DiagnosisInputs, leaderless_s: float) -> Diagnosis:
     )
 
 
-def _rows(facts: DiagnosisInputs, configured: Sequence[Server]) -> list[DiagnosedServer]:
+def _rows(facts: DiagnosisInputs, servers: Sequence[Server]) -> list[DiagnosedServer]:
     """Return a row for each server: first those in the raft configuration, then those that only gossip knows."""
-    rows = [_server_row(facts, server.id, server.address, server.suffrage == Suffrage.VOTER) for server in configured]
-    configured_ids = {server.id for server in configured}
+    rows = [_server_row(facts, server.id, server.address, server.suffrage == Suffrage.VOTER) for server in servers]
+    configured_ids = {server.id for server in servers}
     known_servers = sorted(facts.known.items(), key=lambda item: item[1].name)
     return rows + [
         _server_row(facts, id_, rpc_address(info), voter=False)

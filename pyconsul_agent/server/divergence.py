@@ -23,7 +23,7 @@ A Consul snapshot keeps both spellings of a node, which Consul and pyconsul load
 """
 
 
-def divergence_risks(server: ServerInfo, store: Store, presented: Presented) -> list[str]:
+def divergence_risks(server: ServerInfo, store: Store, presented_version: Presented) -> list[str]:
     """Return the risks of running alongside this server.
 
     There are none for a pyconsul server, which applies every command identically whatever version it presents.
@@ -34,8 +34,8 @@ def divergence_risks(server: ServerInfo, store: Store, presented: Presented) -> 
     subject, risks = f"server {server.name} is Consul {release.version}", []
     if release.later_commands:
         risks.append(f"{subject}: as the leader it accepts writes that have no effect here, such as Envoy extensions")
-    missing_features = [row for row in STORED_FEATURES if getattr(presented, row) and not getattr(release, row)]
-    if missing_features and not presented.is_default:
+    missing_features = [row for row in STORED_FEATURES if getattr(presented_version, row) and not getattr(release, row)]
+    if missing_features and not presented_version.is_default:
         risks.append(
             f"{subject} and lacks {', '.join(missing_features)}, which this server accepts: lower present_version"
         )
@@ -80,11 +80,11 @@ class DivergenceWatch:
     """
 
     def __init__(
-        self, servers: Callable[[], Iterable[ServerInfo]], store: Callable[[], Store], presented: Presented
+        self, servers: Callable[[], Iterable[ServerInfo]], store: Callable[[], Store], presented_version: Presented
     ) -> None:
         self._servers = servers
         self._store = store
-        self._presented_version = presented
+        self._presented_version = presented_version
         self._was_mixed = False
         self._last_mixed_index = 0
         """The index of the latest divergence that may have occurred while a Consul server was present."""

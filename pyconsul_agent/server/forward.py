@@ -52,11 +52,14 @@ class Forwarder:
         pool: RPCPool,
         leadership: Leadership,
         servers: ServerLookup,
-        crossed: Callable[[str], None] = lambda datacenter: None,
+        on_cross_dc_call: Callable[[str], None] = lambda datacenter: None,
     ) -> None:
-        """Create the forwarder. `crossed` is called with the datacenter's name for each cross-datacenter call."""
+        """Create the forwarder.
+
+        `on_cross_dc_call` is called with the datacenter's name for each cross-datacenter call.
+        """
         self._pool = pool
-        self._on_cross_dc_call = crossed
+        self._on_cross_dc_call = on_cross_dc_call
         self._leadership = leadership
         self._servers = servers
         self._last_leader = ""
@@ -81,7 +84,7 @@ class Forwarder:
         server = self._servers.server_at(address)
         if server is None:
             raise LeaderNotTracked
-        return await self._pool.call_raw(server, name, body, shared=name in SHAREABLE_METHODS)
+        return await self._pool.call_raw(server, name, body, is_shared=name in SHAREABLE_METHODS)
 
     async def to_datacenter(self, datacenter: str, name: str, body: bytes) -> bytes:
         """Forward a call to one server in the datacenter, without retrying. Raises NoPathToDatacenter or RPCError."""
@@ -92,7 +95,7 @@ class Forwarder:
             raise NoPathToDatacenter
         self._on_cross_dc_call(datacenter)
         try:
-            return await self._pool.call_raw(server, name, body, shared=name in SHAREABLE_METHODS)
+            return await self._pool.call_raw(server, name, body, is_shared=name in SHAREABLE_METHODS)
         except RPCError:
             self._servers.failed(server)
             raise

@@ -44,9 +44,9 @@ class ServerGauges:
         *,
         datacenter: str,
         journal: Journal | None = None,
-        more: Callable[[], Iterable[Gauge]] = tuple,
+        extra_gauges: Callable[[], Iterable[Gauge]] = tuple,
     ) -> None:
-        self._extra_gauges = more
+        self._extra_gauges = extra_gauges
         self._journal = journal
         self._raft = raft
         self._store = store

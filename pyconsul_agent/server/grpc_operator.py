@@ -13,14 +13,14 @@ from pyconsul_agent.wire.grpc import GRPCError, Status
 
 
 async def transfer_leader(
-    transfer: Callable[[TransferLeaderRequest], Awaitable[None]], datacenter: str, body: bytes, asked: Metadata
+    transfer: Callable[[TransferLeaderRequest], Awaitable[None]], datacenter: str, body: bytes, metadata: Metadata
 ) -> tuple[bytes, Metadata]:
     """Serve the call as a pyconsul RPC, so it is forwarded to the leader and authorized there.
 
     Raises GRPCError or DecodeError.
     """
     try:
-        await transfer(replace(REQUEST.decode(body), datacenter=datacenter, token=asked.get("x-consul-token", "")))
+        await transfer(replace(REQUEST.decode(body), datacenter=datacenter, token=metadata.get("x-consul-token", "")))
     except RPCError as error:
         raise GRPCError(Status.UNKNOWN, str(error)) from error
     return SUCCESS, {}

@@ -60,20 +60,24 @@ async def _call(call: RemoteCaller, method: Method[Any, ReplyT], request: Any) -
 
 
 async def _write(
-    method: Method[PeeringRequest, Any], form: Message[PeeringRequest], call: RemoteCaller, body: bytes, asked: Metadata
+    method: Method[PeeringRequest, Any],
+    form: Message[PeeringRequest],
+    call: RemoteCaller,
+    body: bytes,
+    metadata: Metadata,
 ) -> Reply:
-    result = await _call(call, method, replace(form.decode(body), token=asked.get("x-consul-token", "")))
+    result = await _call(call, method, replace(form.decode(body), token=metadata.get("x-consul-token", "")))
     return bytes_field(1, exact_key(result)) if isinstance(result, str) else b"", {}
 
 
-async def _read(call: RemoteCaller, method: Method[Any, ReplyT], asked: Metadata, **more: Any) -> ReplyT:
-    wait = asked.get("max-query-time", "0")
+async def _read(call: RemoteCaller, method: Method[Any, ReplyT], metadata: Metadata, **fields: Any) -> ReplyT:
+    wait = metadata.get("max-query-time", "0")
     try:
         request = method.request(
-            token=asked.get("x-consul-token", ""),
-            min_query_index=parse_uint(asked.get("min-query-index", "0")),
+            token=metadata.get("x-consul-token", ""),
+            min_query_index=parse_uint(metadata.get("min-query-index", "0")),
             max_query_time=parse_uint(wait) if wait.isdigit() else parse_duration(wait),
-            **more,
+            **fields,
         )
     except ValueError as error:
         raise GRPCError(Status.INVALID_ARGUMENT, str(error)) from None
@@ -86,28 +90,28 @@ def _encode_reply(meta: QueryMeta, rows: Iterable[bytes], *, rows_field: int, in
     return index + b"".join(bytes_field(rows_field, row) for row in rows), metadata
 
 
-async def _list_peerings(call: RemoteCaller, body: bytes, asked: Metadata) -> Reply:
-    reply = await _read(call, methods.PEERING_STATES, asked)
+async def _list_peerings(call: RemoteCaller, body: bytes, metadata: Metadata) -> Reply:
+    reply = await _read(call, methods.PEERING_STATES, metadata)
     return _encode_reply(reply, map(peering.PEERING.encode, reply.peerings), rows_field=1, index_field=2)
 
 
-async def _get_peering(call: RemoteCaller, body: bytes, asked: Metadata) -> Reply:
-    reply, name = await _read(call, methods.PEERING_STATES, asked), RawMessage(body).text(1).lower()
+async def _get_peering(call: RemoteCaller, body: bytes, metadata: Metadata) -> Reply:
+    reply, name = await _read(call, methods.PEERING_STATES, metadata), RawMessage(body).text(1).lower()
     rows = [peering.PEERING.encode(row) for row in reply.peerings if row.name.lower() == name]
     return _encode_reply(reply, rows, rows_field=1)
 
 
-async def _read_bundles(call: RemoteCaller, asked: Metadata, service: str = "") -> IndexedMessages:
-    return await _read(call, methods.PEERING_TRUST_BUNDLES, asked, allow_stale=True, service_name=service)
+async def _read_bundles(call: RemoteCaller, metadata: Metadata, service: str = "") -> IndexedMessages:
+    return await _read(call, methods.PEERING_TRUST_BUNDLES, metadata, allow_stale=True, service_name=service)
 
 
-async def _list_bundles(call: RemoteCaller, body: bytes, asked: Metadata) -> Reply:
+async def _list_bundles(call: RemoteCaller, body: bytes, metadata: Metadata) -> Reply:
     request = RawMessage(body)
-    reply = await _read_bundles(call, asked, "" if request.text(4) == "mesh-gateway" else request.text(1))
+    reply = await _read_bundles(call, metadata, "" if request.text(4) == "mesh-gateway" else request.text(1))
     return _encode_reply(reply, reply.messages, rows_field=2, index_field=1)
 
 
-async def _get_bundle(call: RemoteCaller, body: bytes, asked: Metadata) -> Reply:
-    reply, name = await _read_bundles(call, asked), RawMessage(body).text(1).lower()
+async def _get_bundle(call: RemoteCaller, body: bytes, metadata: Metadata) -> Reply:
+    reply, name = await _read_bundles(call, metadata), RawMessage(body).text(1).lower()
     rows = [row for row in reply.messages if RawMessage(row).text(NAME).lower() == name]
     return _encode_reply(reply, rows, rows_field=2, index_field=1)

@@ -157,17 +157,17 @@ class MetadataOperation(Record, kw_only=True):
         await propose(proposer, CommandType.SYSTEM_METADATA | IGNORE_UNKNOWN, request)
 
 
-def written_entry(tables: Tables, replaced: Sequence[ReplacedRow]) -> SystemMetadataEntry | None:
+def written_entry(tables: Tables, replaced_rows: Sequence[ReplacedRow]) -> SystemMetadataEntry | None:
     """Return the row that a commit has just created or replaced, or None. A metadata command writes one row."""
-    for table, key, _ in replaced:
+    for table, key, _ in replaced_rows:
         if table is tables.system_metadata:
             return tables.system_metadata.get(key)
     return None
 
 
-def deleted_entry(tables: Tables, replaced: Sequence[ReplacedRow]) -> SystemMetadataEntry | None:
+def deleted_entry(tables: Tables, replaced_rows: Sequence[ReplacedRow]) -> SystemMetadataEntry | None:
     """Return the row that a commit has just deleted, or None."""
-    for table, key, old in replaced:
+    for table, key, old in replaced_rows:
         if table is tables.system_metadata:
             return None if table.get(key) else old
     return None

@@ -71,10 +71,10 @@ def _enrollment_codec(struct_name: str) -> Codec[Any]:
     return Codec("JSON, with newer fields in a second object", encode, decode)
 
 
-def _encode_termination(farewell: PendingTermination) -> str:
+def _encode_termination(termination: PendingTermination) -> str:
     from pyconsul_agent.wire.peering import PENDING_TERMINATION
 
-    return base64.b64encode(PENDING_TERMINATION.encode(farewell)).decode()
+    return base64.b64encode(PENDING_TERMINATION.encode(termination)).decode()
 
 
 def _decode_termination(text: str) -> PendingTermination:

@@ -52,7 +52,7 @@ class MeteredDispatch:
             raise
         finally:
             meter = self._meter
-            meter.own_call(failed=has_failed, exceeded=was_rate_limited)
+            meter.own_call(failed=has_failed, rate_limited=was_rate_limited)
             consistent = read and request.require_consistent  # type: ignore[attr-defined]
             meter.record_request(self._now() - started_at, read=read, consistent=consistent, failed=has_failed)
 

@@ -109,7 +109,7 @@ def build_endpoints(
     connect = ConnectSwitch(config, store, lambda: _make_ca_duty(core, blocking, remote, http))
     catalog = Catalog(store, raft, blocking, sorter, datacenters.names, gate)
     request_cache = core.machine.proposed
-    keys = KeyValues(store, raft, blocking, now, ready=consistency.ready, proposed=request_cache)
+    keys = KeyValues(store, raft, blocking, now, ready=consistency.ready, proposed_requests=request_cache)
     lists = config.acl is not None and config.acl.key_list_policy
     history = _make_history_service(core, blocking, consistency, lists=lists)
     families: Sequence[EndpointProvider] = (
@@ -154,7 +154,7 @@ def build_endpoints(
             core.wan,
             datacenter=datacenter,
             datacenters=datacenters.names,
-            elsewhere=forwarder.to_datacenter,
+            forward_to_datacenter=forwarder.to_datacenter,
             names_permissions=config.presented.names_permissions,
         ),
         coordinates,
@@ -167,7 +167,7 @@ def build_endpoints(
             datacenter=datacenter,
             draw=env.random,
             uuid=env.uuid,
-            others=datacenters.others,
+            other_datacenters=datacenters.others,
             remote=remote,
             tokens=access.tokens,
             log=log,
@@ -203,7 +203,7 @@ def _make_history_service(core: Core, blocking: BlockingQueries, consistency: Co
         core.log,
         PeerJournals(core.pool, other_servers),
         last_index=lambda: raft.last_index,
-        settled=lambda: raft.settled,
+        is_state_settled=lambda: raft.settled,
         servers=lambda: _server_names(core),
         applied=lambda: raft.applied_index,
         prove=consistency.prove,

@@ -93,7 +93,7 @@ class ServerNode(ServerDelegate):
         )
         self._core = core
         self._log = log
-        self._leaving = False
+        self._is_leaving = False
         self._is_new_founder = False
         self._stopped = False
         self._tasks = TaskOwner(log)
@@ -148,7 +148,7 @@ class ServerNode(ServerDelegate):
             off={} if config.acl else {"ACL": ACLS_DISABLED_ERROR},
             datacenter=config.datacenter,
             primary_datacenter=config.primary_datacenter,
-            is_leaving=lambda: self._leaving or core.raft.is_stray or self._may_be_stray(),
+            is_leaving=lambda: self._is_leaving or core.raft.is_stray or self._may_be_stray(),
             settled=lambda: core.raft.settled,
             caught_up=lambda: core.raft.has_caught_up and state_watch.is_usable(),
             replies=core.pool.decoder,
@@ -180,7 +180,7 @@ class ServerNode(ServerDelegate):
                 lambda: len(timers),
                 datacenter=config.datacenter,
                 journal=core.history.journal,
-                more=lambda: (*self.peering.gauges(), *self.problems.gauges()),
+                extra_gauges=lambda: (*self.peering.gauges(), *self.problems.gauges()),
             ),
             LeaderWatch(
                 lambda: collect_inputs(core.raft, core.lan, config, self._bootstrapper.expect, self._search.names()),
@@ -262,7 +262,7 @@ class ServerNode(ServerDelegate):
             self.tokens,
             datacenter=config.datacenter,
             call=self._service.call,
-            settled=lambda: core.raft.settled and self._state_watch.is_usable(),
+            is_settled=lambda: core.raft.settled and self._state_watch.is_usable(),
             leader_address=lambda: core.raft.leader_address,
         )
         certificates = None
@@ -410,7 +410,7 @@ class ServerNode(ServerDelegate):
         return any(server_id != self._config.node_id for server_id in self._search.names())
 
     def _mark_leaving(self) -> None:
-        self._leaving = True
+        self._is_leaving = True
 
     def _on_leader_changed(self, address: str, id_: str) -> None:
         self._leader_watch.leader_changed(address)

@@ -142,8 +142,8 @@ class ServerEnrollment(Protocol):
     def endpoints(self) -> list[Endpoint]:
         """Return the RPC endpoints for enrollment."""
 
-    def anonymous(self, others: RequestDispatcher) -> RequestDispatcher:
-        """Return the service for callers without a certificate, which falls back to `others`."""
+    def anonymous(self, fallback_dispatcher: RequestDispatcher) -> RequestDispatcher:
+        """Return the service for callers without a certificate, which falls back to `fallback_dispatcher`."""
 
     def refuses(self, member: Member) -> bool:
         """Return whether to keep a member out of the catalog and raft: it is being removed, or poses as a server."""

@@ -81,7 +81,7 @@ class ServerReads:
             Relay,
             core.pool,
             self._log,
-            shared=True,
+            shares_calls=True,
             server=lambda: core.directory.server_at(raft.leader_address),
             retries=lambda server, error, took_s: error.may_retry(is_read=True),
         )
@@ -93,8 +93,8 @@ class ServerReads:
     def forwards(self, stale: bool) -> bool:
         return not stale and not self._limiter.limits_reads and self._dispatcher.forwards_reads()
 
-    def forward(self, name: str, body: bytes, stale: bool, answered: ReplyCallback) -> None:
-        self._own_forwarder.forward(name, body, answered)
+    def forward(self, name: str, body: bytes, stale: bool, on_reply: ReplyCallback) -> None:
+        self._own_forwarder.forward(name, body, on_reply)
 
     def key(self, key: bytes, secret: str, stale: bool) -> DirEntry | int | None:
         if self._limiter.limits_reads or not self._dispatcher.can_serve_reads(stale):
@@ -184,11 +184,11 @@ class ServerReads:
         result = self.key(key, secret, stale)
         return None if result is None else self._key_replies.encode(result, self.last_contact() if stale else 0)
 
-    def _queue_consistent_read(self, key: bytes, secret: str, answered: ReplyCallback) -> None:
+    def _queue_consistent_read(self, key: bytes, secret: str, on_reply: ReplyCallback) -> None:
         if not self._awaiting_leader_check:
             loop = asyncio.get_running_loop()
             loop.call_soon(lambda: inline.start(loop, self._prove_and_answer()))
-        self._awaiting_leader_check.append((key, secret, answered))
+        self._awaiting_leader_check.append((key, secret, on_reply))
 
     async def _prove_and_answer(self) -> None:
         """Serve the queued consistent reads after one shared leadership check. If it fails, use the general path."""

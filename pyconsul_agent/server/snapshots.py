@@ -184,16 +184,16 @@ class Snapshots:
         state: list[bytes] = []
         reader = ArchiveReader(state.append)
 
-        def feed(piece: bytes) -> bytes:
-            reader.feed(piece)
+        def feed(chunk: bytes) -> bytes:
+            reader.feed(chunk)
             state_data = b"".join(state)
             state.clear()
             return state_data
 
         async for data in archive:
             for offset in range(0, len(data), FEED_BYTES):
-                piece = data[offset : offset + FEED_BYTES]
-                if state_data := await self._worker(lambda piece=piece: feed(piece)):  # type: ignore[misc]
+                chunk = data[offset : offset + FEED_BYTES]
+                if state_data := await self._worker(lambda chunk=chunk: feed(chunk)):  # type: ignore[misc]
                     await scratch.write(state_data)
         meta = reader.finish()
         await scratch.finish()
@@ -214,10 +214,10 @@ class Snapshots:
         self._log.info("snapshot restored", id=meta.id, index=meta.index)
 
 
-def _next_archive_piece(packed: Iterator[bytes]) -> bytes:
+def _next_archive_piece(chunks: Iterator[bytes]) -> bytes:
     """Return about `CHUNK_BYTES` more bytes of an archive, or no bytes at its end. Runs on the worker."""
     parts, size = [], 0
-    for part in packed:
+    for part in chunks:
         parts.append(part)
         size += len(part)
         if size >= CHUNK_BYTES:

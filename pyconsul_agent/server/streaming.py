@@ -34,7 +34,10 @@ ReplyT = TypeVar("ReplyT")
 
 
 class Streaming:
-    """Serves gRPC connections (first byte 8). See `dispatch.Dispatcher` for `settled`. `call` makes operators' RPCs."""
+    """Serves gRPC connections (first byte 8).
+
+    See `dispatch.Dispatcher` for `is_settled`. `call` makes operators' RPCs.
+    """
 
     def __init__(
         self,
@@ -46,7 +49,7 @@ class Streaming:
         tokens: TokenResolver,
         *,
         datacenter: str,
-        settled: Callable[[], bool] = lambda: True,
+        is_settled: Callable[[], bool] = lambda: True,
         call: RemoteCaller | None = None,
         leader_address: Callable[[], str] = str,
     ) -> None:
@@ -58,7 +61,7 @@ class Streaming:
         self._servers = servers
         self._tokens = tokens
         self._datacenter = datacenter
-        self._is_settled = settled
+        self._is_settled = is_settled
         self._store = store
         self.feeds = Feeds(store)
         self._server: GRPCServer | None = None

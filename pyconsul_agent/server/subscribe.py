@@ -45,13 +45,13 @@ class Subscriptions:
         tokens: TokenResolver,
         datacenter: str,
         remote: RemoteSubscribe,
-        settled: Callable[[], bool],
+        is_settled: Callable[[], bool],
         store: Store,
     ) -> None:
         self._feeds = feeds
         self._store = store
         self._tokens = tokens
-        self._is_settled = settled
+        self._is_settled = is_settled
         self._datacenter = datacenter
         self._subscribe_remote = remote
 

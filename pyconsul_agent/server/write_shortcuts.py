@@ -32,7 +32,10 @@ _KVS_TYPE_BYTE = bytes((CommandType.KVS,))
 
 
 class ServerWrites:
-    """Proposes KV writes like `KVS.Apply`, and counts them like `server.metered`. `others` serves all other methods."""
+    """Proposes KV writes like `KVS.Apply`, and counts them like `server.metered`.
+
+    `serve_other_calls` serves all other methods.
+    """
 
     def __init__(
         self,
@@ -41,7 +44,7 @@ class ServerWrites:
         limiter: RequestLimiter,
         tokens: TokenResolver,
         quota: Quota,
-        others: FastPathHandler,
+        serve_other_calls: FastPathHandler,
     ) -> None:
         self.datacenter = core.config.datacenter
         self._raft = core.raft
@@ -55,7 +58,7 @@ class ServerWrites:
         self._limiter = limiter
         self._tokens = tokens
         self._quota = quota
-        self._serve_other_calls = others
+        self._serve_other_calls = serve_other_calls
         self._has_acls = core.config.acl is not None
 
     def is_open(self) -> bool:
@@ -73,14 +76,14 @@ class ServerWrites:
         else:
             answered(None)
 
-    def _serve_write(self, body: bytes, answered: ReplyCallback) -> bool:
+    def _serve_write(self, body: bytes, on_reply: ReplyCallback) -> bool:
         # The request is re-encoded for the log. The caller's bytes could hold a field twice, or in a form that only our
         # decoder accepts, and a Consul server would then apply something other than what was authorized here.
         try:
             request = msgpack.decode(KVSRequest, body)
         except DecodeError:  # the general path reports it, or reads the rest of the request
             return False
-        return self._propose(request, msgpack.encode(request), partial(self._on_proposal_done, answered, False))
+        return self._propose(request, msgpack.encode(request), partial(self._on_proposal_done, on_reply, False))
 
     def _propose(self, request: KVSRequest, body: bytes, ended: partial[None]) -> bool:
         """Propose a request that is encoded in `body`. Return False if it needs the general path."""
@@ -109,7 +112,7 @@ class ServerWrites:
             return False
         return self._store.lock_delays.remaining_s(entry.key, self._now()) <= 0
 
-    def _on_proposal_done(self, answered: ReplyCallback, is_own: bool, result: object, seconds: float) -> None:
+    def _on_proposal_done(self, on_reply: ReplyCallback, is_own: bool, result: object, seconds: float) -> None:
         """Report what the state machine returned, or the error that ended the proposal."""
         has_failed = isinstance(result, Exception)
         self._latency_samples.add(seconds * 1000)
@@ -118,9 +121,9 @@ class ServerWrites:
         try:
             if has_failed:
                 self._meter.record_request(seconds, read=False, consistent=False, failed=True)
-                answered(RPCError(f"{APPLY_FAILED}{result}"))
+                on_reply(RPCError(f"{APPLY_FAILED}{result}"))
             else:
-                answered(TRUE if result is True else FALSE)
+                on_reply(TRUE if result is True else FALSE)
         except Exception as error:  # this runs in Raft's task, which a client connection error must not stop
             self._log.error(
                 "No response sent for a write", method=KVS_APPLY.name, error=f"{type(error).__name__}: {error}"

@@ -42,7 +42,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     simulated_s = 0.0
     while count < args.seeds or simulated_s < args.hours * 3600:
         outcome = run_seed(
-            args.seed + count, profile, say=_print if args.verbose else None, only=args.faults, tls=args.tls
+            args.seed + count, profile, print_line=_print if args.verbose else None, only=args.faults, tls=args.tls
         )
         count += 1
         simulated_s += outcome.virtual_s
@@ -59,14 +59,17 @@ def main(arguments: Sequence[str] | None = None) -> int:
     return _print_summary(count, failures, simulated_s, started_at)
 
 
-def _print_summary(count: int, failed: int, simulated_s: float, began: float) -> int:
+def _print_summary(count: int, failure_count: int, simulated_s: float, cpu_start_s: float) -> int:
     """Print the summary line and return the exit code.
 
     The speed is based on CPU time, so other load does not skew it.
     """
-    speed = simulated_s / max(cpu_time_s() - began, 1e-9)
-    print(f"{count - failed} passed, {failed} failed: {simulated_s / 3600:.1f} simulated hours, {speed:.0f}x real time")
-    return 1 if failed else 0
+    speed = simulated_s / max(cpu_time_s() - cpu_start_s, 1e-9)
+    print(
+        f"{count - failure_count} passed, {failure_count} failed: {simulated_s / 3600:.1f} simulated hours, "
+        f"{speed:.0f}x real time"
+    )
+    return 1 if failure_count else 0
 
 
 def _run_raft_only(first: int, seeds: int, hours: float) -> int:
@@ -91,8 +94,8 @@ def _rerun_shrunk(outcome: Outcome, profile: Profile) -> Outcome:
     positions = range(len(outcome.run_plan.plan)) if outcome.run_plan.only is None else outcome.run_plan.only
     all_faults = tuple(positions)
 
-    def fails(kept: tuple[int, ...]) -> bool:
-        subset = tuple(all_faults[position] for position in kept)
+    def fails(selection: tuple[int, ...]) -> bool:
+        subset = tuple(all_faults[position] for position in selection)
         has_failed = bool(run_seed(outcome.seed, profile, only=subset, tls=outcome.run_plan.tls).failure)
         print(
             f"seed {outcome.seed}: {len(subset)} of {len(all_faults)} faults: {'fails' if has_failed else 'passes'}",
@@ -100,8 +103,8 @@ def _rerun_shrunk(outcome: Outcome, profile: Profile) -> Outcome:
         )
         return has_failed
 
-    kept = tuple(all_faults[position] for position in minimal_failing_subset(len(all_faults), fails))
-    shrunk = run_seed(outcome.seed, profile, only=kept, tls=outcome.run_plan.tls)
+    selection = tuple(all_faults[position] for position in minimal_failing_subset(len(all_faults), fails))
+    shrunk = run_seed(outcome.seed, profile, only=selection, tls=outcome.run_plan.tls)
     print(shrunk.run_plan.text())
     return shrunk
 

@@ -38,8 +38,8 @@ class SimClock:
     def monotonic(self) -> float:
         return self._loop.time()
 
-    def lag(self, due: float) -> float:
-        return max(self._loop.time() - due, 0.0)
+    def lag(self, due_at: float) -> float:
+        return max(self._loop.time() - due_at, 0.0)
 
     def boottime(self) -> float:
         return self._loop.time() + BOOTTIME_AHEAD_S

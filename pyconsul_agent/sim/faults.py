@@ -238,16 +238,16 @@ class FaultDriver:
             if other is not node:
                 self._network.uncut(node.host, other.host)
 
-    async def _halves(self, fault: Fault, one: Node, other: Node) -> None:
-        rest = [node.host for node in self._cluster.nodes.values() if node not in (one, other)]
-        self._network.partition([[one.host, other.host], rest])
+    async def _halves(self, fault: Fault, first: Node, other: Node) -> None:
+        rest = [node.host for node in self._cluster.nodes.values() if node not in (first, other)]
+        self._network.partition([[first.host, other.host], rest])
         await asyncio.sleep(fault.lasts_s)
         self._network.partition([])
 
-    async def _one_way(self, fault: Fault, one: Node, other: Node) -> None:
-        self._network.cut(one.host, other.host, one_way=True)
+    async def _one_way(self, fault: Fault, source: Node, other: Node) -> None:
+        self._network.cut(source.host, other.host, one_way=True)
         await asyncio.sleep(fault.lasts_s)
-        self._network.uncut(one.host, other.host)
+        self._network.uncut(source.host, other.host)
 
     async def _loss(self, fault: Fault) -> None:
         await self._degrade_all_links(fault.lasts_s, {"loss": fault.strength, "duplicate": 0.05, "reorder": 0.1})

@@ -56,15 +56,15 @@ class SimHost:
         self._next_port = low if port == high else port + 1
         return port
 
-    def take_port(self, taken: Sequence[Address], network: str, ip: str, port: int) -> Address:
+    def take_port(self, bound_addresses: Sequence[Address], network: str, ip: str, port: int) -> Address:
         """Return the address to bind, choosing a free port for port 0. Raises NetError with Go's wording."""
         if ip not in WILDCARDS and not self.owns(ip):
             raise listen_failure(network, endpoint(ip, port), OSError(errno.EADDRNOTAVAIL, ""))
         if port == 0:
             port = self.ephemeral_port()
-            while any(bound[1] == port for bound in taken):
+            while any(bound[1] == port for bound in bound_addresses):
                 port = self.ephemeral_port()
-        for bound_ip, bound_port in taken:
+        for bound_ip, bound_port in bound_addresses:
             if bound_port == port and (bound_ip == ip or bound_ip in WILDCARDS or ip in WILDCARDS):
                 raise listen_failure(network, endpoint(ip, port), OSError(errno.EADDRINUSE, ""))
         return ip, port

@@ -103,13 +103,13 @@ class SimNet:
 
     async def questions(
         self,
-        quick: Callable[[bytes], bytes | None],
+        try_fast_reply: Callable[[bytes], bytes | None],
         receive: Callable[[bytes, Address, Callable[[bytes], None]], None],
         host: str,
         port: int,
     ) -> Datagrams:
         def arrived(data: bytes, from_: Address) -> None:
-            answer = quick(data)
+            answer = try_fast_reply(data)
             if answer is None:
                 receive(data, from_, lambda reply: socket.send(reply, from_))
             else:

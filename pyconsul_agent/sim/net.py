@@ -147,14 +147,14 @@ class SimNetwork:
         self._cut_links.pop((b, a), None)
         self.changed()
 
-    def block_port(self, a: str | SimHost, b: str | SimHost, port: int, *, established: bool = True) -> None:
+    def block_port(self, a: str | SimHost, b: str | SimHost, port: int, *, include_established: bool = True) -> None:
         """Drop new TCP connections from `a` to a port on `b`, as a firewall would.
 
-        With `established`, existing connections are also reset.
+        With `include_established`, existing connections are also reset.
         """
         source, target = self.find(a), self.find(b)
         self._blocked_ports[source.name, target.name, port] = None
-        for transport in list(self._transports) if established else ():
+        for transport in list(self._transports) if include_established else ():
             other = transport.pipe.receiver
             if transport.host is source and other.host is target and transport.peer[1] == port:
                 for end in (transport, other):
@@ -248,15 +248,15 @@ class SimNetwork:
 
     # --- datagrams ----------------------------------------------------------------------------------------------------
 
-    def send_datagram(self, socket: SimDatagrams, data: bytes, to: Address) -> None:
-        if to in self.groups:
-            for member in self.groups[to]:
+    def send_datagram(self, socket: SimDatagrams, data: bytes, destination: Address) -> None:
+        if destination in self.groups:
+            for member in self.groups[destination]:
                 if self.reaches(socket.host, member.host):
                     delay = self.latency(socket.host, member.host)
-                    self.call_later(delay, self._deliver_to_group, member, data, socket.local, to)
+                    self.call_later(delay, self._deliver_to_group, member, data, socket.local, destination)
             return
-        source, target = socket.host, self._target_host(socket.host, to[0])
-        ip = socket.local[0] if socket.local[0] not in WILDCARDS else source.source_ip(to[0])
+        source, target = socket.host, self._target_host(socket.host, destination[0])
+        ip = socket.local[0] if socket.local[0] not in WILDCARDS else source.source_ip(destination[0])
         if target is None or not self.reaches(source, target) or len(data) > DATAGRAM_BYTES_MAX:
             return
         link = self.options(source, target)
@@ -269,7 +269,7 @@ class SimNetwork:
             delay = self.latency(source, target)
             if link.reorder and source is not target and self.random.random() < link.reorder:
                 delay += self.random.uniform(0, 10 * link.latency_s)
-            self.call_later(delay, self._deliver_datagram, source, target, data, (ip, socket.local[1]), to)
+            self.call_later(delay, self._deliver_datagram, source, target, data, (ip, socket.local[1]), destination)
 
     def _deliver_datagram(self, source: SimHost, target: SimHost, data: bytes, from_: Address, to: Address) -> None:
         if not self.reaches(source, target):

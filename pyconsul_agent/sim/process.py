@@ -40,7 +40,7 @@ class SimProcess:
         self._owner: Owner | None = None
         self._context: contextvars.Context
         self._task: asyncio.Task[object] | None = None
-        self._ended: asyncio.Future[None]
+        self._exit_future: asyncio.Future[None]
         self._error: BaseException | None = None
         self._pending_calls: dict[asyncio.Future[Any], None] = {}
         self._clean_exits: list[Owner] = []
@@ -68,7 +68,7 @@ class SimProcess:
         self.start_count += 1
         self._error = None
         self._owner = Owner(f"{self.name}#{self.start_count}")
-        self._ended = self._world.loop.create_future()
+        self._exit_future = self._world.loop.create_future()
         self._context = contextvars.Context()
         self._context.run(CURRENT_OWNER.set, self._owner)
         rng = self._world.draw(f"env/{self._owner.name}")
@@ -112,8 +112,8 @@ class SimProcess:
             if not call.done():
                 call.set_exception(ProcessKilled(owner.name))
         self._pending_calls.clear()
-        if not self._ended.done():
-            self._ended.set_result(None)
+        if not self._exit_future.done():
+            self._exit_future.set_result(None)
 
     def pause(self) -> None:
         """Pause the process as SIGSTOP would. Its sockets keep receiving data until their buffers are full."""
@@ -144,7 +144,7 @@ class SimProcess:
 
     async def wait(self) -> None:
         """Wait until the process exits or is killed. Re-raises any exception from `main`."""
-        await asyncio.shield(self._ended)
+        await asyncio.shield(self._exit_future)
         if self._error is not None:
             raise self._error
 

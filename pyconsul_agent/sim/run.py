@@ -160,7 +160,7 @@ def run_seed(
     seed: int,
     profile: Profile,
     *,
-    say: Callable[[str], None] | None = None,
+    print_line: Callable[[str], None] | None = None,
     only: tuple[int, ...] | None = None,
     tls: bool = False,
 ) -> Outcome:
@@ -173,7 +173,7 @@ def run_seed(
     plan.only, plan.tls = only, tls
     started_at = time.perf_counter()
     with World(seed, link=plan.link, steps_max=STEPS_MAX, time_max_s=TIME_MAX_S) as world:
-        run = SeedRun(world, plan, say)
+        run = SeedRun(world, plan, print_line)
         failure = ""
         try:
             world.run(run.scenario())
@@ -196,23 +196,23 @@ def run_seed(
 class SeedRun:
     """The cluster, workload and checkers for running one seed."""
 
-    def __init__(self, world: World, drawn: RunPlan, say: Callable[[str], None] | None) -> None:
+    def __init__(self, world: World, run_plan: RunPlan, print_line: Callable[[str], None] | None) -> None:
         self.world = world
-        self.run_plan = drawn
-        self._print_line = say
-        self.cluster = Cluster(world, verbose=say)
-        containers = PROFILES[drawn.profile].containers
+        self.run_plan = run_plan
+        self._print_line = print_line
+        self.cluster = Cluster(world, verbose=print_line)
+        containers = PROFILES[run_plan.profile].containers
         image: Mapping[str, Any] = self._set_up_containers() if containers else {}
         self.cluster.add_example(
-            servers=drawn.servers,
+            servers=run_plan.servers,
             **image,
-            performance={"raft_multiplier": drawn.raft_multiplier},
-            raft_snapshot_threshold=drawn.snapshot_threshold,
+            performance={"raft_multiplier": run_plan.raft_multiplier},
+            raft_snapshot_threshold=run_plan.snapshot_threshold,
             raft_snapshot_interval="5s",
-            raft_trailing_logs=drawn.trailing_logs,
+            raft_trailing_logs=run_plan.trailing_logs,
         )
         self._election_checker = ElectionDeadlineChecker(self.cluster, within_s=LEADER_WITHIN_S) if containers else None
-        if drawn.tls:
+        if run_plan.tls:
             enable_tls(self.cluster)
         self.applied_log = AppliedLog()
         self.leaders = SingleLeaderChecker()
@@ -220,13 +220,13 @@ class SeedRun:
         self.cluster.probes.elected.append(self._on_elected)
         self.cluster.probes.applied.append(self._on_applied)
         self.violations: list[Violation] = []
-        self.load = Workload(self.cluster, self.applied_log, drawn.load, world.draw("workload"))
+        self.load = Workload(self.cluster, self.applied_log, run_plan.load, world.draw("workload"))
         self.history = self.load.history
-        plan = schedule(drawn.faults, self.cluster, world.draw("faults"))
-        drawn.plan = plan if drawn.only is None else [plan[position] for position in drawn.only]
-        self.driver = FaultDriver(self.cluster, drawn.plan)
-        if say is not None:
-            say(drawn.text() + "\n")
+        plan = schedule(run_plan.faults, self.cluster, world.draw("faults"))
+        run_plan.plan = plan if run_plan.only is None else [plan[position] for position in run_plan.only]
+        self.driver = FaultDriver(self.cluster, run_plan.plan)
+        if print_line is not None:
+            print_line(run_plan.text() + "\n")
 
     def _set_up_containers(self) -> Mapping[str, Any]:
         """Set up the container network and return the agents' settings.
@@ -236,7 +236,7 @@ class SeedRun:
         rng = self.world.draw("containers")
         use_names = rng.random() < 0.5
         self.cluster.containers = ContainerNetwork(
-            self.cluster, fresh=use_names and rng.random() < 0.3, named=use_names
+            self.cluster, fresh_addresses=use_names and rng.random() < 0.3, dns_names=use_names
         )
         return {**IMAGE_SETTINGS, **({"join": "server1"} if use_names else {})}
 

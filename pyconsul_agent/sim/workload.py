@@ -79,7 +79,7 @@ class Workload:
         self._options = options
         self._random = rng
         self._running = True
-        self._known: dict[str, int] = {}
+        self._known_indexes: dict[str, int] = {}
         self._env: Env
         self._ready = asyncio.Event()
         self._finished = asyncio.Event()

@@ -131,15 +131,15 @@ def _with_link_names(txn: Txn, token: ACLToken, rules: TokenRules) -> ACLToken:
 
 
 def _resolve_link_name(
-    table: Table[ACLPolicy] | Table[ACLRole], link_id: str, old: str, what: str, rules: TokenRules
+    table: Table[ACLPolicy] | Table[ACLRole], link_id: str, old: str, kind: str, rules: TokenRules
 ) -> str:
     if not link_id:
-        raise RPCError(f"Encountered a Token with {what} linked by Name in the state store")
+        raise RPCError(f"Encountered a Token with {kind} linked by Name in the state store")
     row = table.get(row_id(link_id))
     if row is not None:
         return row.name
     if not rules.allow_missing_links:
-        raise RPCError(f"No such {'policy' if what == 'policies' else 'role'} with ID: {link_id}")
+        raise RPCError(f"No such {'policy' if kind == 'policies' else 'role'} with ID: {link_id}")
     return old
 
 
@@ -243,10 +243,10 @@ def put_policy(txn: Txn, policy: ACLPolicy) -> None:
     txn.raise_index(POLICIES)
 
 
-def _reject_duplicate_name(table: Table[ACLPolicy] | Table[ACLRole], row: ACLPolicy | ACLRole, what: str) -> None:
+def _reject_duplicate_name(table: Table[ACLPolicy] | Table[ACLRole], row: ACLPolicy | ACLRole, kind: str) -> None:
     other = table.first("name", fold(row.name))
     if other is not None and other.id != row.id:
-        raise RPCError(f"A {what} with name {quote(row.name)} already exists")
+        raise RPCError(f"A {kind} with name {quote(row.name)} already exists")
 
 
 def delete_policy(txn: Txn, policy_id: str) -> None:

@@ -117,11 +117,11 @@ def _rows(table: Table[RowT], ids: Iterable[str] | None) -> list[RowT]:
     return [row for link_id in dict.fromkeys(ids) if (row := table.get(row_id(link_id))) is not None]
 
 
-def _parse_uuid(text: str, what: str) -> bytes:
+def _parse_uuid(text: str, kind: str) -> bytes:
     try:
         return uuid_key(text)
     except ValueError as error:
-        raise RPCError(f"failed acl {what} lookup: index error: {error}") from None
+        raise RPCError(f"failed acl {kind} lookup: index error: {error}") from None
 
 
 # --- links ------------------------------------------------------------------------------------------------------

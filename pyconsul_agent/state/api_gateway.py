@@ -91,8 +91,10 @@ def _entries_of_kind(tables: Tables, kind: str) -> list[Any]:
     return tables.config_entries.scan(config_entry.entry_key(kind, ""))
 
 
-def _condition(kind: str, holds: bool, reason: str, message: str, about: ResourceReference = WHOLE_ENTRY) -> Condition:
-    return Condition(type=kind, status=str(holds), reason=reason, message=message, resource=about)
+def _condition(
+    kind: str, status: bool, reason: str, message: str, resource: ResourceReference = WHOLE_ENTRY
+) -> Condition:
+    return Condition(type=kind, status=str(status), reason=reason, message=message, resource=resource)
 
 
 def _route_reference(route: Route) -> ResourceReference:
@@ -320,12 +322,14 @@ def _status_write(entry: ControlledEntry, conditions: Sequence[Condition], now: 
     return [EntryWrite(SET_STATUS, replace(entry, status=Status(conditions=tuple(new_conditions))))]
 
 
-def _binding_write(wanted: BoundAPIGatewayConfigEntry, stored: BoundAPIGatewayConfigEntry | None) -> list[EntryWrite]:
-    if stored is None:
-        return [EntryWrite(UPSERT, wanted)]
-    if _comparable_binding(stored) == _comparable_binding(wanted):
+def _binding_write(
+    desired: BoundAPIGatewayConfigEntry, existing: BoundAPIGatewayConfigEntry | None
+) -> list[EntryWrite]:
+    if existing is None:
+        return [EntryWrite(UPSERT, desired)]
+    if _comparable_binding(existing) == _comparable_binding(desired):
         return []
-    return [EntryWrite(UPSERT, replace(wanted, modify_index=stored.modify_index))]
+    return [EntryWrite(UPSERT, replace(desired, modify_index=existing.modify_index))]
 
 
 def _comparable_binding(entry: BoundAPIGatewayConfigEntry) -> object:

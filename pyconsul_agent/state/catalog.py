@@ -240,10 +240,10 @@ def instances_at_address(store: Store, watch: WatchSet, address: str) -> tuple[i
     return store.index(NODES, SERVICES), rows
 
 
-def has_tags(service: NodeService, wanted: Iterable[str]) -> bool:
+def has_tags(service: NodeService, tags: Iterable[str]) -> bool:
     """Return whether a service has all these tags, ignoring case."""
     service_tags = {tag.lower() for tag in service.tags or ()}
-    return all(tag.lower() in service_tags for tag in wanted)
+    return all(tag.lower() in service_tags for tag in tags)
 
 
 def service_node(store: Store, row: ServiceRow) -> ServiceNode:

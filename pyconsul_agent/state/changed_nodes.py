@@ -27,9 +27,9 @@ class ChangedNodes:
         self._recent_node_keys: deque[bytes] = deque(maxlen=CHANGES_MAX)
         """The node keys of the last `min(position, CHANGES_MAX)` changes, newest first."""
 
-    def record_commit(self, touched: Iterable[ChangedKey]) -> None:
+    def record_commit(self, changed_keys: Iterable[ChangedKey]) -> None:
         """Record the nodes that a commit touched."""
-        nodes = {node_of(key) for table, key in touched if table in _KEYED_BY_NODE}
+        nodes = {node_of(key) for table, key in changed_keys if table in _KEYED_BY_NODE}
         self._recent_node_keys.extendleft(nodes)
         self.position += len(nodes)
 

@@ -183,19 +183,19 @@ def has_destination(entry: ConfigEntry | None) -> bool:
     return isinstance(entry, ServiceConfigEntry) and entry.destination is not None
 
 
-def compare_and_set(txn: Txn, wanted: int, entry: ConfigEntry, *, with_status: bool = False) -> bool:
-    """Store the entry if the current ModifyIndex is `wanted` (0: no entry). Return whether it was stored."""
+def compare_and_set(txn: Txn, expected_index: int, entry: ConfigEntry, *, with_status: bool = False) -> bool:
+    """Store the entry if the current ModifyIndex is `expected_index` (0: no entry). Return whether it was stored."""
     existing = txn.tables.config_entries.get(entry_key(entry_kind(entry), entry_name(entry)))
-    if (existing.modify_index if existing is not None else 0) != wanted:
+    if (existing.modify_index if existing is not None else 0) != expected_index:
         return False
     put(txn, entry, with_status=with_status)
     return True
 
 
-def compare_and_delete(txn: Txn, wanted: int, kind: str, name: str) -> bool:
-    """Delete the entry if its ModifyIndex is `wanted`. Return whether it was deleted."""
+def compare_and_delete(txn: Txn, expected_index: int, kind: str, name: str) -> bool:
+    """Delete the entry if its ModifyIndex is `expected_index`. Return whether it was deleted."""
     existing = txn.tables.config_entries.get(entry_key(kind, name))
-    if existing is None or existing.modify_index != wanted:
+    if existing is None or existing.modify_index != expected_index:
         return False
     delete(txn, kind, name)
     return True
@@ -463,17 +463,17 @@ def chain_entries(tables: Tables, service: str, overrides: Overrides | None = No
     return entries, read_keys
 
 
-def _read_transitively(todo: dict[str, str], seen: dict[str, str], read: Any, into: dict[str, Any]) -> None:
+def _read_transitively(todo: dict[str, str], visited: dict[str, str], read: Any, entries: dict[str, Any]) -> None:
     """Read the entries of the services in `todo`, and transitively of all services that they refer to."""
     stack = sorted(todo.items())
     while stack:
         folded_name, name = stack.pop()
-        if folded_name in seen:
+        if folded_name in visited:
             continue
-        seen[folded_name] = name
+        visited[folded_name] = name
         entry = read(name)
         if entry is not None:
-            into[folded_name] = entry
+            entries[folded_name] = entry
             stack += [(key(other), other) for other in sorted(related_services(entry))]
 
 

@@ -33,14 +33,14 @@ def meta_problems(meta: Mapping[str, str] | None) -> list[str]:
     return problems
 
 
-def methods_problem(where: str, methods: Iterable[str] | None) -> str | None:
+def methods_problem(location: str, methods: Iterable[str] | None) -> str | None:
     """Return the first problem in a list of uppercase HTTP methods, or None."""
     seen_methods = set()
     for method in methods or ():
         if method not in HTTP_METHODS:
-            return f"{where} contains an invalid method {quote(method)}"
+            return f"{location} contains an invalid method {quote(method)}"
         if method in seen_methods:
-            return f"{where} contains {quote(method)} more than once"
+            return f"{location} contains {quote(method)} more than once"
         seen_methods.add(method)
     return None
 

@@ -35,30 +35,30 @@ def entries_by_key(entries: Iterable[ConfigEntry]) -> Entries:
     }
 
 
-def differences(here: Entries, there: Entries) -> list[Write]:
-    """Return the writes that make `here` equal to `there`, in no particular order."""
-    upserts = [(UPSERT, entry) for key, entry in there.items() if here.get(key) != entry]
-    return upserts + [(DELETE, entry) for key, entry in here.items() if key not in there]
+def differences(here: Entries, remote: Entries) -> list[Write]:
+    """Return the writes that make `here` equal to `remote`, in no particular order."""
+    upserts = [(UPSERT, entry) for key, entry in remote.items() if here.get(key) != entry]
+    return upserts + [(DELETE, entry) for key, entry in here.items() if key not in remote]
 
 
-def plan_indirect_writes(here: Entries, there: Entries) -> Steps[list[Write]]:
-    """Plan writes from `here` to `there` when the differences have no valid order. Raises RPCError if that fails."""
-    names = _affected_names(differences(here, there), [*here.values(), *there.values()])
-    affected_entries = [entry for entry in here.values() if entry_name(entry) in names]
+def plan_indirect_writes(local: Entries, remote: Entries) -> Steps[list[Write]]:
+    """Plan writes from `local` to `remote` when the differences have no valid order. Raises RPCError if that fails."""
+    names = _affected_names(differences(local, remote), [*local.values(), *remote.values()])
+    affected_entries = [entry for entry in local.values() if entry_name(entry) in names]
     scratch = _ScratchStore()
-    yield from map_in_slices(list(here.values()), scratch.insert)
+    yield from map_in_slices(list(local.values()), scratch.insert)
     yield from scratch.write_all([write for entry in affected_entries for write in _removal_writes(entry)])
-    if any(map(config_entry.is_permissive, (entry for _, entry in differences(here, there)))):
-        mesh = here.get(config_entry.entry_key(kinds.MESH, kinds.MESH))
+    if any(map(config_entry.is_permissive, (entry for _, entry in differences(local, remote)))):
+        mesh = local.get(config_entry.entry_key(kinds.MESH, kinds.MESH))
         mesh = mesh if isinstance(mesh, MeshConfigEntry) else MeshConfigEntry()
         yield from scratch.write_all([(UPSERT, replace(mesh, allow_enabling_permissive_mutual_tls=True))])
     # Write the defaults first, since they constrain the other entries. Then write the subsets, to which resolvers may
     # refer in a cycle.
     defaults = (kinds.SERVICE_DEFAULTS, kinds.PROXY_DEFAULTS)
-    yield from scratch.write_all([write for write in scratch.missing(there) if entry_kind(write[1]) in defaults])
-    resolvers = [write for op, write in scratch.missing(there) if op == UPSERT]
+    yield from scratch.write_all([write for write in scratch.missing(remote) if entry_kind(write[1]) in defaults])
+    resolvers = [write for op, write in scratch.missing(remote) if op == UPSERT]
     yield from scratch.write_all([write for resolver in resolvers for write in _resolver_unlink_writes(resolver)])
-    yield from scratch.write_all(scratch.missing(there))
+    yield from scratch.write_all(scratch.missing(remote))
     return scratch.written
 
 
@@ -101,8 +101,8 @@ class _ScratchStore:
         with self._store.begin(1) as txn:
             config_entry.insert(txn, entry)
 
-    def missing(self, there: Entries) -> list[Write]:
-        return differences(entries_by_key(self._store.tables.config_entries.scan()), there)
+    def missing(self, remote: Entries) -> list[Write]:
+        return differences(entries_by_key(self._store.tables.config_entries.scan()), remote)
 
     def write_all(self, writes: list[Write]) -> Steps[None]:
         """Apply the writes, each as soon as it is valid. Raises RPCError if one never is."""

@@ -51,18 +51,18 @@ SUBSET_LENGTH_MAX = 63
 _SUBSET_NAME_PATTERN = patterns.pattern(r"[a-z0-9]([a-z0-9-]*[a-z0-9])?")
 
 
-def validate_entry(entry: EntryT, presented: Presented = DEFAULT) -> EntryT:
+def validate_entry(entry: EntryT, presented_version: Presented = DEFAULT) -> EntryT:
     """Normalize and validate an entry, and return it. Raises RPCError if it is invalid."""
     from pyconsul_agent.state import config_rules_fields
 
-    if presented.strict_entry_validation:
+    if presented_version.strict_entry_validation:
         config_rules_fields.validate_strictly(entry)
     kind = entry_kind(entry)
     if kind not in KINDS or not KINDS[kind].written_by_users:
         raise RPCError(f"invalid config entry kind: {kind}")
     entry = normalize_entry(entry)
     for rules in rules_of(kind):
-        rules.check(entry, presented)
+        rules.check(entry, presented_version)
     return entry
 
 
@@ -155,25 +155,25 @@ def _validate_router(entry: ServiceRouterConfigEntry) -> None:
             )
 
 
-def _validate_match(where: str, match: ServiceRouteHTTPMatch) -> None:
+def _validate_match(location: str, match: ServiceRouteHTTPMatch) -> None:
     for name, path in (("PathExact", match.path_exact), ("PathPrefix", match.path_prefix)):
         if path and not path.startswith("/"):
-            raise RPCError(f"{where} {name} doesn't start with '/': {quote(path)}")
+            raise RPCError(f"{location} {name} doesn't start with '/': {quote(path)}")
     if sum(map(bool, (match.path_exact, match.path_prefix, match.path_regex))) > 1:
-        raise RPCError(f"{where} should only contain at most one of PathExact, PathPrefix, or PathRegex")
+        raise RPCError(f"{location} should only contain at most one of PathExact, PathPrefix, or PathRegex")
     for position, header in enumerate(match.header or ()):
         if not header.name:
-            raise RPCError(f"{where} Header[{position}] missing required Name field")
+            raise RPCError(f"{location} Header[{position}] missing required Name field")
         if sum(map(bool, (header.present, header.exact, header.regex, header.prefix, header.suffix))) != 1:
             raise RPCError(
-                f"{where} Header[{position}] should only contain one of Present, Exact, Prefix, Suffix, or Regex"
+                f"{location} Header[{position}] should only contain one of Present, Exact, Prefix, Suffix, or Regex"
             )
     for position, parameter in enumerate(match.query_param or ()):
         if not parameter.name:
-            raise RPCError(f"{where} QueryParam[{position}] missing required Name field")
+            raise RPCError(f"{location} QueryParam[{position}] missing required Name field")
         if sum(map(bool, (parameter.present, parameter.exact, parameter.regex))) != 1:
-            raise RPCError(f"{where} QueryParam[{position}] should only contain one of Present, Exact, or Regex")
-    if (problem := methods_problem(f"{where} Methods", match.methods)) is not None:
+            raise RPCError(f"{location} QueryParam[{position}] should only contain one of Present, Exact, or Regex")
+    if (problem := methods_problem(f"{location} Methods", match.methods)) is not None:
         raise RPCError(problem)
 
 
@@ -355,15 +355,17 @@ def _validate_ingress(entry: IngressGatewayConfigEntry, presented: Presented) ->
         _validate_listener(listener, presented, tls=entry.tls.enabled)
 
 
-def _validate_listener(listener: IngressListener, presented: Presented, *, tls: bool) -> None:
+def _validate_listener(listener: IngressListener, presented_version: Presented, *, tls: bool) -> None:
     protocol, services, suffix = listener.protocol, listener.services or (), f"(listener on port {listener.port})"
     if protocol not in LISTENER_PROTOCOLS:
         raise RPCError(f"protocol must be 'tcp', 'http', 'http2', or 'grpc'. '{protocol}' is an unsupported protocol")
     if not services:
         raise RPCError(f"No service declared for listener with port {listener.port}")
-    if protocol != "http" and len(services) > 1 and (protocol == "tcp" or not presented.later_entries):
+    if protocol != "http" and len(services) > 1 and (protocol == "tcp" or not presented_version.later_entries):
         protocols = (
-            "L7 protocols, 'http', 'grpc' and 'http2'" if presented.reworded_entry_errors else "protocol = 'http'"
+            "L7 protocols, 'http', 'grpc' and 'http2'"
+            if presented_version.reworded_entry_errors
+            else "protocol = 'http'"
         )
         raise RPCError(f"Multiple services per listener are only supported for {protocols} {suffix}")
     names, hosts = set(), set()

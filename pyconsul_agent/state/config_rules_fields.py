@@ -250,7 +250,7 @@ def _sds_problems(
     entry: entries.IngressGatewayConfigEntry,
     listener: entries.IngressListener,
     service: entries.IngressService,
-    at: str,
+    location: str,
 ) -> Problems:
     """Yield the problems in the SDS settings. A certificate needs a cluster at its level or above, and vice versa."""
     outer, middle, inner = (
@@ -268,9 +268,9 @@ def _sds_problems(
     if middle.cert_resource and not (middle.cluster_name or outer.cluster_name):
         yield f"{no_cluster} {port}"
     if inner.cert_resource and not service.hosts:
-        yield f"A service specifying TLS.SDS.CertResource must have at least one item in Hosts {at}"
+        yield f"A service specifying TLS.SDS.CertResource must have at least one item in Hosts {location}"
     if inner.cert_resource and not (inner.cluster_name or middle.cluster_name or outer.cluster_name):
-        yield f"{no_cluster} {at}"
+        yield f"{no_cluster} {location}"
 
 
 # --- the discovery chain ----------------------------------------------------------------------------------------

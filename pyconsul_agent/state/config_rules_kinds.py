@@ -221,8 +221,8 @@ def _certificate_file_problems(entry: api.FileSystemCertificateConfigEntry) -> P
 # --- JWT providers ----------------------------------------------------------------------------------------------
 
 
-def _is_exactly_one_set(*given: object) -> bool:
-    return sum(map(bool, given)) == 1
+def _is_exactly_one_set(*values: object) -> bool:
+    return sum(map(bool, values)) == 1
 
 
 def _provider_problems(entry: jwt.JWTProviderConfigEntry) -> Problems:

@@ -41,28 +41,28 @@ def config(store: Store, watch: WatchSet) -> tuple[int, CAConfiguration | None]:
     return (row.modify_index if row is not None else 0), row
 
 
-def set_config(txn: Txn, wanted: CAConfiguration, *, compare: bool = False) -> bool:
+def set_config(txn: Txn, new_config: CAConfiguration, *, compare: bool = False) -> bool:
     """Store the CA configuration. With `compare`, raise RPCError unless its ModifyIndex matches the stored one."""
     existing = txn.tables.ca_config.get(SINGLETON_KEY)
-    if compare and (existing.modify_index if existing is not None else 0) != wanted.modify_index:
+    if compare and (existing.modify_index if existing is not None else 0) != new_config.modify_index:
         raise RPCError("ModifyIndex did not match existing")
-    cluster = wanted.cluster_id or (existing.cluster_id if existing is not None else "")
-    put_indexed(txn, txn.tables.ca_config, SINGLETON_KEY, wanted, cluster_id=cluster)
+    cluster = new_config.cluster_id or (existing.cluster_id if existing is not None else "")
+    put_indexed(txn, txn.tables.ca_config, SINGLETON_KEY, new_config, cluster_id=cluster)
     return True
 
 
-def set_roots(txn: Txn, index: int, wanted: Sequence[CARoot]) -> bool:
+def set_roots(txn: Txn, index: int, new_roots: Sequence[CARoot]) -> bool:
     """Replace all roots if their table is still at `index`, and return whether it was. Raises RPCError."""
-    if sum(root.active for root in wanted) != 1:
+    if sum(root.active for root in new_roots) != 1:
         raise RPCError("there must be exactly one active CA")
     if txn.store.index(ROOTS_TABLE) != index:
         return False
-    if not all(root.id for root in wanted):
+    if not all(root.id for root in new_roots):
         raise RPCError("Missing CA Root ID")
     old_roots = dict(txn.tables.ca_roots.rows)
     for row_key in old_roots:
         txn.delete(txn.tables.ca_roots, row_key)
-    for root in wanted:
+    for root in new_roots:
         existing = old_roots.get(exact_key(root.id))
         create_index = existing.create_index if existing is not None else txn.index
         txn.put(

@@ -92,9 +92,9 @@ def is_http_like(protocol: str) -> bool:
     return protocol.lower() in HTTP_LIKE
 
 
-def compile_chain(asked: CompileRequest, entries: ChainEntries) -> CompiledDiscoveryChain:
+def compile_chain(request: CompileRequest, entries: ChainEntries) -> CompiledDiscoveryChain:
     """Compile a discovery chain. Raises RPCError if the entries conflict."""
-    return _Compiler(asked, entries).compile()
+    return _Compiler(request, entries).compile()
 
 
 class _Node(MutableRecord):
@@ -115,10 +115,10 @@ class _Node(MutableRecord):
 class _Compiler:
     """The state of one compilation."""
 
-    def __init__(self, asked: CompileRequest, entries: ChainEntries) -> None:
-        self._request = asked
+    def __init__(self, request: CompileRequest, entries: ChainEntries) -> None:
+        self._request = request
         self._entries = entries
-        self._has_non_http_override = asked.protocol != "" and not is_http_like(asked.protocol)
+        self._has_non_http_override = request.protocol != "" and not is_http_like(request.protocol)
         self._protocol = ""
         self._nodes: dict[str, _Node] = {}
         self._splitters: dict[str, _Node] = {}
@@ -128,8 +128,8 @@ class _Compiler:
         self._uses_l7_routing = False
         self._applied_overrides: set[str] = set()
         self._depth = 0
-        self._partition = DEFAULT_NAMESPACE if asked.with_partitions else ""
-        self._tenancy = f"{DEFAULT_NAMESPACE}.{DEFAULT_NAMESPACE}" if asked.with_partitions else DEFAULT_NAMESPACE
+        self._partition = DEFAULT_NAMESPACE if request.with_partitions else ""
+        self._tenancy = f"{DEFAULT_NAMESPACE}.{DEFAULT_NAMESPACE}" if request.with_partitions else DEFAULT_NAMESPACE
 
     def compile(self) -> CompiledDiscoveryChain:
         start = self._assemble_chain()
@@ -520,18 +520,18 @@ def _to_graph_node(node: _Node, with_partitions: bool) -> DiscoveryGraphNode:
 # --- the hash of what was overridden ------------------------------------------------------------------------------
 
 
-def _customization_hash(asked: CompileRequest, customized: set[str]) -> str:
+def _customization_hash(request: CompileRequest, customized_fields: set[str]) -> str:
     """Return an eight-digit hash of the overrides that had an effect, or "" if none did.
 
     As in Consul, this hashes a struct: its name and each pair of field name and value, combined with XOR.
     """
-    if not customized:
+    if not customized_fields:
         return ""
     from pyconsul_agent.wire.go.hashstructure import hash_struct, hash_value
 
-    mode = asked.mesh_gateway if "gateway" in customized else ""
-    protocol = asked.protocol if "protocol" in customized else ""
-    timeout = asked.connect_timeout if "timeout" in customized else 0
+    mode = request.mesh_gateway if "gateway" in customized_fields else ""
+    protocol = request.protocol if "protocol" in customized_fields else ""
+    timeout = request.connect_timeout if "timeout" in customized_fields else 0
     value = hash_struct(
         "",
         OverrideMeshGateway=hash_value(MeshGatewayConfig(mode=mode)),

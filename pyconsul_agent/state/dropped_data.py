@@ -12,10 +12,13 @@ LOSS_KEY_PREFIX = "pyconsul-lost."
 NOTES_MAX = 64
 
 
-def record_loss(txn: Txn, what: str) -> None:
+def record_loss(txn: Txn, subject: str) -> None:
     """Record the first index at which this kind of data was lost."""
-    if not txn.store.index(LOSS_KEY_PREFIX + what) and len(txn.tables.index.keys(LOSS_KEY_PREFIX.encode())) < NOTES_MAX:
-        txn.set_index(LOSS_KEY_PREFIX + what)
+    if (
+        not txn.store.index(LOSS_KEY_PREFIX + subject)
+        and len(txn.tables.index.keys(LOSS_KEY_PREFIX.encode())) < NOTES_MAX
+    ):
+        txn.set_index(LOSS_KEY_PREFIX + subject)
     txn.has_unknown_data = True
 
 

@@ -205,11 +205,11 @@ def _put_link(txn: Txn, row: GatewayService) -> None:
         txn.raise_index(MESH_TOPOLOGY)
 
 
-def _is_same_link(one: GatewayService, other: GatewayService) -> bool:
+def _is_same_link(link: GatewayService, other: GatewayService) -> bool:
     def bare(row: GatewayService) -> GatewayService:
         return replace(row, create_index=0, modify_index=0, hosts=row.hosts or None)
 
-    return bare(one) == bare(other)
+    return bare(link) == bare(other)
 
 
 # --- from registrations -----------------------------------------------------------------------------------------

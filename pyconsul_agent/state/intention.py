@@ -206,9 +206,9 @@ def _update_source(txn: Txn, mutation: IntentionMutation) -> None:
 
 
 def _replace_source(
-    entry: ServiceIntentionsConfigEntry, wanted: Callable[[SourceIntention], bool], value: SourceIntention
+    entry: ServiceIntentionsConfigEntry, matches: Callable[[SourceIntention], bool], value: SourceIntention
 ) -> tuple[SourceIntention, ...]:
-    return tuple(value if wanted(source) else source for source in entry.sources or ())
+    return tuple(value if matches(source) else source for source in entry.sources or ())
 
 
 def _delete_by_id(txn: Txn, intention_id: str) -> None:

@@ -102,8 +102,8 @@ def validate_intentions(entry: ServiceIntentionsConfigEntry, *, legacy: bool = F
         seen_sources.add((source.peer, source.name))
 
 
-def _validate_jwt(required: IntentionJWTRequirement | None) -> None:
-    providers = required.providers if required is not None else None
+def _validate_jwt(requirement: IntentionJWTRequirement | None) -> None:
+    providers = requirement.providers if requirement is not None else None
     if problems := ["JWT provider name is required" for provider in providers or () if not provider.name]:
         raise combine_problems(problems)
 

@@ -65,36 +65,36 @@ def list_keys(store: Store, watch: WatchSet, prefix: bytes, separator: bytes) ->
     return index, list(dict.fromkeys(key_names)) if separator else key_names
 
 
-def page(store: Store, watch: WatchSet, asked: KeyPageRequest, sees: Callable[[bytes], bool]) -> Steps[KeyPage]:
+def page(store: Store, watch: WatchSet, request: KeyPageRequest, can_see: Callable[[bytes], bool]) -> Steps[KeyPage]:
     """Return one page of `list_prefix` or `list_keys`, at a cost that is independent of the tree's size.
 
-    The index is that of the table. Keys that `sees` rejects do not count toward the limit.
+    The index is that of the table. Keys that `can_see` rejects do not count toward the limit.
     """
-    watch.prefix(KVS, asked.prefix)
-    table, prefix, separator = store.tables.kvs, asked.prefix, asked.seperator if asked.names_only else b""
+    watch.prefix(KVS, request.prefix)
+    table, prefix, separator = store.tables.kvs, request.prefix, request.seperator if request.names_only else b""
     names: list[bytes] = []
-    start: bytes | None = asked.after + b"\0" if asked.after else prefix
+    start: bytes | None = request.after + b"\0" if request.after else prefix
     looked_at = 0
     while start is not None:
         keys, start = table.keys_from(start, prefix), None
         for key in keys:
-            if 0 < asked.limit <= len(names):
+            if 0 < request.limit <= len(names):
                 break
             if (looked_at := looked_at + 1) % LARGE_ROW_COUNT == 0:
                 start = key  # a write during the pause would invalidate the `keys` iterator
                 yield
                 break
-            if not sees(key):
+            if not can_see(key):
                 continue
             if separator and (position := key.find(separator, len(prefix))) >= 0:
                 folder = key[: position + len(separator)]
-                names += [folder] if folder > asked.after else []
+                names += [folder] if folder > request.after else []
                 start = prefix_end(folder)
                 break
             else:
                 names.append(key)
     index = store.index(KVS, TOMBSTONES)
-    if asked.names_only:
+    if request.names_only:
         texts = yield from map_in_slices(names, lambda name: name.decode("utf-8", "surrogateescape"))
         return KeyPage(index=index, keys=tuple(texts) or None)
     rows = yield from in_slices(names, lambda part: map(table.rows.__getitem__, part), LARGE_ROW_COUNT)
@@ -141,12 +141,12 @@ def set_value(store: Store, index: int, key: bytes, value: bytes | None) -> None
         store.expiries.discard(key)
 
 
-def _is_same_entry(one: DirEntry, other: DirEntry) -> bool:
+def _is_same_entry(entry: DirEntry, other: DirEntry) -> bool:
     return (
-        one.lock_index == other.lock_index
-        and one.flags == other.flags
-        and (one.value or b"") == (other.value or b"")
-        and one.session == other.session
+        entry.lock_index == other.lock_index
+        and entry.flags == other.flags
+        and (entry.value or b"") == (other.value or b"")
+        and entry.session == other.session
     )
 
 

@@ -44,7 +44,7 @@ PERMISSIONS_WARNING = (
 )
 
 
-def unsupported_features(store: Store, defined: Iterable[ServiceDefinition] = ()) -> dict[str, list[str]]:
+def unsupported_features(store: Store, definitions: Iterable[ServiceDefinition] = ()) -> dict[str, list[str]]:
     """Return each feature that would stop working, with the names of the affected rows or service definitions."""
     tables = store.tables
     names_by_feature: dict[str, dict[str, None]] = {line: {} for line in dropped_data.describe_records(store)}
@@ -59,7 +59,7 @@ def unsupported_features(store: Store, defined: Iterable[ServiceDefinition] = ()
     ):
         for name in names:
             names_by_feature.setdefault(line, {})[name] = None
-    for row, name in chain(_unsupported_in_rows(tables), *map(_unsupported_in_definition, defined)):
+    for row, name in chain(_unsupported_in_rows(tables), *map(_unsupported_in_definition, definitions)):
         if row is not Unsupported.ENVOY_JSON or len(tables.acl_tokens):
             names_by_feature.setdefault(row.effect, {})[name] = None
     return {feature: list(names) for feature, names in names_by_feature.items()}
@@ -153,8 +153,8 @@ def _unsupported_in_definition(service: ServiceDefinition) -> Iterator[tuple[Uns
         yield from ((row, service.name) for row in rows)
 
 
-def _unsupported_in_instance(kind: str, given: ConnectProxyConfig | None, address: str) -> Iterator[Unsupported]:
-    proxy = given or ConnectProxyConfig()
+def _unsupported_in_instance(kind: str, proxy_config: ConnectProxyConfig | None, address: str) -> Iterator[Unsupported]:
+    proxy = proxy_config or ConnectProxyConfig()
     if kind and kind not in unsupported.SUPPORTED_PROXY_KINDS:
         yield Unsupported.GATEWAY_KIND
     if kind == "connect-proxy" and address and not _is_ip(address):

@@ -37,9 +37,9 @@ ENTRY_CASE_MISMATCH = (
 )
 
 
-def note_difference(txn: Txn, what: str) -> None:
+def note_difference(txn: Txn, description: str) -> None:
     """Record that Consul would apply this command differently, if it commits."""
-    txn.splits += (what,)
+    txn.splits += (description,)
 
 
 def store_differences(txn: Txn, *kinds: str) -> None:

@@ -33,16 +33,16 @@ def node_id_removed(txn: Txn) -> None:
         txn.set_index(LAST_EXTINCTION_INDEX)
 
 
-def index_of(store: Store, node: Node | None, services: Iterable[NodeService], seen: int = 0) -> int:
+def index_of(store: Store, node: Node | None, services: Iterable[NodeService], seen_index: int = 0) -> int:
     """Return the blocking-query index of a node and its services, or 0 while the feature is disabled.
 
     Deletions from before the feature was enabled left no trace. So the result is never below the index at which it was
-    enabled, unless the node does not exist and the caller has never `seen` it.
+    enabled, unless the node does not exist and the caller has never `seen_index` it.
     """
     enabled_index = enabled_at(store.tables, NODE_INDEXES)
     if not enabled_index:  # the nodes table's index still wakes watchers of a deleted node
-        return store.index("nodes") if node is None and seen > 1 else 0
+        return store.index("nodes") if node is None and seen_index > 1 else 0
     if node is None:
-        return max(enabled_index if seen > 1 else 1, store.index(LAST_EXTINCTION_INDEX))
+        return max(enabled_index if seen_index > 1 else 1, store.index(LAST_EXTINCTION_INDEX))
     service_indexes = (service.modify_index for service in services)
     return max(enabled_index, store.index(PREFIX + node.node.lower()), node.modify_index, *service_indexes)

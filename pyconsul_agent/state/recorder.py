@@ -23,5 +23,5 @@ class Recorder(Protocol):
     def key_committed(self, old: DirEntry | None, new: DirEntry) -> None:
         """Record a commit that wrote a single key."""
 
-    def committed(self, index: int, replaced: Sequence[ReplacedRow], cleared: Sequence[ClearedRows]) -> None:
+    def committed(self, index: int, replaced_rows: Sequence[ReplacedRow], cleared_rows: Sequence[ClearedRows]) -> None:
         """Record a commit that did not go through `key_committed`."""

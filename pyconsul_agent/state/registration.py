@@ -173,9 +173,9 @@ def _is_unseen_change(old: NodeService, new: NodeService) -> bool:
     return equal_ignoring_indexes(old, replace(new, socket_path=old.socket_path, locality=old.locality))
 
 
-def same_check(one: HealthCheck, other: HealthCheck) -> bool:
+def same_check(check: HealthCheck, other: HealthCheck) -> bool:
     """Return whether two checks are equal in all fields that callers can see."""
-    return all(getattr(one, name) == getattr(other, name) for name in _CHECK_FIELDS)
+    return all(getattr(check, name) == getattr(other, name) for name in _CHECK_FIELDS)
 
 
 _CHECK_FIELDS = (

@@ -159,7 +159,7 @@ def _with_service_defaults(reply: ServiceConfigResponse, service: ServiceConfigE
 def _upstream_configs(
     reader: _EntryReader,
     service: ServiceConfigEntry | None,
-    asked: Iterable[PeeredName],
+    requested_upstreams: Iterable[PeeredName],
     protocol: str,
     gateway: MeshGatewayConfig,
 ) -> dict[PeeredName, dict[str, Any]]:
@@ -171,7 +171,7 @@ def _upstream_configs(
         (other_service.peer, other_service.name): other_service for other_service in override_list if other_service.name
     }
     configs = {} if defaults is None else {WILDCARD_UPSTREAM: _settings(defaults)}
-    for peer, name in sorted({*asked, *overrides}):
+    for peer, name in sorted({*requested_upstreams, *overrides}):
         upstream_entry = None if peer else reader.service(name)
         upstream_protocol = (
             upstream_entry.protocol if upstream_entry is not None and upstream_entry.protocol else protocol

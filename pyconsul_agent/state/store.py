@@ -126,13 +126,13 @@ class Store:
         vars(view.tables).update({name: table.frozen() for name, table in vars(self.tables).items()})
         return view
 
-    def restore(self, fresh: Store) -> None:
-        """Replace the state with that of `fresh`, and wake all watchers."""
+    def restore(self, source: Store) -> None:
+        """Replace the state with that of `source`, and wake all watchers."""
         assert not self._open
         if self.on_replaced is not None and self.tables.index.rows:
             self.on_replaced()
-        self.tables = fresh.tables
-        self.expiries = fresh.expiries
+        self.tables = source.tables
+        self.expiries = source.expiries
         self.lock_delays.clear()
         self.splits.clear()
         self.generation += 1

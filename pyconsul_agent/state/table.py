@@ -231,8 +231,8 @@ class Table(Generic[RowT]):
         return keys, rows
 
 
-def _add_to_index(entries: Index, key: bytes, under: Iterable[bytes]) -> None:
-    for index_key in under:
+def _add_to_index(entries: Index, key: bytes, index_keys: Iterable[bytes]) -> None:
+    for index_key in index_keys:
         keys = entries.get(index_key, ())
         if not isinstance(keys, tuple):
             keys.add(key)
@@ -240,8 +240,8 @@ def _add_to_index(entries: Index, key: bytes, under: Iterable[bytes]) -> None:
             entries[index_key] = tuple(sorted((*keys, key))) if len(keys) < TUPLE_ROWS_MAX else SortedList((*keys, key))
 
 
-def _remove_from_index(entries: Index, key: bytes, under: Iterable[bytes]) -> None:
-    for index_key in under:
+def _remove_from_index(entries: Index, key: bytes, index_keys: Iterable[bytes]) -> None:
+    for index_key in index_keys:
         keys = entries[index_key]
         if len(keys) == 1:
             del entries[index_key]

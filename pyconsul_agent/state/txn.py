@@ -191,9 +191,12 @@ _KV_VERBS: dict[str, Callable[[Txn, DirEntry], DirEntry | None]] = {
 # --- catalog --------------------------------------------------------------------------------------------------
 
 
-def _is_cas_stale(stored: int | None, wanted: int) -> bool:
-    """Return whether a compare-and-set must fail. `stored` is None for a missing row, which `wanted` 0 requires."""
-    return stored is not None if wanted == 0 else stored != wanted
+def _is_cas_stale(stored_index: int | None, expected_index: int) -> bool:
+    """Return whether a compare-and-set must fail.
+
+    `stored_index` is None for a missing row, which `expected_index` 0 requires.
+    """
+    return stored_index is not None if expected_index == 0 else stored_index != expected_index
 
 
 def _apply_node_op(txn: Txn, op: TxnNodeOp) -> list[Node]:

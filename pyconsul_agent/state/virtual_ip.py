@@ -188,19 +188,19 @@ def _update_tagged_addresses(txn: Txn, row: ServiceRow, addresses: dict[str, Ser
         txn.raise_index("services", service_index(service.service), kind_index(service.kind))
 
 
-def set_manual_ips(txn: Txn, asked: ServiceVirtualIP) -> ManualIPsResponse:
+def set_manual_ips(txn: Txn, request: ServiceVirtualIP) -> ManualIPsResponse:
     """Assign manual addresses to a service, removing them from others. Does nothing if it has no virtual IP."""
-    table, key = txn.tables.virtual_ips, row_key(asked.service.service_name.name, asked.service.peer)
+    table, key = txn.tables.virtual_ips, row_key(request.service.service_name.name, request.service.peer)
     if key not in table.rows:
         return ManualIPsResponse()
-    claimed_ips, losers = frozenset(asked.manual_ips or ()), []
+    claimed_ips, losers = frozenset(request.manual_ips or ()), []
     for other, row in list(table.rows.items()):
-        if row.service.service_name != asked.service.service_name and claimed_ips.intersection(row.manual_ips or ()):
+        if row.service.service_name != request.service.service_name and claimed_ips.intersection(row.manual_ips or ()):
             remaining_ips = tuple(ip for ip in row.manual_ips or () if ip not in claimed_ips)
             txn.put(table, other, replace(row, manual_ips=remaining_ips or None, modify_index=txn.index))
             losers.append(row.service)
-    txn.put(table, key, replace(table.rows[key], manual_ips=asked.manual_ips, modify_index=txn.index))
-    _raise_indexes(txn, asked.service.peer)
+    txn.put(table, key, replace(table.rows[key], manual_ips=request.manual_ips, modify_index=txn.index))
+    _raise_indexes(txn, request.service.peer)
     return ManualIPsResponse(found=True, unassigned_from=tuple(losers) or None)
 
 

@@ -156,18 +156,20 @@ class WatchRegistry:
             if not lengths[len(prefix)]:
                 del lengths[len(prefix)]
 
-    def match(self, touched: Iterable[ChangedKey], cleared: Iterable[tuple[str, Sequence[bytes]]] = ()) -> list[int]:
+    def match(
+        self, changed_keys: Iterable[ChangedKey], cleared_keys: Iterable[tuple[str, Sequence[bytes]]] = ()
+    ) -> list[int]:
         """Return the tokens whose watches match these changes, in order of registration."""
         matching_tokens: set[int] = set()
         prefixes: set[ChangedKey] = set()
-        for table, key in touched:
+        for table, key in changed_keys:
             matching_tokens |= self._rows.get((table, key), _NO_TOKENS)
             for length in self._prefix_length_counts.get(table, ()):
                 if length <= len(key):
                     prefixes.add((table, key[:length]))
         for prefix in prefixes:  # once, however many keys were touched under it
             matching_tokens |= self._prefixes.get(prefix, _NO_TOKENS)
-        for table, keys in cleared:
+        for table, keys in cleared_keys:
             for watches, is_match in ((self._rows, bytes.__eq__), (self._prefixes, bytes.startswith)):
                 for (name, key), tokens in watches.items():
                     if (

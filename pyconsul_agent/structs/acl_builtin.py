@@ -11,11 +11,14 @@ RESERVED_ID_PREFIX = "00000000-0000-0000-0000-0000000000"
 ANONYMOUS_ID = "00000000-0000-0000-0000-000000000002"
 
 
-def _rules_for_everything(level: str, *unnamed: str) -> str:
-    """Return rules that grant `level` on everything. `unnamed` adds resources that otherwise follow `operator`."""
+def _rules_for_everything(level: str, *extra_resources: str) -> str:
+    """Return rules that grant `level` on everything.
 
-    def prefix(name: str, *more: str) -> str:
-        lines = "".join(f'\t{word} = "{level}"\n' for word in ("policy", *more))
+    `extra_resources` adds resources that otherwise follow `operator`.
+    """
+
+    def prefix(name: str, *extra_keywords: str) -> str:
+        lines = "".join(f'\t{word} = "{level}"\n' for word in ("policy", *extra_keywords))
         return f'{name}_prefix "" {{\n{lines}}}\n'
 
     text = (
@@ -23,7 +26,7 @@ def _rules_for_everything(level: str, *unnamed: str) -> str:
         + "".join(map(prefix, ("agent", "event", "key")))
         + f'keyring = "{level}"\n'
         + prefix("node")
-        + "".join(f'{resource} = "{level}"\n' for resource in ("operator", *unnamed))
+        + "".join(f'{resource} = "{level}"\n' for resource in ("operator", *extra_resources))
         + prefix("query")
         + prefix("service", "intentions")
         + prefix("session")

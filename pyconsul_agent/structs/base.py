@@ -89,19 +89,19 @@ def to_go_time(unix_ns: int) -> GoTime:
     return GoTime(*divmod(unix_ns, NANOSECONDS_PER_SECOND))
 
 
-def unix_ns(when: GoTime) -> int:
+def unix_ns(timestamp: GoTime) -> int:
     """Convert a `GoTime` to nanoseconds since 1970."""
-    return when.unix_seconds * NANOSECONDS_PER_SECOND + when.nanoseconds
+    return timestamp.unix_seconds * NANOSECONDS_PER_SECOND + timestamp.nanoseconds
 
 
-def wire(name: str, default: Any, **more: Any) -> Any:
+def wire(name: str, default: Any, **options: Any) -> Any:
     """Declare a struct field with its Go name, its zero value, and metadata for the codecs."""
-    return field(default=default, repr=not more.get("secret"), metadata={"wire": name, **more})
+    return field(default=default, repr=not options.get("secret"), metadata={"wire": name, **options})
 
 
-def newer_field(name: str, default: Any, **more: Any) -> Any:
+def newer_field(name: str, default: Any, **options: Any) -> Any:
     """Declare a field that Consul 1.10 does not have: it is neither sent nor shown while it has its zero value."""
-    return wire(name, default, json_omit=True, omit_zero=True, own=True, **more)
+    return wire(name, default, json_omit=True, omit_zero=True, own=True, **options)
 
 
 @dataclass_transform(frozen_default=True, kw_only_default=True, field_specifiers=(wire, newer_field))
@@ -141,11 +141,11 @@ def _field_values_getter(kind: type, *left_out: str) -> Callable[[Any], Any]:
     return attrgetter(*names) if names else lambda value: ()
 
 
-def equal_ignoring_indexes(one: ClassT, other: ClassT) -> bool:
+def equal_ignoring_indexes(record: ClassT, other: ClassT) -> bool:
     """Return whether two rows are equal apart from their Raft indexes. Nil and empty maps are not equal."""
-    kind: Any = type(one)
+    kind: Any = type(record)
     values = _field_values_getter(kind, "create_index", "modify_index")
-    return bool(values(one) == values(other))
+    return bool(values(record) == values(other))
 
 
 CUSTOM_ENCODED_STRUCTS: set[type] = set()

@@ -67,7 +67,7 @@ def merged_proxy(
 
 
 def with_gateway_modes(
-    configs: UpstreamConfigs, own: MeshGatewayConfig, central: ServiceConfigResponse
+    configs: UpstreamConfigs, local: MeshGatewayConfig, central: ServiceConfigResponse
 ) -> UpstreamConfigs:
     """Fill in the mesh gateway modes of upstreams as Consul 1.16 does.
 
@@ -75,7 +75,7 @@ def with_gateway_modes(
     """
     gateway = central.mesh_gateway if central.mesh_gateway.mode else (central.proxy_config or {}).get("mesh_gateway")
     defaults = {"mesh_gateway": gateway} if gateway else {}
-    wildcard = configs.get(WILDCARD_UPSTREAM, {}) | ({"mesh_gateway": own} if own.mode else {})
+    wildcard = configs.get(WILDCARD_UPSTREAM, {}) | ({"mesh_gateway": local} if local.mode else {})
     merged_configs = {key: defaults | config for key, config in (configs | {WILDCARD_UPSTREAM: wildcard}).items()}
     return {
         key: config
@@ -100,18 +100,18 @@ def _upstream_configs_by_name(central: ServiceConfigResponse) -> UpstreamConfigs
     return {key: dict(config or {}) for key, config in configs.items()}
 
 
-def _merge_proxy(own: ConnectProxyConfig, central: ServiceConfigResponse) -> ConnectProxyConfig:
-    own_settings, central_settings = own.transparent_proxy, central.transparent_proxy
+def _merge_proxy(local: ConnectProxyConfig, central: ServiceConfigResponse) -> ConnectProxyConfig:
+    own_settings, central_settings = local.transparent_proxy, central.transparent_proxy
     return replace(
-        own,
-        config=_overlay(central.proxy_config or {}, own.config or {}) or None,
-        mode=own.mode or central.mode,
-        mesh_gateway=own.mesh_gateway if own.mesh_gateway.mode else central.mesh_gateway,
-        mutual_tls_mode=own.mutual_tls_mode or central.mutual_tls_mode,
-        access_logs=_merge_access_logs(own.access_logs, central.access_logs),
+        local,
+        config=_overlay(central.proxy_config or {}, local.config or {}) or None,
+        mode=local.mode or central.mode,
+        mesh_gateway=local.mesh_gateway if local.mesh_gateway.mode else central.mesh_gateway,
+        mutual_tls_mode=local.mutual_tls_mode or central.mutual_tls_mode,
+        access_logs=_merge_access_logs(local.access_logs, central.access_logs),
         envoy_extensions=central.envoy_extensions,
         expose=ExposeConfig(
-            checks=own.expose.checks or central.expose.checks, paths=own.expose.paths or central.expose.paths
+            checks=local.expose.checks or central.expose.checks, paths=local.expose.paths or central.expose.paths
         ),
         transparent_proxy=TransparentProxyConfig(
             outbound_listener_port=own_settings.outbound_listener_port or central_settings.outbound_listener_port,
@@ -120,8 +120,8 @@ def _merge_proxy(own: ConnectProxyConfig, central: ServiceConfigResponse) -> Con
     )
 
 
-def _merge_access_logs(own: AccessLogsConfig, central: AccessLogsConfig) -> AccessLogsConfig:
-    return replace(central, **{field.name: item for field in fields(own) if (item := getattr(own, field.name))})
+def _merge_access_logs(local: AccessLogsConfig, central: AccessLogsConfig) -> AccessLogsConfig:
+    return replace(central, **{field.name: item for field in fields(local) if (item := getattr(local, field.name))})
 
 
 def _merge_upstreams(
@@ -150,13 +150,13 @@ def _merge_upstreams(
     return tuple(rows) or None
 
 
-def _merge_upstream(own: Upstream, central: Mapping[str, Any], gateway_mode: str = "") -> Upstream:
+def _merge_upstream(local: Upstream, central: Mapping[str, Any], gateway_mode: str = "") -> Upstream:
     config = dict(central)
     gateway = MeshGatewayConfig(mode=_as_map(config.pop("mesh_gateway", {})).get("Mode") or gateway_mode)
     return replace(
-        own,
-        config=_overlay(config, own.config or {}) or None,
-        mesh_gateway=own.mesh_gateway if own.mesh_gateway.mode else gateway,
+        local,
+        config=_overlay(config, local.config or {}) or None,
+        mesh_gateway=local.mesh_gateway if local.mesh_gateway.mode else gateway,
     )
 
 
@@ -178,11 +178,11 @@ def _is_service(upstream: Upstream) -> bool:
     return upstream.destination_type in ("", SERVICE_DESTINATION)
 
 
-def _overlay(below: Mapping[str, Any], above: Mapping[str, Any]) -> dict[str, Any]:
-    """Overlay `above` on `below`. Maps are merged key by key, and other values are replaced."""
-    result = dict(below)
-    for key, item in above.items():
-        base_item = _as_map(below[key]) if is_record(below.get(key)) else below.get(key)
+def _overlay(base: Mapping[str, Any], overrides: Mapping[str, Any]) -> dict[str, Any]:
+    """Overlay `overrides` on `base`. Maps are merged key by key, and other values are replaced."""
+    result = dict(base)
+    for key, item in overrides.items():
+        base_item = _as_map(base[key]) if is_record(base.get(key)) else base.get(key)
         result[key] = (
             _overlay(base_item, item) if isinstance(item, Mapping) and isinstance(base_item, Mapping) else item
         )

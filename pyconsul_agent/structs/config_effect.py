@@ -63,7 +63,7 @@ def first_newer_part(entry: ConfigEntry) -> str:
 
 def required_feature(entry: ConfigEntry) -> tuple[str, str] | None:
     """Return the newest `Presented` feature that all servers need to store an entry, and the part that requires it."""
-    return max(_needed_features(entry), key=lambda needed: introduced_in(needed[0]), default=None)
+    return max(_needed_features(entry), key=lambda feature: introduced_in(feature[0]), default=None)
 
 
 def _needed_features(entry: ConfigEntry) -> Iterator[tuple[str, str]]:
@@ -88,21 +88,21 @@ def _is_nonempty(value: Any) -> bool:
     return value != type(value)() if is_record(value) and not isinstance(value, type) else True
 
 
-def _newer_field_values(item: Any, inside: bool = False) -> Iterator[tuple[str, str, Any]]:
+def _newer_field_values(item: Any, in_newer_field: bool = False) -> Iterator[tuple[str, str, Any]]:
     """Yield (struct, name, value) for each set field that is newer than Consul 1.10 or nested in such a field."""
     if type(item) is tuple or isinstance(item, Mapping):
         for element in item.values() if isinstance(item, Mapping) else item:
-            yield from _newer_field_values(element, inside)
+            yield from _newer_field_values(element, in_newer_field)
     elif is_record(item) and type(item) is not GoTime:
         form: Any = type(item)
         for attribute, name, is_later, default in _fields(form):
             value = getattr(item, attribute)
             if value == default or value in ((), {}) or (is_record(value) and not value):
                 continue
-            if is_later or inside:
+            if is_later or in_newer_field:
                 yield form.__name__, name, value
             if name:
-                yield from _newer_field_values(value, is_later or inside)
+                yield from _newer_field_values(value, is_later or in_newer_field)
 
 
 @cache

@@ -45,9 +45,9 @@ GENERATIONS_SKIPPED = 1_000_000
 """How far a restore advances the generation: more than the earlier cluster can have published since the backup."""
 
 
-def is_after_restore(generation: int, earlier: int) -> bool:
+def is_after_restore(generation: int, earlier_generation: int) -> bool:
     """Return whether a restore or recovery lies between two generations of the trust record."""
-    return generation > earlier + GENERATIONS_SKIPPED // 2
+    return generation > earlier_generation + GENERATIONS_SKIPPED // 2
 
 
 class Authority(GoStruct):

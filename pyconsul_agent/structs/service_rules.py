@@ -46,8 +46,11 @@ class Fault(Record):
     text: str
 
 
-def definition_faults(definition: ServiceDefinition, *, reworded: bool = False) -> Iterator[Fault]:
-    """Yield a definition's validation errors in order of precedence. `reworded` selects Consul 1.16.4's messages."""
+def definition_faults(definition: ServiceDefinition, *, newer_wording: bool = False) -> Iterator[Fault]:
+    """Yield a definition's validation errors in order of precedence.
+
+    `newer_wording` selects Consul 1.16.4's messages.
+    """
     if not definition.name:
         yield Fault("name", "Service name missing")
     if definition.address in ("0.0.0.0", "::", "[::]"):  # noqa: S104 - refused, not bound
@@ -63,17 +66,17 @@ def definition_faults(definition: ServiceDefinition, *, reworded: bool = False) 
         yield Fault("socket", f"cannot have both socket path {definition.socket_path} and address/port")
     if problem := ports_problem(definition.ports, definition.port):
         yield Fault("ports", problem)
-    yield from _proxy_faults(to_node_service(definition), reworded)
+    yield from _proxy_faults(to_node_service(definition), newer_wording)
     if problem := tagged_address_problem(definition.tagged_addresses):
         yield Fault("tagged address", problem)
     for check in checks:
-        if problem := check_problem(check, reworded=reworded):
+        if problem := check_problem(check, newer_wording=newer_wording):
             yield Fault("check", problem)
 
 
-def _proxy_faults(service: NodeService, reworded: bool) -> Iterator[Fault]:
+def _proxy_faults(service: NodeService, newer_wording: bool) -> Iterator[Fault]:
     """Yield the validation errors for a proxy, a gateway, or a service's sidecar."""
-    if problem := service_problems(service, reworded=reworded):
+    if problem := service_problems(service, newer_wording=newer_wording):
         yield Fault("proxy", problem)
         return
     sidecar_service = service.connect.sidecar_service
@@ -82,12 +85,12 @@ def _proxy_faults(service: NodeService, reworded: bool) -> Iterator[Fault]:
     if problem := meta_problem(sidecar_service.meta):
         yield Fault("sidecar", problem)
     try:
-        sidecar = build_sidecar(service, sidecar_service, "", taken=(), ports=PLACEHOLDER_PORT_RANGE)
+        sidecar = build_sidecar(service, sidecar_service, "", used_ports=(), ports=PLACEHOLDER_PORT_RANGE)
     except ValueError as error:
         yield Fault("proxy", str(error))
         return
     for check in sidecar.checks:
-        if problem := check_problem(check, reworded=reworded):
+        if problem := check_problem(check, newer_wording=newer_wording):
             yield Fault("check", problem)
 
 

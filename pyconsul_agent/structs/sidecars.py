@@ -42,14 +42,14 @@ def without_sidecar(service: NodeService) -> NodeService:
 
 def build_sidecar(
     parent: NodeService,
-    asked: ServiceDefinition,
+    definition: ServiceDefinition,
     token: str,
-    taken: Collection[int],
+    used_ports: Collection[int],
     ports: tuple[int, int] = DEFAULT_PORT_RANGE,
 ) -> Sidecar:
     """Build the sidecar of `parent`. Raises ValueError if it is invalid or no port in the range is free."""
-    port = asked.port or free_port(parent, taken, ports)
-    proxy = asked.proxy or ConnectProxyConfig()
+    port = definition.port or free_port(parent, used_ports, ports)
+    proxy = definition.proxy or ConnectProxyConfig()
     if parent.socket_path and not (proxy.local_service_address or proxy.local_service_port):
         proxy = replace(proxy, local_service_socket_path=proxy.local_service_socket_path or parent.socket_path)
     proxy = replace(
@@ -65,24 +65,24 @@ def build_sidecar(
     service = NodeService(
         kind=CONNECT_PROXY,
         id=parent.id + SUFFIX,
-        service=asked.name or parent.service + SUFFIX,
-        tags=asked.tags if asked.tags else parent.tags,
-        address=asked.address or parent.address,
-        tagged_addresses=asked.tagged_addresses,
-        meta=asked.meta if asked.meta else parent.meta,
+        service=definition.name or parent.service + SUFFIX,
+        tags=definition.tags if definition.tags else parent.tags,
+        address=definition.address or parent.address,
+        tagged_addresses=definition.tagged_addresses,
+        meta=definition.meta if definition.meta else parent.meta,
         port=port,
-        socket_path=asked.socket_path,
-        weights=asked.weights,
-        locality=asked.locality or parent.locality,
-        enable_tag_override=asked.enable_tag_override,
+        socket_path=definition.socket_path,
+        weights=definition.weights,
+        locality=definition.locality or parent.locality,
+        enable_tag_override=definition.enable_tag_override,
         proxy=proxy,
-        connect=asked.connect or ServiceConnect(),
+        connect=definition.connect or ServiceConnect(),
         locally_registered_as_sidecar=True,
     )
     if problem := service_problems(service):
         raise ValueError(problem)
-    checks = tuple(check for check in (*(asked.checks or ()), asked.check) if check != CheckType())
-    return Sidecar(service, checks or _default_checks(service, parent), asked.token or token)
+    checks = tuple(check for check in (*(definition.checks or ()), definition.check) if check != CheckType())
+    return Sidecar(service, checks or _default_checks(service, parent), definition.token or token)
 
 
 def with_default_type(upstream: Upstream) -> Upstream:
@@ -90,10 +90,10 @@ def with_default_type(upstream: Upstream) -> Upstream:
     return upstream if upstream.destination_type else replace(upstream, destination_type="service")
 
 
-def free_port(parent: NodeService, taken: Collection[int], ports: tuple[int, int]) -> int:
+def free_port(parent: NodeService, used_ports: Collection[int], ports: tuple[int, int]) -> int:
     """Return the lowest free port in the range for the sidecar of `parent`. Raises NoSidecarPort."""
     for port in range(ports[0], ports[1] + 1) if ports[0] > 0 else ():
-        if port not in taken:
+        if port not in used_ports:
             return port
     raise NoSidecarPort(
         f"no port provided for sidecar_service and none left in the configured range [{ports[0]}, {ports[1]}]"

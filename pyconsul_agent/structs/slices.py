@@ -52,9 +52,9 @@ def map_in_slices(rows: Sequence[RowT], convert: Callable[[RowT], T]) -> Steps[l
     return in_slices(rows, lambda part: map(convert, part))
 
 
-def filter_in_slices(rows: Sequence[RowT], passes: Callable[[RowT], object]) -> Steps[list[RowT]]:
+def filter_in_slices(rows: Sequence[RowT], predicate: Callable[[RowT], object]) -> Steps[list[RowT]]:
     """Return the rows that pass a cheap test, in slices."""
-    return in_slices(rows, lambda part: filter(passes, part), LARGE_ROW_COUNT)
+    return in_slices(rows, lambda part: filter(predicate, part), LARGE_ROW_COUNT)
 
 
 # --- the size of answers ----------------------------------------------------------------------------------------

@@ -22,8 +22,8 @@ class ArchiveStream:
     A plain generator is not enough: if it is closed before its first step, its cleanup code never runs.
     """
 
-    def __init__(self, pieces: AsyncGenerator[bytes, None], close: Callable[[], Awaitable[None]]) -> None:
-        self._pieces = pieces
+    def __init__(self, chunks: AsyncGenerator[bytes, None], close: Callable[[], Awaitable[None]]) -> None:
+        self._chunks = chunks
         self._close = close
         self._closed = False
 
@@ -31,14 +31,14 @@ class ArchiveStream:
         return self
 
     async def __anext__(self) -> bytes:
-        return await anext(self._pieces)
+        return await anext(self._chunks)
 
     async def aclose(self) -> None:
         """Release the stream's source. Idempotent."""
         if not self._closed:
             self._closed = True
             try:
-                await self._pieces.aclose()
+                await self._chunks.aclose()
             finally:
                 await self._close()
 

@@ -61,12 +61,12 @@ FIELDS_BY_STRUCT: Mapping[type, tuple[str, ...]] = {
 
 
 def unsupported_field_error(
-    item: Any, gate: VersionGate, ignored: tuple[str, ...] = IGNORED_CHECK_FIELDS + THRESHOLD_FIELDS
+    item: Any, gate: VersionGate, ignored_fields: tuple[str, ...] = IGNORED_CHECK_FIELDS + THRESHOLD_FIELDS
 ) -> str | None:
     """Return an error message for the first field that is set but cannot be stored, or None if there is none."""
     for element in item if isinstance(item, tuple) else (item,):
         for name in FIELDS_BY_STRUCT[type(element)]:
-            if not (inner := getattr(element, name)) or name in ignored:
+            if not (inner := getattr(element, name)) or name in ignored_fields:
                 continue
             if name in THRESHOLD_FIELDS:
                 return f"the catalog cannot store {name}"
@@ -74,7 +74,7 @@ def unsupported_field_error(
                 if problem := gate.own_refusal("Expect"):
                     return problem
             elif name not in FEATURE_BY_FIELD:
-                if problem := unsupported_field_error(inner, gate, ignored):
+                if problem := unsupported_field_error(inner, gate, ignored_fields):
                     return problem
             elif problem := gate.refusal(FEATURE_BY_FIELD[name], name):
                 return problem
@@ -86,7 +86,7 @@ def drop_unsupported_fields(item: T, gate: VersionGate) -> T:
 
     Raises RPCError if that would change its meaning: for an upstream at a peer, and for a check with expectations.
     """
-    return _strip_unsupported(item, gate) if unsupported_field_error(item, gate, ignored=()) else item
+    return _strip_unsupported(item, gate) if unsupported_field_error(item, gate, ignored_fields=()) else item
 
 
 def _strip_unsupported(item: Any, gate: VersionGate) -> Any:

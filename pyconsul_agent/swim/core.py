@@ -233,9 +233,9 @@ class Swim:
             self._next_refutation_at = now + REMIND_INTERVAL_S
             self._sender.send_bare(encode_message(alive_message(accused_node)), source)
 
-    def send_user(self, to: Address, data: bytes) -> None:
+    def send_user(self, destination: Address, data: bytes) -> None:
         """Send one upper-layer message to an address on a best-effort basis (serf's query responses and relays)."""
-        self._sender.send_bare(USER_MESSAGE_TYPE + data, to)
+        self._sender.send_bare(USER_MESSAGE_TYPE + data, destination)
 
     def note_refused(self, address: Address, now: float) -> None:
         """Record that the host at `address` reported a closed port (ICMP or TCP).

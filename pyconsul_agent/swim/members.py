@@ -123,23 +123,23 @@ class Membership:
         """Return whether any other member could receive a broadcast."""
         return any(not node.is_gone for node in self.nodes.values() if node.name != self.name)
 
-    def choose(self, count: int, fits: Callable[[Node], bool]) -> list[Node]:
-        """Return up to `count` random other members for which `fits` is true."""
+    def choose(self, count: int, is_eligible: Callable[[Node], bool]) -> list[Node]:
+        """Return up to `count` random other members for which `is_eligible` is true."""
         if len(self.ring) > SCAN_NODES_MAX:
-            sample = self._sample_members(count, fits)
+            sample = self._sample_members(count, is_eligible)
             if len(sample) == count:
                 return sample
-        candidates = [node for name, node in self.nodes.items() if name != self.name and fits(node)]
+        candidates = [node for name, node in self.nodes.items() if name != self.name and is_eligible(node)]
         return self._rng.sample(candidates, min(count, len(candidates)))
 
-    def _sample_members(self, count: int, fits: Callable[[Node], bool]) -> list[Node]:
+    def _sample_members(self, count: int, is_eligible: Callable[[Node], bool]) -> list[Node]:
         """Sample matching members without scanning them all. In a large pool, most members match."""
         sample: dict[str, Node] = {}
         for _ in range(DRAWS_PER_NODE * count):
             name = self.ring[int(self._rng.random() * len(self.ring))]
             if name != self.name and name not in sample:
                 node = self.nodes[name]
-                if fits(node):
+                if is_eligible(node):
                     sample[name] = node
                     if len(sample) == count:
                         break
@@ -153,9 +153,9 @@ class Membership:
 
     # --- ourselves ----------------------------------------------------------------------------------------------
 
-    def next_incarnation(self, accused: int = 0) -> int:
-        """Return a new incarnation above all earlier ones and above `accused`, capped at the 32-bit maximum."""
-        self._incarnation = min(max(self._incarnation, accused) + 1, INCARNATION_MAX)
+    def next_incarnation(self, accused_incarnation: int = 0) -> int:
+        """Return a new incarnation above all earlier ones and above `accused_incarnation`, capped at 32 bits."""
+        self._incarnation = min(max(self._incarnation, accused_incarnation) + 1, INCARNATION_MAX)
         return self._incarnation
 
     def announce(self, meta: bytes, now: float, ticket: int | None = None) -> None:
@@ -168,32 +168,32 @@ class Membership:
             meta=meta or None,
             versions=self._protocol_versions,
         )
-        self.handle_alive(alive, now, ours=True, ticket=ticket)
+        self.handle_alive(alive, now, is_local=True, ticket=ticket)
 
-    def _refute(self, accused: int) -> None:
+    def _refute(self, accused_incarnation: int) -> None:
         """Broadcast an alive message with an incarnation above the accusation's.
 
         As in memberlist, the broadcast is named by address, so it does not cancel queued messages about this node.
         """
-        local_node = replace(self.local, incarnation=self.next_incarnation(accused))
+        local_node = replace(self.local, incarnation=self.next_incarnation(accused_incarnation))
         self.nodes[self.name] = local_node
         self._awareness.apply_delta(1)
         self._queue.queue(encode_message(alive_message(local_node)), name=local_node.address)
 
     # --- alive --------------------------------------------------------------------------------------------------
 
-    def handle_alive(self, message: Alive, now: float, *, ours: bool = False, ticket: int | None = None) -> None:
-        """Handle an alive message. `ours` means that this node is announcing itself."""
+    def handle_alive(self, message: Alive, now: float, *, is_local: bool = False, ticket: int | None = None) -> None:
+        """Handle an alive message. `is_local` means that this node is announcing itself."""
         local = message.node == self.name
         if (local and self.leaving) or self._is_old_news(message):
             return
-        claim = self._claimed_record(message, now, ours)
+        claim = self._claimed_record(message, now, is_local)
         if claim is None:
             return
         existing_node = self.nodes.get(message.node)
         has_moved = False
         if existing_node is None:
-            if not ours and not self._admit(claim):
+            if not is_local and not self._admit(claim):
                 return
             existing_node = self._add_dead_record(claim, now)
         elif existing_node.endpoint != claim.endpoint:
@@ -209,7 +209,7 @@ class Membership:
         elif message.incarnation <= existing_node.incarnation and not has_moved:
             return
         self.suspicions.pop(message.node, None)
-        if local and not ours:
+        if local and not is_local:
             self._alive_about_us(message, existing_node)
             return
         self._queue.queue(encode_message(replace(message, port=claim.port)), name=message.node, ticket=ticket)
@@ -229,29 +229,29 @@ class Membership:
             and message.address == address_bytes(existing_node.address)
         )
 
-    def _alive_about_us(self, message: Alive, me: Node) -> None:
+    def _alive_about_us(self, message: Alive, local_node: Node) -> None:
         is_same = (message.incarnation, message.meta or b"", message.versions) == (
-            me.incarnation,
-            me.meta or b"",
-            me.versions,
+            local_node.incarnation,
+            local_node.meta or b"",
+            local_node.versions,
         )
         if not is_same:
             self._warn("Refuting an alive message", node=self.name, incarnation=message.incarnation)
             self._refute(message.incarnation)
 
-    def _store_alive(self, known: Node, claim: Node, now: float) -> None:
-        changed_at = known.changed_at if known.state == NodeState.ALIVE else now
+    def _store_alive(self, existing: Node, claim: Node, now: float) -> None:
+        changed_at = existing.changed_at if existing.state == NodeState.ALIVE else now
         node = replace(claim, state=NodeState.ALIVE, changed_at=changed_at)
         self.nodes[node.name] = node
         self._rejected_moves.pop(node.name, None)
         self._port_closed_at.pop(node.name, None)
-        self.gone.pop(known.endpoint, None)
-        if known.is_gone:
+        self.gone.pop(existing.endpoint, None)
+        if existing.is_gone:
             self._emit(NotifyJoin(node))
-        elif (known.meta or b"") != (node.meta or b"") or known.endpoint != node.endpoint:
+        elif (existing.meta or b"") != (node.meta or b"") or existing.endpoint != node.endpoint:
             self._emit(NotifyUpdate(node))
 
-    def _claimed_record(self, message: Alive, now: float, ours: bool) -> Node | None:
+    def _claimed_record(self, message: Alive, now: float, is_local: bool) -> Node | None:
         """Return the record that the message proposes, or None if it is not acceptable."""
         versions = message.versions
         if len(versions) >= 3 and not 0 < versions[0] <= versions[1]:
@@ -279,7 +279,7 @@ class Membership:
             state=NodeState.ALIVE,
             changed_at=now,
         )
-        veto = None if ours else self._delegate.alive_veto(claim)
+        veto = None if is_local else self._delegate.alive_veto(claim)
         if veto is not None:
             self._warn("Ignoring an alive message", node=message.node, error=veto)
             return None
@@ -303,42 +303,42 @@ class Membership:
         self.ring[position], self.ring[-1] = self.ring[-1], self.ring[position]
         return node
 
-    def _may_change_address(self, known: Node, claim: Node, message: Alive, now: float) -> bool:
+    def _may_change_address(self, existing: Node, claim: Node, message: Alive, now: float) -> bool:
         """Return whether the name may move to the new address. If not, report a conflict."""
         reclaim = self._config.dead_node_reclaim_s
-        if known.state == NodeState.LEFT:
+        if existing.state == NodeState.LEFT:
             return True
-        if known.state == NodeState.DEAD and 0 < reclaim < now - known.changed_at:
+        if existing.state == NodeState.DEAD and 0 < reclaim < now - existing.changed_at:
             return True
-        if self._config.names_follow_the_living and known.name != self.name:
-            if self._old_address_is_silent(known, claim, now):
+        if self._config.names_follow_the_living and existing.name != self.name:
+            if self._old_address_is_silent(existing, claim, now):
                 return True
-            self._rejected_moves[known.name] = (message, now)
-            self.contested.add(known.name)
+            self._rejected_moves[existing.name] = (message, now)
+            self.contested.add(existing.name)
         self._emit(
             log_line(
                 LogLevel.ERROR,
                 "Conflicting address for node",
-                node=known.name,
-                mine=f"{known.address}:{known.port}",
+                node=existing.name,
+                mine=f"{existing.address}:{existing.port}",
                 theirs=f"{claim.address}:{claim.port}",
-                old_state=int(known.state),
+                old_state=int(existing.state),
             )
         )
-        self._emit(NotifyConflict(known, claim))
+        self._emit(NotifyConflict(existing, claim))
         return False
 
-    def _old_address_is_silent(self, known: Node, claim: Node, now: float) -> bool:
+    def _old_address_is_silent(self, existing: Node, claim: Node, now: float) -> bool:
         """Return whether the old address seems dead, so that a moved or replacement node can skip the reclaim time.
 
         This is an extension of memberlist. A node with a different ID may be a stranger, so a suspicion is not enough
         then.
         """
-        if known.state == NodeState.DEAD:
+        if existing.state == NodeState.DEAD:
             return True
-        if known.state == NodeState.SUSPECT and self._delegate.same_identity(known.meta, claim.meta):
+        if existing.state == NodeState.SUSPECT and self._delegate.same_identity(existing.meta, claim.meta):
             return True
-        refused_at = self._port_closed_at.get(known.name)
+        refused_at = self._port_closed_at.get(existing.name)
         return refused_at is not None and now - refused_at <= MOVE_MEMORY_S
 
     # --- evidence about moved members ---------------------------------------------------------------------------

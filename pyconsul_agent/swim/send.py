@@ -51,9 +51,9 @@ class Sender:
         space = self._payload_bytes_max() - len(message) - COMPOUND_PART_OVERHEAD
         self._wrap_and_emit([message, *self.broadcasts(space)], to, crc=False)
 
-    def send_bare(self, message: bytes, to: Address) -> None:
+    def send_bare(self, message: bytes, destination: Address) -> None:
         """Send one message to an address, without broadcasts."""
-        self._wrap_and_emit([message], to, crc=False)
+        self._wrap_and_emit([message], destination, crc=False)
 
     def send_to_node(self, messages: Sequence[bytes], node: Node) -> None:
         """Send messages to a known member, adding a CRC if its protocol version supports that."""
@@ -84,8 +84,8 @@ class Sender:
     def _payload_bytes_max(self) -> int:
         return self._config.packet_bytes_max - COMPOUND_HEADER_OVERHEAD - self._config.packet_overhead
 
-    def _wrap_and_emit(self, messages: Sequence[bytes], to: Address, *, crc: bool) -> None:
+    def _wrap_and_emit(self, messages: Sequence[bytes], destination: Address, *, crc: bool) -> None:
         for packet in messages if len(messages) == 1 else pack_compounds(messages):
             if self._config.compression and self._config.compresses_packets and len(packet) >= COMPRESS_BYTES_MIN:
                 packet = min(packet, compress_message(packet), key=len)
-            self._emit(SendPacket(to, add_crc(packet) if crc else packet))
+            self._emit(SendPacket(destination, add_crc(packet) if crc else packet))

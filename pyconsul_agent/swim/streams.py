@@ -78,11 +78,11 @@ class Streams:
         self._emit(OpenStream(self._last_id, purpose, to, node, request, deadline))
         return self._last_id
 
-    def push_pull_with(self, to: Address, node: str, *, join: bool, now: float) -> int:
+    def push_pull_with(self, address: Address, node: str, *, join: bool, now: float) -> int:
         """Open a stream and send the full local state."""
         request = encode_stream(self.local_state(join))
         deadline = now + self._config.stream_timeout_s
-        return self.open(StreamPurpose.PUSH_PULL, to, node, request, deadline, join=join)
+        return self.open(StreamPurpose.PUSH_PULL, address, node, request, deadline, join=join)
 
     def close(self, id: int) -> OpenedStream | None:
         """Stop tracking a stream and return it, or None if it is unknown."""

@@ -6,12 +6,15 @@ from pyconsul_agent.swim.timing import NANOSECONDS, suspicion_span_ns
 
 
 class Suspicion:
-    """A suspicion raised by `suspector` at `started` (seconds). If `needed` < 1, it starts at the minimum timeout."""
+    """A suspicion raised by `suspector` at `started` (seconds).
 
-    def __init__(self, suspector: str, needed: int, least_ns: int, most_ns: int, started: float) -> None:
+    If `confirmations_needed` < 1, it starts at the minimum timeout.
+    """
+
+    def __init__(self, suspector: str, confirmations_needed: int, least_ns: int, most_ns: int, started: float) -> None:
         self._confirmers = {suspector}
         """The nodes that raised or confirmed the suspicion, so `len(_confirmers) == confirmations + 1`."""
-        self._confirmations_needed = needed
+        self._confirmations_needed = confirmations_needed
         """The number of confirmations that reduces the timeout to `_timeout_min_ns`.
 
         Further confirmations are ignored. `shorten_timeout` sets this to 0.

@@ -26,11 +26,11 @@ def suspicion_timeout_ns(mult: int, node_count: int, interval_ns: int) -> int:
     return mult * int(scale * 1000) * interval_ns // 1000
 
 
-def suspicion_span_ns(confirmations: int, needed: int, least_ns: int, most_ns: int) -> int:
-    """Return the total duration of a suspicion that has `confirmations` out of `needed`."""
-    if needed < 1:
+def suspicion_span_ns(confirmations: int, confirmations_needed: int, least_ns: int, most_ns: int) -> int:
+    """Return the total duration of a suspicion that has `confirmations` out of `confirmations_needed`."""
+    if confirmations_needed < 1:
         return least_ns
-    fraction = math.log(confirmations + 1.0) / math.log(needed + 1.0)
+    fraction = math.log(confirmations + 1.0) / math.log(confirmations_needed + 1.0)
     max_s, min_s = most_ns / NANOSECONDS, least_ns / NANOSECONDS
     return max(least_ns, math.floor(1000.0 * (max_s - fraction * (max_s - min_s))) * MILLISECOND)
 
@@ -55,13 +55,13 @@ def unprobed_probability(node_count: int, extra: int) -> float:
 
 
 @lru_cache(maxsize=CACHED_POOL_SIZES_MAX)
-def extra_pings(node_count: int, most: int) -> int:
+def extra_pings(node_count: int, limit: int) -> int:
     """Return the fewest extra pings per probe that make overlooking a dead member sufficiently unlikely.
 
     This is 0 if the probes alone suffice. It levels off as the pool grows, since more members are then sending pings.
     """
-    if node_count < 3 or most < 1:
+    if node_count < 3 or limit < 1:
         return 0
     return next(
-        (extra for extra in range(most) if unprobed_probability(node_count, extra) < OVERLOOKED_CHANCE_MAX), most
+        (extra for extra in range(limit) if unprobed_probability(node_count, extra) < OVERLOOKED_CHANCE_MAX), limit
     )

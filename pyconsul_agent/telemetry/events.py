@@ -173,13 +173,13 @@ def _rejoin_template(words: str) -> Template:
     return texts
 
 
-def _server_change_template(added: bool) -> Template:
+def _server_change_template(is_added: bool) -> Template:
     def texts(role: Role, fields: Fields) -> EventTexts:
         name, address, datacenter = fields["name"], fields["address"], fields["datacenter"]
-        verb = "adding" if added else "removing"
+        verb = "adding" if is_added else "removing"
         classic = Line(INFO, "consul", f"{verb} server {name} (Addr: {address}) (DC: {datacenter})")
         if _pool(fields) == "wan":
-            event = "member-join" if added else "member-leave"
+            event = "member-join" if is_added else "member-leave"
             modern = Line(
                 INFO,
                 "agent.server",
@@ -283,8 +283,8 @@ _EVENT_TEMPLATES: dict[str, Template] = {
     "member_event": _member_event,
     "rejoin_attempt": _rejoin_template("Attempting re-join"),
     "rejoined": _rejoin_template("Re-joined"),
-    "server_added": _server_change_template(added=True),
-    "server_removed": _server_change_template(added=False),
+    "server_added": _server_change_template(is_added=True),
+    "server_removed": _server_change_template(is_added=False),
     "raft_follower": _simple_template(
         INFO,
         "Node at {address} [Follower] entering Follower state",

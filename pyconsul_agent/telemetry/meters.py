@@ -122,12 +122,12 @@ class RPCMeter:
         self.accepted = registry.counter("rpc.accept_conn")
         self.raft_handoff = registry.counter("rpc.raft_handoff")
 
-    def own_call(self, *, failed: bool = False, exceeded: bool = False) -> None:
+    def own_call(self, *, failed: bool = False, rate_limited: bool = False) -> None:
         """Record a call from this agent to a server, which may be itself."""
         self._own_call_counter.add()
         if failed:
             self._own_failure_counter.add()
-        if exceeded:
+        if rate_limited:
             self._rate_limited_counter.add()
 
     def own_calls(self, count: int, failed: bool) -> None:

@@ -61,8 +61,8 @@ def _render_labels(labels: Labels) -> list[str]:
     return [f'{sanitize_name(label)}="{_escape_label_value(value)}"' for label, value in labels]
 
 
-def _label_block(rendered: Sequence[str]) -> str:
-    return f"{{{','.join(rendered)}}}" if rendered else ""
+def _label_block(labels: Sequence[str]) -> str:
+    return f"{{{','.join(labels)}}}" if labels else ""
 
 
 def _escape_label_value(value: str) -> str:

@@ -81,10 +81,10 @@ class SampleWindow:
         return [_value_at_quantile(weighted_values, quantile) for quantile in wanted]
 
 
-def _value_at_quantile(weighed: Sequence[tuple[float, int]], quantile: float) -> float:
-    rank = quantile * sum(weight for _, weight in weighed)
+def _value_at_quantile(weighted_samples: Sequence[tuple[float, int]], quantile: float) -> float:
+    rank = quantile * sum(weight for _, weight in weighted_samples)
     cumulative_weight = 0
-    for value, weight in weighed:
+    for value, weight in weighted_samples:
         cumulative_weight += weight
         if cumulative_weight >= rank:
             return value

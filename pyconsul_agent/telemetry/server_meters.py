@@ -48,23 +48,23 @@ class FSMMeter:
         self._apply_samples = registry.samples("raft.fsm.apply")
         self._rows: dict[tuple[int, str, str], Series] = {}
 
-    def __call__(self, kind: int, op: str, of: str, seconds: float) -> None:
-        """Record an applied command. `op` and `of` (a config entry kind or a datacenter) may be empty."""
-        row = self._rows.get((kind, op, of))
+    def __call__(self, kind: int, op: str, qualifier: str, seconds: float) -> None:
+        """Record an applied command. `op` and `qualifier` (a config entry kind or a datacenter) may be empty."""
+        row = self._rows.get((kind, op, qualifier))
         if row is None:
-            row = self._make_series(kind, op, of)
+            row = self._make_series(kind, op, qualifier)
         milliseconds = seconds * 1000
         self._apply_samples.add(milliseconds)
         row.add(milliseconds)
 
-    def _make_series(self, kind: int, op: str, of: str) -> Series:
+    def _make_series(self, kind: int, op: str, qualifier: str) -> Series:
         is_full = len(self._rows) >= COMMANDS_MAX
         if is_full:
-            op, of = op and "other", of and "other"
-        name = ".".join(part for part in ("fsm", COMMAND_NAMES.get(kind, "other"), of) if part)
+            op, qualifier = op and "other", qualifier and "other"
+        name = ".".join(part for part in ("fsm", COMMAND_NAMES.get(kind, "other"), qualifier) if part)
         row = self._registry.samples(name, **({"op": op} if op else {}))
         if not is_full:
-            self._rows[kind, op, of] = row
+            self._rows[kind, op, qualifier] = row
         return row
 
 
@@ -83,9 +83,9 @@ class RaftMeter:
         self._request_series: dict[str, Series] = {}
         self._peers: dict[tuple[str, str], tuple[Series, Series]] = {}
 
-    def record_store(self, entries: int, seconds: float, *, leads: bool) -> None:
+    def record_store(self, entries: int, seconds: float, *, is_leader: bool) -> None:
         """Record the time to persist entries, as the leader or as a follower."""
-        if leads:
+        if is_leader:
             self._dispatch_samples.add(seconds * 1000)
             self._registry.gauge("raft.leader.dispatchNumLogs", entries)
         else:

@@ -105,8 +105,8 @@ class FileSink:
             return True
         return (file_stat.st_dev, file_stat.st_ino) != self._file
 
-    def _is_rotation_due(self, more: int) -> bool:
-        if self._bytes_max > 0 and self._size and self._size + more > self._bytes_max:
+    def _is_rotation_due(self, extra_bytes: int) -> bool:
+        if self._bytes_max > 0 and self._size and self._size + extra_bytes > self._bytes_max:
             return True
         return 0 < self._age_ns_max <= self._wall_ns() - self._opened_ns
 

@@ -188,59 +188,59 @@ def parse(definition: Mapping[str, Any], *, exempt: Sequence[str] = ()) -> Plan:
 Query = dict[str, str | Sequence[str]]
 
 
-def _key_path(given: _ParameterReader, query: Query) -> str:
-    key = given.text("key")
+def _key_path(params: _ParameterReader, query: Query) -> str:
+    key = params.text("key")
     if not key:
         raise BadWatch("Must specify a single key to watch")
     return f"/v1/kv/{key}"
 
 
-def _keyprefix_path(given: _ParameterReader, query: Query) -> str:
-    prefix = given.text("prefix")
+def _keyprefix_path(params: _ParameterReader, query: Query) -> str:
+    prefix = params.text("prefix")
     if not prefix:
         raise BadWatch("Must specify a single prefix to watch")
     query["recurse"] = ""
     return f"/v1/kv/{prefix}"
 
 
-def _services_path(given: _ParameterReader, query: Query) -> str:
-    _add_filter(given, query)
+def _services_path(params: _ParameterReader, query: Query) -> str:
+    _add_filter(params, query)
     return "/v1/catalog/services"
 
 
-def _nodes_path(given: _ParameterReader, query: Query) -> str:
-    _add_filter(given, query)
+def _nodes_path(params: _ParameterReader, query: Query) -> str:
+    _add_filter(params, query)
     return "/v1/catalog/nodes"
 
 
-def _service_path(given: _ParameterReader, query: Query) -> str:
-    service = given.text("service")
+def _service_path(params: _ParameterReader, query: Query) -> str:
+    service = params.text("service")
     if not service:
         raise BadWatch("Must specify a single service to watch")
-    if tags := given.texts("tag"):
+    if tags := params.texts("tag"):
         query["tag"] = tags
-    if given.flag("passingonly"):
+    if params.flag("passingonly"):
         query["passing"] = "1"
-    _add_filter(given, query)
+    _add_filter(params, query)
     return f"/v1/health/service/{service}"
 
 
-def _checks_path(given: _ParameterReader, query: Query) -> str:
-    service, state = given.text("service"), given.text("state")
+def _checks_path(params: _ParameterReader, query: Query) -> str:
+    service, state = params.text("service"), params.text("state")
     if service and state:
         raise BadWatch("Cannot specify service and state")
-    _add_filter(given, query)
+    _add_filter(params, query)
     return f"/v1/health/checks/{service}" if service else f"/v1/health/state/{state or 'any'}"
 
 
-def _event_path(given: _ParameterReader, query: Query) -> str:
-    if name := given.text("name"):
+def _event_path(params: _ParameterReader, query: Query) -> str:
+    if name := params.text("name"):
         query["name"] = name
     return "/v1/event/list"
 
 
-def _add_filter(given: _ParameterReader, query: Query) -> None:
-    if expression := given.text("filter"):
+def _add_filter(params: _ParameterReader, query: Query) -> None:
+    if expression := params.text("filter"):
         query["filter"] = expression
 
 

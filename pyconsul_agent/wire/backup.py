@@ -167,10 +167,10 @@ def _key_id(key: bytes) -> bytes:
     return hashlib.sha256(key).digest()[:KEY_ID_BYTES]
 
 
-def _split_blocks(pieces: Iterable[bytes], sizes: Iterator[int]) -> Iterator[bytes]:
+def _split_blocks(chunks: Iterable[bytes], sizes: Iterator[int]) -> Iterator[bytes]:
     """Yield blocks of these sizes, and a last one that is shorter and may be empty."""
     buffer, size = bytearray(), next(sizes)
-    for chunk in pieces:
+    for chunk in chunks:
         buffer += chunk
         while len(buffer) >= size:
             yield bytes(buffer[:size])

@@ -238,101 +238,101 @@ def parse_message(data: bytes) -> Message:
     return message
 
 
-def _read_question(data: bytes, at: int) -> tuple[str, int, int, int]:
+def _read_question(data: bytes, offset: int) -> tuple[str, int, int, int]:
     """Return (name, type, class, next offset). A type or class missing at the end of the message reads as 0."""
-    name, at = read_name(data, at)
-    remaining_bytes = len(data) - at
+    name, offset = read_name(data, offset)
+    remaining_bytes = len(data) - offset
     if remaining_bytes >= 4:
-        type_, cls = _QUESTION_STRUCT.unpack_from(data, at)
-        return name, type_, cls, at + 4
+        type_, cls = _QUESTION_STRUCT.unpack_from(data, offset)
+        return name, type_, cls, offset + 4
     if remaining_bytes == 0:
-        return name, 0, 0, at
+        return name, 0, 0, offset
     if remaining_bytes == 1:
-        raise DecodeError("truncated DNS question", offset=at)
-    return name, _UINT16.unpack_from(data, at)[0], 0, len(data)
+        raise DecodeError("truncated DNS question", offset=offset)
+    return name, _UINT16.unpack_from(data, offset)[0], 0, len(data)
 
 
-def read_name(data: bytes, at: int) -> tuple[str, int]:
+def read_name(data: bytes, offset: int) -> tuple[str, int]:
     """Return (name, next offset). Pointers must point before the name that they continue. Raises DecodeError."""
     labels: list[str] = []
     end: int | None = None
-    octets, pointers, floor = 1, 0, at
+    octets, pointers, floor = 1, 0, offset
     size = len(data)
     while True:
-        if at >= size:
-            raise DecodeError("truncated DNS name", offset=at)
-        length = data[at]
+        if offset >= size:
+            raise DecodeError("truncated DNS name", offset=offset)
+        length = data[offset]
         if length == 0:
             break
         if length <= LABEL_BYTES_MAX:
-            label = data[at + 1 : at + 1 + length]
+            label = data[offset + 1 : offset + 1 + length]
             octets += length + 1
             if len(label) < length or octets > NAME_BYTES_MAX:
-                raise DecodeError("DNS name is truncated or too long", offset=at)
+                raise DecodeError("DNS name is truncated or too long", offset=offset)
             labels.append(
                 label.decode("ascii")
                 if label.isalnum() or _PLAIN_LABEL.fullmatch(label)
                 else "".join([_OCTET_TEXT[octet] for octet in label])
             )
-            at += length + 1
+            offset += length + 1
             continue
-        if length < 0xC0 or at + 1 >= size:
-            raise DecodeError("bad label", offset=at)
-        target = (length & 0x3F) << 8 | data[at + 1]
+        if length < 0xC0 or offset + 1 >= size:
+            raise DecodeError("bad label", offset=offset)
+        target = (length & 0x3F) << 8 | data[offset + 1]
         pointers += 1
         if target >= floor or pointers > POINTERS_MAX:
-            raise DecodeError("DNS compression pointer does not point backward", offset=at)
+            raise DecodeError("DNS compression pointer does not point backward", offset=offset)
         if end is None:
-            end = at + 2
-        at = floor = target
-    return ".".join(labels) + ".", at + 1 if end is None else end
+            end = offset + 2
+        offset = floor = target
+    return ".".join(labels) + ".", offset + 1 if end is None else end
 
 
-def _read_records(data: bytes, at: int, count: int) -> tuple[list[Record], int]:
+def _read_records(data: bytes, offset: int, count: int) -> tuple[list[Record], int]:
     """Read up to `count` records. A message may end early, but not inside a record."""
     records: list[Record] = []
-    while len(records) < count and at < len(data):
-        name, at = read_name(data, at)
+    while len(records) < count and offset < len(data):
+        name, offset = read_name(data, offset)
         try:
-            type_, cls, ttl, size = _RECORD_HEADER.unpack_from(data, at)
+            type_, cls, ttl, size = _RECORD_HEADER.unpack_from(data, offset)
         except StructError:
-            raise DecodeError("truncated DNS record", offset=at) from None
-        at += _RECORD_HEADER.size
-        if at + size > len(data):
-            raise DecodeError("truncated DNS record", offset=at)
-        records.append(Record(name, type_, ttl, _read_rdata(data, at, size, type_), cls))
-        at += size
-    return records, at
+            raise DecodeError("truncated DNS record", offset=offset) from None
+        offset += _RECORD_HEADER.size
+        if offset + size > len(data):
+            raise DecodeError("truncated DNS record", offset=offset)
+        records.append(Record(name, type_, ttl, _read_rdata(data, offset, size, type_), cls))
+        offset += size
+    return records, offset
 
 
-def _read_rdata(data: bytes, at: int, size: int, type_: int) -> tuple[bytes | str, ...]:
+def _read_rdata(data: bytes, offset: int, size: int, type_: int) -> tuple[bytes | str, ...]:
     """Split a record's data into parts. Empty data is allowed for every type."""
-    end = at + size
+    end = offset + size
     layout = _RDATA_LAYOUTS.get(type_)
     if size == 0:
         return ()
     if layout is None:
         if type_ in _TEXT_RECORD_TYPES:
-            _check_strings(data, at, end)
-        return (data[at:end],)
+            _check_strings(data, offset, end)
+        return (data[offset:end],)
     parts: list[bytes | str] = []
     for part in layout:
         if part == "name":
-            name, at = read_name(data, at)
+            name, offset = read_name(data, offset)
             parts.append(name)
             continue
-        length = part if isinstance(part, int) else 1 + (data[at] if at < end else 0)
-        parts.append(data[at : at + length])
-        at += length
-    if at != end:
-        raise DecodeError("DNS record data has the wrong size", offset=at)
+        length = part if isinstance(part, int) else 1 + (data[offset] if offset < end else 0)
+        parts.append(data[offset : offset + length])
+        offset += length
+    if offset != end:
+        raise DecodeError("DNS record data has the wrong size", offset=offset)
     return tuple(parts)
 
 
-def _check_strings(data: bytes, at: int, end: int) -> None:
-    while at < end:
-        at += 1 + data[at]
-    if at != end:
+def _check_strings(data: bytes, offset: int, end: int) -> None:
+    while offset < end:
+        offset += 1 + data[offset]
+    if offset != end:
         raise DecodeError("truncated DNS character-string", offset=end)
 
 
@@ -462,7 +462,7 @@ def _compression_table(query: Query) -> dict[str, int]:
 
 
 def _write_record_body(
-    out: bytearray, type_: int, cls: int, ttl: int, data: Sequence[bytes | str], known: dict[str, int] | None
+    out: bytearray, type_: int, cls: int, ttl: int, data: Sequence[bytes | str], name_offsets: dict[str, int] | None
 ) -> None:
     """Write the part of a record that follows its owner's name."""
     start = len(out) + _RECORD_HEADER.size
@@ -471,17 +471,17 @@ def _write_record_body(
         if isinstance(part, bytes):
             out += part
         else:
-            _write_name(out, part, known, point=type_ in _COMPRESSIBLE_TYPES)
+            _write_name(out, part, name_offsets, point=type_ in _COMPRESSIBLE_TYPES)
     size = len(out) - start
     if size > 0xFFFF:
         raise CannotPack("DNS record exceeds 65535 octets")
     out[start - 2 : start] = _UINT16.pack(size)
 
 
-def _write_name(out: bytearray, name: str, known: dict[str, int] | None, *, point: bool) -> None:
+def _write_name(out: bytearray, name: str, name_offsets: dict[str, int] | None, *, point: bool) -> None:
     """Write a domain name.
 
-    If `known` is given, record each suffix in it. If `point` is set, replace the longest known suffix with a
+    If `name_offsets` is given, record each suffix in it. If `point` is set, replace the longest known suffix with a
     compression pointer.
     """
     if name == ".":
@@ -490,11 +490,11 @@ def _write_name(out: bytearray, name: str, known: dict[str, int] | None, *, poin
     begin = len(out)
     rest = name if name.endswith(".") else f"{name}."
     while rest:
-        if known is not None:
-            offset = known.get(rest)
+        if name_offsets is not None:
+            offset = name_offsets.get(rest)
             if offset is None:
                 if len(out) < POINTER_LIMIT:
-                    known[rest] = len(out)
+                    name_offsets[rest] = len(out)
             elif point:
                 out += _UINT16.pack(0xC000 | offset)
                 return

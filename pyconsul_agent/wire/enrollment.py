@@ -31,12 +31,12 @@ EXTRAS_FILE = "enrollment.extras"
 class NewerFormat(DecodeError):
     """Raised when data was written by a later release in a format that this release cannot read."""
 
-    def __init__(self, what: str, found: int) -> None:
+    def __init__(self, subject: str, version: int) -> None:
         super().__init__(
-            f"{what} has format {found}, but this release supports up to {FORMAT_VERSION}: upgrade "
+            f"{subject} has format {version}, but this release supports up to {FORMAT_VERSION}: upgrade "
             "pyconsul on this machine"
         )
-        self.found = found
+        self.found = version
 
 
 def encode_row(row: GoStruct) -> str:
@@ -56,9 +56,9 @@ def decode_row(form: type[StructT], text: str) -> StructT:
     return decode(form, fields | {name: newer_fields[name] for name in NEWER_FIELDS if name in newer_fields})
 
 
-def takeover_file(restored: int) -> str:
+def takeover_file(generation: int) -> str:
     """Return the name of the file that stores the `Takeover` record for the restore at this generation."""
-    return f"enrollment.takeover-{restored}"
+    return f"enrollment.takeover-{generation}"
 
 
 def encode_identity(identity: Identity) -> tuple[bytes, bytes]:
@@ -102,10 +102,10 @@ def decode_identity(data: bytes, terms: bytes = b"", extras: bytes = b"") -> Ide
     return decode(Identity, fields)
 
 
-def _check_format(what: str, fields: Any) -> None:
+def _check_format(subject: str, fields: Any) -> None:
     version = fields.get("Format") if isinstance(fields, dict) else None
     if isinstance(version, int) and version > FORMAT_VERSION:
-        raise NewerFormat(what, version)
+        raise NewerFormat(subject, version)
 
 
 def _pretty_json(fields: Any) -> bytes:

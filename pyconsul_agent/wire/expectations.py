@@ -101,13 +101,16 @@ def _is_scalar(value: Any) -> bool:
 # --- answers -------------------------------------------------------------------------------------------------------
 
 
-def status_failure(wanted: Sequence[int], status: int, *, follows: bool = False) -> str | None:
-    """Return a failure line for an unexpected status code, or None. `follows` says whether redirects are followed."""
-    if status in wanted:
+def status_failure(expected: Sequence[int], status: int, *, follow_redirects: bool = False) -> str | None:
+    """Return a failure line for an unexpected status code, or None.
+
+    `follow_redirects` says whether redirects are followed.
+    """
+    if status in expected:
         return None
-    is_hidden = follows and any(code in REDIRECT_STATUSES for code in wanted)
+    is_hidden = follow_redirects and any(code in REDIRECT_STATUSES for code in expected)
     hint = "; redirects are followed unless the check has disable_redirects" if is_hidden else ""
-    return f"Expect.Status: wanted {' or '.join(map(str, wanted))}, got {status}{hint}"
+    return f"Expect.Status: wanted {' or '.join(map(str, expected))}, got {status}{hint}"
 
 
 def body_failures(expect: Expectation, start: bytes, total: int, content_type: str) -> list[str]:
@@ -139,13 +142,13 @@ def _decode_body(data: bytes, content_type: str) -> str:
     return data.decode(charset_match[1] if charset_match else "utf-8-sig", "replace")
 
 
-def _json_failures(wanted: Mapping[str, Any], text: str) -> Iterator[str]:
+def _json_failures(expected: Mapping[str, Any], text: str) -> Iterator[str]:
     try:
         document = json.loads(text)
     except (ValueError, RecursionError):
         yield f"Expect.JSON: wanted JSON, got {_to_json(text)}"
         return
-    for path, value in sorted(wanted.items()):
+    for path, value in sorted(expected.items()):
         actual = _value_at_path(document, path)
         if actual != value or isinstance(actual, bool) != isinstance(value, bool):
             yield f"Expect.JSON: wanted {_to_json(path)} to be {_to_json(value)}, got {_to_json(actual)}"

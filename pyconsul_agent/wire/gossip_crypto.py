@@ -37,7 +37,7 @@ class Cipher(Protocol):
     def seal(self, nonce: bytes, plain: bytes, aad: bytes) -> bytes:
         """Return the ciphertext and tag. `nonce` is 12 bytes and must never be reused with this key."""
 
-    def open(self, nonce: bytes, sealed: bytes, aad: bytes) -> bytes | None:
+    def open(self, nonce: bytes, ciphertext: bytes, aad: bytes) -> bytes | None:
         """Return the plaintext, or None if authentication fails."""
 
 
@@ -45,13 +45,13 @@ class StreamRefused(DecodeError):
     """A rejected stream. The peer receives `reason` in an error message."""
 
 
-def seal_block(plain: bytes, cipher: Cipher, nonce: bytes, aad: bytes, version: int = 1) -> bytes:
-    """Encrypt `plain` into a block."""
+def seal_block(plaintext: bytes, cipher: Cipher, nonce: bytes, aad: bytes, version: int = 1) -> bytes:
+    """Encrypt `plaintext` into a block."""
     assert len(nonce) == NONCE_LENGTH
     if version == 0:
-        missing = PADDING_BLOCK - len(plain) % PADDING_BLOCK
-        plain += bytes((missing,)) * missing
-    return bytes((version,)) + nonce + cipher.seal(nonce, plain, aad)
+        missing = PADDING_BLOCK - len(plaintext) % PADDING_BLOCK
+        plaintext += bytes((missing,)) * missing
+    return bytes((version,)) + nonce + cipher.seal(nonce, plaintext, aad)
 
 
 def open_block(block: bytes, ciphers: Sequence[Cipher], aad: bytes) -> bytes:
@@ -72,18 +72,18 @@ def open_block(block: bytes, ciphers: Sequence[Cipher], aad: bytes) -> bytes:
     raise DecodeError(NO_KEY_FITS)
 
 
-def _without_padding(plain: bytes) -> bytes:
-    missing = plain[-1] if plain else 0
-    if not 1 <= missing <= PADDING_BLOCK or missing > len(plain):
+def _without_padding(plaintext: bytes) -> bytes:
+    missing = plaintext[-1] if plaintext else 0
+    if not 1 <= missing <= PADDING_BLOCK or missing > len(plaintext):
         raise DecodeError("bad padding")
-    return plain[:-missing]
+    return plaintext[:-missing]
 
 
-def seal_packet(plain: bytes, cipher: Cipher | None, nonce: bytes, label: bytes = b"", version: int = 1) -> bytes:
-    """Return the datagram to send: the label header, then `plain`, which is encrypted if there is a cipher."""
+def seal_packet(payload: bytes, cipher: Cipher | None, nonce: bytes, label: bytes = b"", version: int = 1) -> bytes:
+    """Return the datagram to send: the label header, then `payload`, which is encrypted if there is a cipher."""
     if cipher is not None:
-        plain = seal_block(plain, cipher, nonce, label, version)
-    return label_header(label) + plain if label else plain
+        payload = seal_block(payload, cipher, nonce, label, version)
+    return label_header(label) + payload if label else payload
 
 
 def open_packet(data: bytes, ciphers: Sequence[Cipher], *, label: bytes = b"", verify_incoming: bool = True) -> bytes:

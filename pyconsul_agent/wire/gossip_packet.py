@@ -161,7 +161,7 @@ _WRAPPER_TYPES = frozenset({MessageType.COMPRESS, MessageType.COMPOUND, MessageT
 
 
 def _collect_messages(
-    data: bytes, into: PacketParts, output_left: int, *, may_compress: bool, may_compound: bool
+    data: bytes, collected: PacketParts, output_left: int, *, may_compress: bool, may_compound: bool
 ) -> int:
     """Collect the messages in `data`, and return the datagram's remaining decompression budget in bytes."""
     if not data:
@@ -171,22 +171,26 @@ def _collect_messages(
         if not may_compress:
             raise DecodeError("compressed twice")
         inner = decompress_message(data, output_left)
-        return _collect_messages(inner, into, output_left - len(inner), may_compress=False, may_compound=may_compound)
+        return _collect_messages(
+            inner, collected, output_left - len(inner), may_compress=False, may_compound=may_compound
+        )
     if kind == MessageType.COMPOUND:
         if not may_compound:
             raise DecodeError("compound messages cannot be nested")
         parts, truncated_count = unpack_compound(data)
-        into.truncated += truncated_count
+        collected.truncated += truncated_count
         for part in parts:
             if part and part[0] not in _WRAPPER_TYPES:
-                into.messages.append(part)
+                collected.messages.append(part)
                 continue
             try:
-                output_left = _collect_messages(part, into, output_left, may_compress=may_compress, may_compound=False)
+                output_left = _collect_messages(
+                    part, collected, output_left, may_compress=may_compress, may_compound=False
+                )
             except DecodeError as error:
-                into.errors.append(str(error))
+                collected.errors.append(str(error))
         return output_left
     if kind == MessageType.HAS_CRC or kind == MessageType.HAS_LABEL:
         raise DecodeError(f"message type {kind} is not allowed inside another message")
-    into.messages.append(data)
+    collected.messages.append(data)
     return output_left

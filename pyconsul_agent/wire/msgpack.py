@@ -230,8 +230,8 @@ def _builder(form: Any, strict: bool = False) -> Convert:
     raise TypeError(f"no msgpack encoding for {form!r}")
 
 
-def _type_error(value: object, wanted: str) -> DecodeError:
-    return DecodeError(f"cannot decode {type(value).__name__} as {wanted}")
+def _type_error(value: object, expected_type: str) -> DecodeError:
+    return DecodeError(f"cannot decode {type(value).__name__} as {expected_type}")
 
 
 def _decode_text(value: Any) -> str:

@@ -101,14 +101,14 @@ def split_request(data: bytes) -> tuple[bytes, str, bytes] | None:
     return data[1:end], data[begin:end].decode("latin-1"), data[end:]
 
 
-def echo_response(echoed: bytes, outcome: bytes | RPCError) -> bytes:
+def echo_response(header_tail: bytes, outcome: bytes | RPCError) -> bytes:
     """Encode a response like `encode_response` or `encode_error`, given the request header without its first byte."""
     if isinstance(outcome, bytes):
-        return b"\x83\xa5Error\xa0%b%b" % (echoed, outcome)
+        return b"\x83\xa5Error\xa0%b%b" % (header_tail, outcome)
     text = encode(truncate_message(str(outcome)) or "unknown error")
     if outcome.error_code:
-        return b"\x84\xa4Code%b\xa5Error%b%b%b" % (encode(outcome.error_code), text, echoed, EMPTY_BODY)
-    return b"\x83\xa5Error%b%b%b" % (text, echoed, EMPTY_BODY)
+        return b"\x84\xa4Code%b\xa5Error%b%b%b" % (encode(outcome.error_code), text, header_tail, EMPTY_BODY)
+    return b"\x83\xa5Error%b%b%b" % (text, header_tail, EMPTY_BODY)
 
 
 def _encode_seq(seq: int) -> bytes:
@@ -169,7 +169,7 @@ class MessageReader(Generic[HeaderT]):
         self._buffer = bytearray()
         self._partial_value: BytesIO | None = None
         """The start of a large value, preceding `_buffer`. BytesIO can return its contents without copying them."""
-        self._consumed = 0
+        self._consumed_bytes = 0
         self._header: HeaderT | None = None
 
     @property
@@ -188,7 +188,7 @@ class MessageReader(Generic[HeaderT]):
             self._unpacker = msgpack.Unpacker(
                 raw=True, strict_map_key=False, max_buffer_size=self._body_bytes_max + HEADER_BYTES_MAX + 2**20
             )
-            self._consumed = 0
+            self._consumed_bytes = 0
         try:
             self._unpacker.feed(data)
         except msgpack.BufferFull as error:
@@ -234,10 +234,10 @@ class MessageReader(Generic[HeaderT]):
             return None
         except (ValueError, msgpack.UnpackException, RecursionError) as error:
             raise DecodeError(f"malformed msgpack: {type(error).__name__}") from error
-        end = self._unpacker.tell() - self._consumed
+        end = self._unpacker.tell() - self._consumed_bytes
         if end > bytes_max:
             raise DecodeError("message too large")
-        self._consumed += end
+        self._consumed_bytes += end
         partial_value, self._partial_value = self._partial_value, None
         end -= 0 if partial_value is None else partial_value.tell()
         raw = bytes(memoryview(self._buffer)[:end])

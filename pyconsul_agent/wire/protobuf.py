@@ -68,19 +68,19 @@ class ElementBudget:
             raise DecodeError("protobuf messages are nested too deeply")
 
 
-def _read_varint(data: bytes, at: int) -> tuple[int, int]:
+def _read_varint(data: bytes, offset: int) -> tuple[int, int]:
     value = 0
     for length in range(VARINT_BYTES_MAX):
-        if at >= len(data):
-            raise DecodeError("protobuf number is truncated", offset=at)
-        byte = data[at]
-        at += 1
+        if offset >= len(data):
+            raise DecodeError("protobuf number is truncated", offset=offset)
+        byte = data[offset]
+        offset += 1
         value |= (byte & 0x7F) << (7 * length)
         if byte < 0x80:
             if value > _UINT64_MASK:
                 break
-            return value, at
-    raise DecodeError("protobuf number is too long", offset=at)
+            return value, offset
+    raise DecodeError("protobuf number is too long", offset=offset)
 
 
 def _fields(data: bytes, budget: ElementBudget, depth: int) -> Iterator[tuple[int, int, Any]]:
@@ -124,7 +124,7 @@ def parse_fields(data: bytes) -> list[tuple[int, int, Any]]:
 class Field:
     """The encoding of one struct attribute.
 
-    `decode_into` adds decoded values to `into`, the constructor's arguments.
+    `decode_into` adds decoded values to `target`, the constructor's arguments.
     """
 
     wire_type = BYTES
@@ -141,8 +141,8 @@ class Field:
         """Encode this field's attribute of `source`."""
         return self.write(getattr(source, self.name))
 
-    def decode_into(self, into: dict[str, Any], value: Any, budget: ElementBudget, depth: int) -> None:
-        """Decode one occurrence of the field and add it to `into`."""
+    def decode_into(self, target: dict[str, Any], value: Any, budget: ElementBudget, depth: int) -> None:
+        """Decode one occurrence of the field and add it to `target`."""
         raise NotImplementedError
 
 
@@ -152,8 +152,8 @@ class Text(Field):
     def write(self, value: Any) -> bytes:
         return bytes_field(self.number, value.encode("utf-8", "surrogateescape")) if value else b""
 
-    def decode_into(self, into: dict[str, Any], value: Any, budget: ElementBudget, depth: int) -> None:
-        into[self.name] = value.decode("utf-8", "surrogateescape")
+    def decode_into(self, target: dict[str, Any], value: Any, budget: ElementBudget, depth: int) -> None:
+        target[self.name] = value.decode("utf-8", "surrogateescape")
 
 
 class Blob(Field):
@@ -162,8 +162,8 @@ class Blob(Field):
     def write(self, value: Any) -> bytes:
         return bytes_field(self.number, value) if value else b""
 
-    def decode_into(self, into: dict[str, Any], value: Any, budget: ElementBudget, depth: int) -> None:
-        into[self.name] = value
+    def decode_into(self, target: dict[str, Any], value: Any, budget: ElementBudget, depth: int) -> None:
+        target[self.name] = value
 
 
 class RepeatedText(Field):
@@ -172,8 +172,8 @@ class RepeatedText(Field):
     def write(self, value: Any) -> bytes:
         return b"".join(bytes_field(self.number, item.encode("utf-8", "surrogateescape")) for item in value or ())
 
-    def decode_into(self, into: dict[str, Any], value: Any, budget: ElementBudget, depth: int) -> None:
-        into.setdefault(self.name, []).append(value.decode("utf-8", "surrogateescape"))
+    def decode_into(self, target: dict[str, Any], value: Any, budget: ElementBudget, depth: int) -> None:
+        target.setdefault(self.name, []).append(value.decode("utf-8", "surrogateescape"))
 
 
 class Unsigned(Field):
@@ -184,8 +184,8 @@ class Unsigned(Field):
     def write(self, value: Any) -> bytes:
         return number_field(self.number, value) if value else b""
 
-    def decode_into(self, into: dict[str, Any], value: Any, budget: ElementBudget, depth: int) -> None:
-        into[self.name] = value
+    def decode_into(self, target: dict[str, Any], value: Any, budget: ElementBudget, depth: int) -> None:
+        target[self.name] = value
 
 
 class RepeatedUnsigned(Unsigned):
@@ -194,23 +194,23 @@ class RepeatedUnsigned(Unsigned):
     def write(self, value: Any) -> bytes:
         return b"".join(number_field(self.number, item) for item in value or ())
 
-    def decode_into(self, into: dict[str, Any], value: Any, budget: ElementBudget, depth: int) -> None:
-        into.setdefault(self.name, []).append(value)
+    def decode_into(self, target: dict[str, Any], value: Any, budget: ElementBudget, depth: int) -> None:
+        target.setdefault(self.name, []).append(value)
 
 
 class Signed(Unsigned):
     """An int32 field. As in all implementations, only the low 32 bits are used when decoding."""
 
-    def decode_into(self, into: dict[str, Any], value: Any, budget: ElementBudget, depth: int) -> None:
+    def decode_into(self, target: dict[str, Any], value: Any, budget: ElementBudget, depth: int) -> None:
         value &= 0xFFFFFFFF
-        into[self.name] = value - (1 << 32) if value >= 1 << 31 else value
+        target[self.name] = value - (1 << 32) if value >= 1 << 31 else value
 
 
 class Flag(Unsigned):
     """A bool field."""
 
-    def decode_into(self, into: dict[str, Any], value: Any, budget: ElementBudget, depth: int) -> None:
-        into[self.name] = value != 0
+    def decode_into(self, target: dict[str, Any], value: Any, budget: ElementBudget, depth: int) -> None:
+        target[self.name] = value != 0
 
 
 class Nested(Field):
@@ -223,10 +223,10 @@ class Nested(Field):
     def write(self, value: Any) -> bytes:
         return b"" if value is None else bytes_field(self.number, self._message.encode(value))
 
-    def decode_into(self, into: dict[str, Any], value: Any, budget: ElementBudget, depth: int) -> None:
+    def decode_into(self, target: dict[str, Any], value: Any, budget: ElementBudget, depth: int) -> None:
         # compat: protobuf merges a message field that occurs twice. Consul never writes one twice, so the last one wins
         # here.
-        into[self.name] = self._message.read(value, budget, depth + 1)
+        target[self.name] = self._message.read(value, budget, depth + 1)
 
 
 class RepeatedNested(Nested):
@@ -235,8 +235,8 @@ class RepeatedNested(Nested):
     def write(self, value: Any) -> bytes:
         return b"".join(bytes_field(self.number, self._message.encode(item)) for item in value or ())
 
-    def decode_into(self, into: dict[str, Any], value: Any, budget: ElementBudget, depth: int) -> None:
-        into.setdefault(self.name, []).append(self._message.read(value, budget, depth + 1))
+    def decode_into(self, target: dict[str, Any], value: Any, budget: ElementBudget, depth: int) -> None:
+        target.setdefault(self.name, []).append(self._message.read(value, budget, depth + 1))
 
 
 class Inline(Field):
@@ -253,11 +253,11 @@ class Inline(Field):
     def encode_from(self, source: Any) -> bytes:
         return bytes_field(self.number, b"".join(field.encode_from(source) for field in self._inner))
 
-    def decode_into(self, into: dict[str, Any], value: Any, budget: ElementBudget, depth: int) -> None:
+    def decode_into(self, target: dict[str, Any], value: Any, budget: ElementBudget, depth: int) -> None:
         for number, kind, inner_value in _fields(value, budget, depth + 1):
             field = self._fields_by_number.get(number)
             if field is not None and field.wire_type == kind:
-                field.decode_into(into, inner_value, budget, depth + 1)
+                field.decode_into(target, inner_value, budget, depth + 1)
 
 
 class MapOf(Field):
@@ -280,7 +280,7 @@ class MapOf(Field):
             entries.append(bytes_field(self.number, name + item))
         return b"".join(entries)
 
-    def decode_into(self, into: dict[str, Any], value: Any, budget: ElementBudget, depth: int) -> None:
+    def decode_into(self, target: dict[str, Any], value: Any, budget: ElementBudget, depth: int) -> None:
         entry: dict[str, Any] = {}
         for number, kind, inner_value in _fields(value, budget, depth + 1):
             if kind == BYTES and number == 1:
@@ -289,7 +289,7 @@ class MapOf(Field):
                 entry.pop(self._inner.name, None)
                 self._inner.decode_into(entry, inner_value, budget, depth + 1)
         item = entry.get(self._inner.name, self._zero_value)
-        into.setdefault(self.name, {})[entry.get("key", "")] = tuple(item) if isinstance(item, list) else item
+        target.setdefault(self.name, {})[entry.get("key", "")] = tuple(item) if isinstance(item, list) else item
 
 
 class DurationField(Field):
@@ -303,7 +303,7 @@ class DurationField(Field):
         )
         return bytes_field(self.number, parts)
 
-    def decode_into(self, into: dict[str, Any], value: Any, budget: ElementBudget, depth: int) -> None:
+    def decode_into(self, target: dict[str, Any], value: Any, budget: ElementBudget, depth: int) -> None:
         parts = {1: 0, 2: 0}
         for number, kind, inner_value in _fields(value, budget, depth + 1):
             if kind == VARINT and number in parts:
@@ -311,7 +311,7 @@ class DurationField(Field):
         total = parts[1] * NANOSECONDS_PER_SECOND + parts[2]
         if not -(1 << 63) <= total < 1 << 63:
             raise DecodeError("duration out of range")
-        into[self.name] = Duration(total)
+        target[self.name] = Duration(total)
 
 
 # --- messages -------------------------------------------------------------------------------------------------
@@ -357,8 +357,8 @@ class FreeForm(Field):
     def write(self, value: Any) -> bytes:
         return b"" if value is None else bytes_field(self.number, _write_struct(value, 0))
 
-    def decode_into(self, into: dict[str, Any], value: Any, budget: ElementBudget, depth: int) -> None:
-        into[self.name] = _read_struct(value, budget, depth + 1)
+    def decode_into(self, target: dict[str, Any], value: Any, budget: ElementBudget, depth: int) -> None:
+        target[self.name] = _read_struct(value, budget, depth + 1)
 
 
 def _text_bytes(value: Any) -> bytes:

@@ -340,14 +340,14 @@ _NOTE_MAGIC = b"pyconsul-note-1"
 NOTES_CACHED = 1024
 
 
-def encode_journal_note(actor: str, forgets: bytes = b"") -> bytes:
+def encode_journal_note(actor: str, erased_key: bytes = b"") -> bytes:
     """Encode a command's note for the change journal: the actor, and a key whose old values must be erased.
 
     The note is stored in a `ChunkInfo` field that Consul and earlier pyconsul releases skip, so a single-entry command
     is encoded as a one-chunk operation. It must not go in `next_extensions`: Consul 1.10 (go-raftchunking 0.6.1) parses
     that as another `ChunkInfo`, and silently drops the command if parsing fails.
     """
-    return _NOTE_MAGIC + bytes_field(1, actor.encode("utf-8", "surrogateescape")) + bytes_field(2, forgets)
+    return _NOTE_MAGIC + bytes_field(1, actor.encode("utf-8", "surrogateescape")) + bytes_field(2, erased_key)
 
 
 def decode_journal_note(data: bytes) -> tuple[str, bytes]:

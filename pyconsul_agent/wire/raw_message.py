@@ -17,9 +17,9 @@ class RawMessage:
         self._fields = parse_fields(data)
         self.numbers = frozenset(number for number, _, _ in self._fields)
 
-    def only(self, *known: int) -> RawMessage:
-        """Return this message. Raises DecodeError if it has fields other than `known`."""
-        if unknown := self.numbers.difference(known):
+    def only(self, *known_numbers: int) -> RawMessage:
+        """Return this message. Raises DecodeError if it has fields other than `known_numbers`."""
+        if unknown := self.numbers.difference(known_numbers):
             raise DecodeError(f"unknown protobuf field {min(unknown)}")
         return self
 

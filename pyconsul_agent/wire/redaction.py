@@ -48,7 +48,7 @@ def redacted_url(url: str) -> str:
     return redacted(f"{scheme}{slashes}{_redact_user(user)}{rest[len(user) :]}" if at_sign else url)
 
 
-def _redact_user(given: str) -> str:
+def _redact_user(userinfo: str) -> str:
     """Redact user info to `user:***`, as Go does. A user without a password is treated as a token."""
-    name, _, password = given.partition(":")
+    name, _, password = userinfo.partition(":")
     return f"{name}:{MASK}" if password else MASK

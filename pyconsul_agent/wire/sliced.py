@@ -74,28 +74,28 @@ class DecodedRuns:
         """The runs by the type of their list."""
 
 
-def decode_in_steps(form: type[T], data: bytes, known: DecodedRuns | None = None) -> Steps[T]:
+def decode_in_steps(form: type[T], data: bytes, known_runs: DecodedRuns | None = None) -> Steps[T]:
     """Decode like `msgpack.decode`, yielding between slices. Raises DecodeError."""
     if len(data) <= LARGE_BYTES:
         return decode(form, data)
     yield
-    reader = _SlicedDecoder(data, known or DecodedRuns(0))
+    reader = _SlicedDecoder(data, known_runs or DecodedRuns(0))
     try:
         value: T = yield from reader.read(form)
     except (ValueError, msgpack.UnpackException, RecursionError, TypeError) as error:
         raise DecodeError(f"malformed msgpack: {type(error).__name__}: {error}"[:200]) from error
     if reader.unpacker.tell() != len(data):
         raise DecodeError("trailing bytes after the msgpack value")
-    if known is not None:
-        known.runs = reader.runs
+    if known_runs is not None:
+        known_runs.runs = reader.runs
     return value
 
 
 class _SlicedDecoder:
     """A decoder that descends into `HoldsRows` and their lists and maps, and decodes other values in one step."""
 
-    def __init__(self, data: bytes, known: DecodedRuns) -> None:
-        self._known_runs = known
+    def __init__(self, data: bytes, known_runs: DecodedRuns) -> None:
+        self._known_runs = known_runs
         self.runs: dict[Any, dict[bytes, _DecodedRun]] = {}
         self._data = data
         self.unpacker = msgpack.Unpacker(

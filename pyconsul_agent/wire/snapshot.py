@@ -269,7 +269,7 @@ class ArchiveReader:
         self._member = ""
         self._bytes_left = 0
         self._bytes_to_skip = 0
-        self._ended = False
+        self._has_ended = False
         self._bytes_after_end = 0
         self._member_sizes: dict[str, int] = {}
         self._digests = {META_NAME: hashlib.sha256(), STATE_NAME: hashlib.sha256()}
@@ -312,7 +312,7 @@ class ArchiveReader:
 
     def _error_prefix(self) -> str:
         """Return the error message prefix for the part that is being read."""
-        if self._ended:
+        if self._has_ended:
             return ""
         member_prefixes = {
             META_NAME: "failed to read snapshot metadata: ",
@@ -340,15 +340,15 @@ class ArchiveReader:
             )
         return meta
 
-    def _consume(self, plain: bytes) -> None:
-        self._buffer += plain
+    def _consume(self, data: bytes) -> None:
+        self._buffer += data
         while self._buffer and self._consume_next():
             pass
 
     def _consume_next(self) -> bool:
         """Consume part of the buffer. Return False if more input is needed."""
         buffer = self._buffer
-        if self._ended:
+        if self._has_ended:
             self._bytes_after_end += len(buffer)
             if any(buffer) or self._bytes_after_end > PADDING_BYTES_MAX:
                 raise DecodeError(f"{READ_FAILED}{READING_FAILED}unexpected data after the last file in the archive")
@@ -370,7 +370,7 @@ class ArchiveReader:
         block = bytes(memoryview(buffer)[:TAR_BLOCK_BYTES])
         del buffer[:TAR_BLOCK_BYTES]
         if not any(block):
-            self._ended = True
+            self._has_ended = True
         else:
             self._begin_member(block)
         return True
@@ -391,14 +391,14 @@ class ArchiveReader:
         self._member, self._bytes_left, self._bytes_to_skip = name, size, -size % TAR_BLOCK_BYTES
         self._member_sizes[name] = size
 
-    def _store_member_bytes(self, piece: bytes) -> None:
+    def _store_member_bytes(self, chunk: bytes) -> None:
         digest = self._digests.get(self._member)
         if digest is not None:
-            digest.update(piece)
+            digest.update(chunk)
         if self._member == STATE_NAME:
-            self._write_state(piece)
+            self._write_state(chunk)
         else:
-            self._small_members[self._member] += piece
+            self._small_members[self._member] += chunk
 
     def _check_sums(self) -> None:
         prefix = f"{READ_FAILED}failed checking integrity of snapshot: "

@@ -204,8 +204,8 @@ class _HeaderValues(RepeatedText):
     def write(self, value: Any) -> bytes:
         return bytes_field(2, super().write(value))
 
-    def decode_into(self, into: dict[str, Any], value: Any, budget: ElementBudget, depth: int) -> None:
-        into[self.name] = _HEADER_VALUES.read(value, budget, depth + 1)
+    def decode_into(self, target: dict[str, Any], value: Any, budget: ElementBudget, depth: int) -> None:
+        target[self.name] = _HEADER_VALUES.read(value, budget, depth + 1)
 
 
 def _header_values(value: tuple[str, ...] = ()) -> tuple[str, ...]:

@@ -127,13 +127,13 @@ def _is_optional(hint: Any) -> bool:
     return typing.get_origin(hint) in (types.UnionType, typing.Union) and typing.get_args(hint)[1:] == (type(None),)
 
 
-def _can_contain(hint: Any, kind: type, seen: set[Any]) -> bool:
+def _can_contain(hint: Any, kind: type, visited: set[Any]) -> bool:
     """Return whether a value of the type `hint` can be or contain a `kind`."""
-    if hint in _SCALAR_TYPES or hint in seen:
+    if hint in _SCALAR_TYPES or hint in visited:
         return False
-    seen.add(hint)
+    visited.add(hint)
     parts = field_types(hint).values() if is_plain_struct(hint) else typing.get_args(hint)
-    return hint is kind or any(_can_contain(part, kind, seen) for part in parts)
+    return hint is kind or any(_can_contain(part, kind, visited) for part in parts)
 
 
 def _raise_for_fallback(value: Any) -> Any:

@@ -43,20 +43,20 @@ def _unknown_fields(form: Any, value: Any, lost_only: bool) -> list[str]:
     return sorted(names)
 
 
-def _collect_unknown(form: Any, value: Any, found: set[str], lost_only: bool) -> None:
+def _collect_unknown(form: Any, value: Any, unknown_names: set[str], lost_only: bool) -> None:
     if type(value) is list:
         for element in value:
-            _collect_unknown(form, element, found, lost_only)
+            _collect_unknown(form, element, unknown_names, lost_only)
     elif type(value) is dict:
         known_keys, nested_fields = struct_shape(form)
         if not known_keys.issuperset(value) and not (lost_only and issubclass(form, Open)):
-            found.update(
+            unknown_names.update(
                 f"{form.__name__}.{printable_name(key)}" for key in value.keys() - known_keys if is_set(key, value[key])
             )
         for key, inner, is_map in nested_fields:
             if item := value.get(key):
                 _collect_unknown(
-                    inner, list(item.values()) if is_map and type(item) is dict else item, found, lost_only
+                    inner, list(item.values()) if is_map and type(item) is dict else item, unknown_names, lost_only
                 )
 
 

@@ -47,10 +47,10 @@ def parse(message: str, text: str) -> Document:
     return _parse_message(message, document, "")
 
 
-def _parse_message(message: str, given: Document, path: str) -> Document:
+def _parse_message(message: str, source: Document, path: str) -> Document:
     fields, document = message_fields(message), {}
     spellings = {re.sub(r"_(.)", lambda letter: letter[1].upper(), name): name for name in fields}
-    for key, value in given.items():
+    for key, value in source.items():
         name = spellings.get(key, key)
         if name not in fields:
             raise ValueError(f"unknown field {path}{key[:SHOWN_CHARACTERS_MAX]}")

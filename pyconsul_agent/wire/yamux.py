@@ -190,7 +190,7 @@ class Session:
         stream = self._streams.get(number)
         return 0 if stream is None else stream.queued
 
-    def congested(self, number: int) -> bool:
+    def is_congested(self, number: int) -> bool:
         """Return whether more data is queued than fits into the next frame."""
         stream = self._streams.get(number)
         return stream is not None and (stream.queued > stream.send_window or stream.queued > CHUNK_BYTES)
@@ -514,13 +514,13 @@ class Session:
         if not length and finishes and stream is not None:
             self._on_finish(stream)
 
-    def _on_payload(self, piece: memoryview) -> None:
-        self._payload_left -= len(piece)
+    def _on_payload(self, chunk: memoryview) -> None:
+        self._payload_left -= len(chunk)
         stream = self._payload_stream
         if stream is None or self._streams.get(stream.id) is not stream:
             return
         if not stream.peer_finished:
-            self._events.append(StreamData(stream.id, bytes(piece)))
+            self._events.append(StreamData(stream.id, bytes(chunk)))
         if not self._payload_left and self._payload_has_fin:
             self._on_finish(stream)
 

@@ -148,16 +148,16 @@ def _route_match(match: HTTPMatch) -> Document:
     }
 
 
-def _condition_matcher(given: HTTPHeaderMatch | HTTPQueryMatch) -> Document:
+def _condition_matcher(condition: HTTPHeaderMatch | HTTPQueryMatch) -> Document:
     """Return a header or query matcher. An empty prefix or suffix matches any value.
 
     compat: Consul drops a condition whose value is empty.
     """
-    if given.match == "regex":
-        return {"name": given.name, "string_match": elements.string_matcher(regex=given.value)}
-    if given.match == "exact" or (given.match in ("prefix", "suffix") and given.value):
-        return {"name": given.name, "string_match": {given.match: given.value}}
-    return {"name": given.name, "present_match": True}
+    if condition.match == "regex":
+        return {"name": condition.name, "string_match": elements.string_matcher(regex=condition.value)}
+    if condition.match == "exact" or (condition.match in ("prefix", "suffix") and condition.value):
+        return {"name": condition.name, "string_match": {condition.match: condition.value}}
+    return {"name": condition.name, "present_match": True}
 
 
 def _merge_filters(rule: HTTPRouteRule, service: HTTPService) -> ServiceRouteDestination:

@@ -63,15 +63,15 @@ def parse_address(text: str) -> Document:
     return elements.address(host.strip("[]"), int(port))
 
 
-def build_bootstrap(given: BootstrapInputs, settings: Settings, environ: Mapping[str, str]) -> Document:
+def build_bootstrap(inputs: BootstrapInputs, settings: Settings, environ: Mapping[str, str]) -> Document:
     """Build the bootstrap document. `settings` is the proxy's `config`. Raises ValueError."""
     settings.refuse(BOOTSTRAP_TEMPLATE)
-    clusters, listeners = _expose_admin_paths(given, settings)
+    clusters, listeners = _expose_admin_paths(inputs, settings)
     extra = _parse_json_objects(settings, "envoy_extra_static_clusters_json")
     extra_names = [cluster.get("name") for cluster in extra if isinstance(cluster, dict)]
     static = {
         "clusters": [
-            _agent_cluster(given),
+            _agent_cluster(inputs),
             *(cluster for cluster in clusters if cluster["name"] not in extra_names),
             *extra,
         ],
@@ -79,13 +79,13 @@ def build_bootstrap(given: BootstrapInputs, settings: Settings, environ: Mapping
     }
     tags = {
         "stats_tags": [
-            *name_tags(deprecated=given.deprecated_tags, of_1_16=given.metrics_of_1_16),
-            *_fixed_tags(given, settings),
+            *name_tags(include_deprecated=inputs.deprecated_tags, of_1_16=inputs.metrics_of_1_16),
+            *_fixed_tags(inputs, settings),
         ],
         "use_all_default_tags": True,
     }
     agent = {
-        "initial_metadata": [{"key": "x-consul-token", "value": given.token}],
+        "initial_metadata": [{"key": "x-consul-token", "value": inputs.token}],
         "envoy_grpc": {"cluster_name": AGENT},
     }
     flush_ns = settings.duration_ns("envoy_stats_flush_interval")
@@ -94,12 +94,12 @@ def build_bootstrap(given: BootstrapInputs, settings: Settings, environ: Mapping
     limits = {"name": "base", "static_layer": {"re2.max_program_size.error_level": REGEX_SIZE_MAX}}
     return _without_empty(
         admin=_without_empty(
-            access_log=list(given.admin_logs) or _file_access_log(given.admin_log), address=given.admin
+            access_log=list(inputs.admin_logs) or _file_access_log(inputs.admin_log), address=inputs.admin
         ),
         node={
-            "cluster": given.service,
-            "id": given.proxy_id,
-            "metadata": {"namespace": "default", "envoy_version": given.envoy_version},
+            "cluster": inputs.service,
+            "id": inputs.proxy_id,
+            "metadata": {"namespace": "default", "envoy_version": inputs.envoy_version},
         },
         layered_runtime={"layers": [limits]},
         static_resources=_without_empty(**static),
@@ -153,40 +153,40 @@ def _cluster(name: str, at: Document) -> Document:
     }
 
 
-def _agent_cluster(given: BootstrapInputs) -> Document:
-    cluster = {**_cluster(AGENT, given.agent), **elements.protocol_options("http2")}
-    if given.tls is not None:
-        cluster["transport_socket"] = elements.client_tls(given.tls)
+def _agent_cluster(inputs: BootstrapInputs) -> Document:
+    cluster = {**_cluster(AGENT, inputs.agent), **elements.protocol_options("http2")}
+    if inputs.tls is not None:
+        cluster["transport_socket"] = elements.client_tls(inputs.tls)
     return cluster
 
 
-def _expose_admin_paths(given: BootstrapInputs, settings: Settings) -> tuple[list[Document], list[Document]]:
+def _expose_admin_paths(inputs: BootstrapInputs, settings: Settings) -> tuple[list[Document], list[Document]]:
     """Return the clusters and listeners that expose individual paths of the admin interface."""
-    metrics = BACKEND if given.backend_port else ADMIN
+    metrics = BACKEND if inputs.backend_port else ADMIN
     clusters, listeners = {}, []
     for key, name, match, cluster, path in (
         (
             "envoy_prometheus_bind_addr",
             "envoy_prometheus_metrics",
-            {"path": given.scrape_path},
+            {"path": inputs.scrape_path},
             metrics,
             "/stats/prometheus",
         ),
         ("envoy_stats_bind_addr", "envoy_metrics", {"prefix": "/stats"}, ADMIN, "/stats"),
         ("envoy_ready_bind_addr", "envoy_ready", {"path": "/ready"}, ADMIN, "/ready"),
     ):
-        if not (bind := settings.text(key) or (given.ready if name == "envoy_ready" else "")):
+        if not (bind := settings.text(key) or (inputs.ready if name == "envoy_ready" else "")):
             continue
         address = (
-            given.admin
+            inputs.admin
             if cluster == ADMIN
-            else _parse_address_setting("-prometheus-backend-port", f"{LOOPBACK}:{given.backend_port}")
+            else _parse_address_setting("-prometheus-backend-port", f"{LOOPBACK}:{inputs.backend_port}")
         )
         clusters[cluster] = _cluster(cluster, address)
         routes = elements.route_table(name, [{"match": match, "route": {"cluster": cluster, "prefix_rewrite": path}}])
         chain: Document = {"filters": [elements.http_proxy(name, {"route_config": routes, "normalize_path": True})]}
-        if given.metrics_tls is not None and name == "envoy_prometheus_metrics":
-            chain["transport_socket"] = elements.server_tls(given.metrics_tls, is_mutual=False)
+        if inputs.metrics_tls is not None and name == "envoy_prometheus_metrics":
+            chain["transport_socket"] = elements.server_tls(inputs.metrics_tls, is_mutual=False)
         listeners.append(
             {"name": f"{name}_listener", "address": _parse_address_setting(key, bind), "filter_chains": [chain]}
         )
@@ -202,13 +202,13 @@ def _stats_sinks(settings: Settings, environ: Mapping[str, str]) -> Iterator[Doc
             )
 
 
-def _fixed_tags(given: BootstrapInputs, settings: Settings) -> list[Document]:
+def _fixed_tags(inputs: BootstrapInputs, settings: Settings) -> list[Document]:
     tags = {
-        "local_cluster": given.service,
-        "consul.source.service": given.service,
+        "local_cluster": inputs.service,
+        "consul.source.service": inputs.service,
         "consul.source.namespace": "default",
-        "consul.source.partition": "default" if given.metrics_of_1_16 else "",
-        "consul.source.datacenter": given.datacenter,
+        "consul.source.partition": "default" if inputs.metrics_of_1_16 else "",
+        "consul.source.datacenter": inputs.datacenter,
     }
     for pair in settings.texts("envoy_stats_tags"):
         name, equals, value = pair.partition("=")

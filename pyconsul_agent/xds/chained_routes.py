@@ -164,33 +164,37 @@ def _join_below_prefix(prefix: str, rewrite: str, inner: Document, inner_rewrite
     return _JoinedPath({field: prefix + rest}, action)
 
 
-def _regex_below_prefix(prefix: str, seen: str, regex: str) -> _JoinedPath | None:
-    if seen == prefix:
+def _regex_below_prefix(prefix: str, rewritten_prefix: str, regex: str) -> _JoinedPath | None:
+    if rewritten_prefix == prefix:
         return _JoinedPath({"safe_regex": {"regex": regex}}, {}, [_path_header_matcher({"prefix": prefix})])
     literal, rest = elements.split_literal_prefix(regex)
-    if literal.startswith(seen):
-        outer_regex = re.escape(prefix + literal[len(seen) :]) + rest
-        return _JoinedPath({"safe_regex": {"regex": outer_regex}}, _prefix_replacement(re.escape(prefix), seen))
-    if not seen.startswith(literal):
+    if literal.startswith(rewritten_prefix):
+        outer_regex = re.escape(prefix + literal[len(rewritten_prefix) :]) + rest
+        return _JoinedPath(
+            {"safe_regex": {"regex": outer_regex}}, _prefix_replacement(re.escape(prefix), rewritten_prefix)
+        )
+    if not rewritten_prefix.startswith(literal):
         return None
-    raise ValueError(f"the service router's PathRegex {regex} cannot follow a URLRewrite, unless it starts with {seen}")
+    raise ValueError(
+        f"the service router's PathRegex {regex} cannot follow a URLRewrite, unless it starts with {rewritten_prefix}"
+    )
 
 
-def _join_within_regex(own: Document, inner: Document, inner_rewrite: str) -> _JoinedPath | None:
+def _join_within_regex(outer: Document, inner: Document, inner_rewrite: str) -> _JoinedPath | None:
     ignores_case = inner.get("case_sensitive") is False
     if "safe_regex" in inner:
         # `:path` includes the query, which a path expression must not see.
         regex = inner["safe_regex"]["regex"].removesuffix("$")
-        return _JoinedPath(own, {}, [_path_header_matcher({"safe_regex": {"regex": rf"(?:{regex})(?:\?.*)?"}})])
+        return _JoinedPath(outer, {}, [_path_header_matcher({"safe_regex": {"regex": rf"(?:{regex})(?:\?.*)?"}})])
     if "path" in inner:
         exact_matcher = _path_header_matcher(
             {"safe_regex": {"regex": rf"{_literal_regex(inner['path'], ignores_case)}(?:\?.*)?"}}
         )
-        return _JoinedPath(own, _rewrite_fields(inner_rewrite), [exact_matcher])
+        return _JoinedPath(outer, _rewrite_fields(inner_rewrite), [exact_matcher])
     action = _prefix_replacement(_literal_regex(inner["prefix"], ignores_case), inner_rewrite) if inner_rewrite else {}
     if inner["prefix"] == "/":
-        return _JoinedPath(own, action)
-    return _JoinedPath(own, action, [_path_header_matcher({"prefix": inner["prefix"], "ignore_case": ignores_case})])
+        return _JoinedPath(outer, action)
+    return _JoinedPath(outer, action, [_path_header_matcher({"prefix": inner["prefix"], "ignore_case": ignores_case})])
 
 
 def _literal_regex(text: str, ignores_case: bool) -> str:

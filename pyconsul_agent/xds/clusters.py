@@ -63,20 +63,20 @@ def _resolver_targets(chain: CompiledDiscoveryChain, node: DiscoveryGraphNode) -
     return [(chain.targets or {})[target_id] for target_id in (node.resolver.target, *(failover or ()))]
 
 
-def gateway_datacenter(target: DiscoveryTarget, here: str) -> str:
+def gateway_datacenter(target: DiscoveryTarget, local_datacenter: str) -> str:
     """Return the datacenter whose mesh gateways a proxy dials for a target. Empty if it dials the instances.
 
     The instances of a target at a peer are that peer's gateways.
     """
-    mode = "" if target.datacenter == here else target.mesh_gateway.mode
+    mode = "" if target.datacenter == local_datacenter else target.mesh_gateway.mode
     if mode == "local":
-        return here
+        return local_datacenter
     return target.datacenter if mode == "remote" and not target.peer else ""
 
 
 def resolver_resources(
     snapshot: ProxySnapshot,
-    resolved: ResolvedUpstream,
+    upstream: ResolvedUpstream,
     node: DiscoveryGraphNode,
     report: ReportProblem,
     *,
@@ -89,22 +89,22 @@ def resolver_resources(
     cluster, and an aggregate cluster orders them. Consul 1.16 always does so, which shows in the names of metrics.
     """
     name, targets, local_datacenter = (
-        cluster_name(resolved.chain, node),
-        _resolver_targets(resolved.chain, node),
+        cluster_name(upstream.chain, node),
+        _resolver_targets(upstream.chain, node),
         snapshot.datacenter,
     )
     groups = {name: targets}
     is_separate = snapshot.metrics_of_1_16 or any(_is_behind_gateways(target, local_datacenter) for target in targets)
     if len(targets) > 1 and is_separate:
         groups = {f"failover-target~{position}~{name}": [target] for position, target in enumerate(targets)}
-    endpoints = {target.id: _target_endpoints(resolved, target, local_datacenter, report) for target in targets}
+    endpoints = {target.id: _target_endpoints(upstream, target, local_datacenter, report) for target in targets}
     parts = []
     for member, group in groups.items():
         member_cluster = {
             "name": member,
-            **_shared_cluster_fields(snapshot, resolved, node),
-            "outlier_detection": _outlier_detection(resolved, group[0], endpoints, local_datacenter),
-            "transport_socket": _transport_socket(snapshot, resolved, group) if has_tls else None,
+            **_shared_cluster_fields(snapshot, upstream, node),
+            "outlier_detection": _outlier_detection(upstream, group[0], endpoints, local_datacenter),
+            "transport_socket": _transport_socket(snapshot, upstream, group) if has_tls else None,
         }
         rows = [{"priority": priority, "lb_endpoints": endpoints[target.id]} for priority, target in enumerate(group)]
         policy = {"overprovisioning_factor": OVERPROVISIONING_FACTOR} if len(targets) > 1 else None
@@ -131,33 +131,36 @@ def with_endpoints(cluster: Document, assignment: Document) -> list[TypedResourc
 
 
 def _transport_socket(
-    snapshot: ProxySnapshot, resolved: ResolvedUpstream, targets: Sequence[DiscoveryTarget]
+    snapshot: ProxySnapshot, upstream: ResolvedUpstream, targets: Sequence[DiscoveryTarget]
 ) -> Document:
     first = targets[0]
     if not first.peer:
         uris = [Identity(snapshot.roots.trust_domain, target.datacenter, target.service).uri for target in targets]
         return tls.outbound_socket(snapshot, uris, first.sni)
-    trust = resolved.trusts.get(first.peer.lower())
-    meta = peers.imported_meta(resolved.instances.get(first.id, ()), trust)
+    trust = upstream.trusts.get(first.peer.lower())
+    meta = peers.imported_meta(upstream.instances.get(first.id, ()), trust)
     if meta is None or not meta.sni or not meta.spiffe_id:
         return tls.outbound_socket(snapshot, [UNMATCHABLE_SPIFFE_ID], "")
     return tls.outbound_socket(snapshot, meta.spiffe_id, meta.sni[0], trust)
 
 
 def _outlier_detection(
-    resolved: ResolvedUpstream, target: DiscoveryTarget, endpoints: Mapping[str, Sequence[Document]], here: str
+    resolved: ResolvedUpstream,
+    target: DiscoveryTarget,
+    endpoints: Mapping[str, Sequence[Document]],
+    local_datacenter: str,
 ) -> Document:
     """Return the outlier detection of a target's cluster. `endpoints` has all targets' endpoints, in failover order."""
     passive = Settings(resolved.upstream.config).block("passive_health_check")
-    if not _is_behind_gateways(target, here):
+    if not _is_behind_gateways(target, local_datacenter):
         return outlier_detection.for_instances(passive)
     order = list(endpoints)
     can_fail_over = any(_is_any_healthy(endpoints[key]) for key in order[order.index(target.id) + 1 :])
     return outlier_detection.for_gateways(passive, endpoints[target.id], can_fail_over=can_fail_over)
 
 
-def _is_behind_gateways(target: DiscoveryTarget, here: str) -> bool:
-    return bool(target.peer or gateway_datacenter(target, here))
+def _is_behind_gateways(target: DiscoveryTarget, local_datacenter: str) -> bool:
+    return bool(target.peer or gateway_datacenter(target, local_datacenter))
 
 
 def _shared_cluster_fields(snapshot: ProxySnapshot, resolved: ResolvedUpstream, node: DiscoveryGraphNode) -> Document:
@@ -192,18 +195,18 @@ def load_balancing_fields(balancer: LoadBalancer) -> Document:
     return fields
 
 
-def is_ready(resolved: ResolvedUpstream, here: str) -> bool:
+def is_ready(upstream: ResolvedUpstream, here: str) -> bool:
     """Return whether each resolver has a healthy primary endpoint, or else has all of its targets fully loaded."""
 
     def is_known(target: DiscoveryTarget) -> bool:
-        has_gateways = target.id in resolved.gateways or not gateway_datacenter(target, here)
-        return target.id in resolved.instances and has_gateways
+        has_gateways = target.id in upstream.gateways or not gateway_datacenter(target, here)
+        return target.id in upstream.instances and has_gateways
 
-    def is_served(own: DiscoveryTarget, *others: DiscoveryTarget) -> bool:
-        rows = _target_endpoints(resolved, own, here, lambda _: None)  # `resolver_resources` reports what is left out
-        return _is_any_healthy(rows) or all(map(is_known, (own, *others)))
+    def is_served(own: DiscoveryTarget, *failovers: DiscoveryTarget) -> bool:
+        rows = _target_endpoints(upstream, own, here, lambda _: None)  # `resolver_resources` reports what is left out
+        return _is_any_healthy(rows) or all(map(is_known, (own, *failovers)))
 
-    chain = resolved.chain
+    chain = upstream.chain
     return all(
         is_served(*_resolver_targets(chain, node)) for node in (chain.nodes or {}).values() if node.resolver is not None
     )
@@ -214,25 +217,25 @@ def _is_any_healthy(rows: Iterable[Document]) -> bool:
 
 
 def _target_endpoints(
-    resolved: ResolvedUpstream, target: DiscoveryTarget, here: str, report: ReportProblem
+    upstream: ResolvedUpstream, target: DiscoveryTarget, local_datacenter: str, report: ReportProblem
 ) -> list[Document]:
     """Return the endpoints of a target. A gateway counts as healthy only while an instance behind it is healthy."""
-    instances, via = resolved.instances.get(target.id, ()), gateway_datacenter(target, here)
-    if target.peer and peers.imported_meta(instances, resolved.trusts.get(target.peer.lower())) is None:
+    instances, via = upstream.instances.get(target.id, ()), gateway_datacenter(target, local_datacenter)
+    if target.peer and peers.imported_meta(instances, upstream.trusts.get(target.peer.lower())) is None:
         return []
     instance_rows = lb_endpoints(
         instances,
         report,
         only_passing=target.subset.only_passing,
-        is_remote=target.datacenter != here,
+        is_remote=target.datacenter != local_datacenter,
         by_name=bool(target.peer or via),
     )
     if not via:
         return list(instance_rows)
-    if resolved.gateways.get(target.id) == ():
+    if upstream.gateways.get(target.id) == ():
         report(f"target {target.id}: datacenter {via} has no mesh gateway that the proxy's token can read")
-    gateways = resolved.gateways.get(target.id, ())
-    rows = list(lb_endpoints(gateways, report, only_passing=False, is_remote=via != here, by_name=True))
+    gateways = upstream.gateways.get(target.id, ())
+    rows = list(lb_endpoints(gateways, report, only_passing=False, is_remote=via != local_datacenter, by_name=True))
     return rows if _is_any_healthy(instance_rows) else [{**row, "health_status": "UNHEALTHY"} for row in rows]
 
 

@@ -169,21 +169,21 @@ class Delta:
         subscription.unacknowledged = DeltaResponse(kind, f"{self._nonce:08x}", updates, tuple(removed_names))
         return [subscription.unacknowledged]
 
-    def _resend_dependents(self, kind: str, changed: Mapping[str, Resource]) -> None:
+    def _resend_dependents(self, kind: str, changed_resources: Mapping[str, Resource]) -> None:
         """Mark dependents for resending: an updated cluster waits for its endpoints again, and a listener for its
         routes.
         """
         if kind == CLUSTERS and ENDPOINTS in self._subscriptions:
-            for name in changed:
+            for name in changed_resources:
                 self._subscriptions[ENDPOINTS].versions.pop(name, None)
-        elif kind == LISTENERS and changed and ROUTES in self._subscriptions:
+        elif kind == LISTENERS and changed_resources and ROUTES in self._subscriptions:
             self._subscriptions[ROUTES].versions.clear()
 
 
-def _resources_to_send(subscription: _Subscription, wanted: Mapping[str, Resource]) -> dict[str, Resource]:
+def _resources_to_send(subscription: _Subscription, desired: Mapping[str, Resource]) -> dict[str, Resource]:
     """Return the resources to send next: one that was in a rejected response or is sent alone, or else all changes."""
     updates = {}
-    for name, candidate in wanted.items():
+    for name, candidate in desired.items():
         resource = (candidate.fallback or candidate) if candidate.version in subscription.rejected else candidate
         if resource.version in subscription.rejected or resource.version == subscription.versions.get(name):
             continue
@@ -194,11 +194,11 @@ def _resources_to_send(subscription: _Subscription, wanted: Mapping[str, Resourc
     return updates
 
 
-def _with_outdated_intentions(subscription: _Subscription, wanted: Mapping[str, Resource]) -> list[str]:
+def _with_outdated_intentions(subscription: _Subscription, desired: Mapping[str, Resource]) -> list[str]:
     """Return the resources whose latest intentions Envoy rejected, so that it may still enforce outdated ones."""
     return [
         name
         for name in sorted(subscription.suspects & subscription.versions.keys())
-        if (resource := wanted[name]).rules != subscription.rules.get(name, "")
+        if (resource := desired[name]).rules != subscription.rules.get(name, "")
         and {resource.version, (resource.fallback or resource).version} <= subscription.rejected
     ]

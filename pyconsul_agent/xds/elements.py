@@ -42,9 +42,9 @@ def address(host: str, port: int, *, by_name: bool = False) -> Document:
     return {"socket_address": {"address": host, "port_value": port}}
 
 
-def one_endpoint(cluster: str, at: Document) -> Document:
+def one_endpoint(cluster: str, address: Document) -> Document:
     """Return the load assignment of a static cluster with one endpoint."""
-    return {"cluster_name": cluster, "endpoints": [{"lb_endpoints": [{"endpoint": {"address": at}}]}]}
+    return {"cluster_name": cluster, "endpoints": [{"lb_endpoints": [{"endpoint": {"address": address}}]}]}
 
 
 def protocol_options(protocol: str) -> Document:
@@ -137,14 +137,19 @@ def extension(name: str, message: str, config: Document) -> Document:
     return {"name": name, "typed_config": typed_any(message, config)}
 
 
-def http_proxy(stat_prefix: str, more: Document, *filters: Document) -> Document:
-    """Build the network filter that forwards HTTP/1 and HTTP/2 requests. `more` must include its routes."""
+def http_proxy(stat_prefix: str, overrides: Document, *filters: Document) -> Document:
+    """Build the network filter that forwards HTTP/1 and HTTP/2 requests. `overrides` must include its routes."""
     router = extension("envoy.filters.http.router", "envoy.extensions.filters.http.router.v3.Router", {})
     return extension(
         "envoy.filters.network.http_connection_manager",
         HTTP_CONNECTION_MANAGER,
         # Propagate existing traces, but never start new ones.
-        {"stat_prefix": stat_prefix, "http_filters": [*filters, router], "tracing": {"random_sampling": {}}, **more},
+        {
+            "stat_prefix": stat_prefix,
+            "http_filters": [*filters, router],
+            "tracing": {"random_sampling": {}},
+            **overrides,
+        },
     )
 
 

@@ -230,11 +230,11 @@ def _bind_address(service: NodeService, port: int) -> Document:
     return elements.address(host, port)
 
 
-def _static_cluster(name: str, at: Document, protocol: str, settings: Settings) -> Document:
+def _static_cluster(name: str, address: Document, protocol: str, settings: Settings) -> Document:
     return {
         "name": name,
         "type": "STATIC",
         "connect_timeout": settings.ms_as_ns("local_connect_timeout_ms") or elements.CONNECT_TIMEOUT_NS,
-        "load_assignment": elements.one_endpoint(name, at),
+        "load_assignment": elements.one_endpoint(name, address),
         **elements.protocol_options(protocol),
     }

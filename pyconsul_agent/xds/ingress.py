@@ -48,8 +48,8 @@ def upstream_of(entry: IngressGatewayConfigEntry, link: GatewayService) -> Upstr
     return Upstream(destination_name=name, local_bind_port=link.port, ingress_hosts=service.hosts, config=config)
 
 
-def _service(given: IngressListener, name: str) -> IngressService | None:
-    by_name = {service.name.lower(): service for service in given.services or ()}
+def _service(listener: IngressListener, name: str) -> IngressService | None:
+    by_name = {service.name.lower(): service for service in listener.services or ()}
     return by_name.get(name.lower()) or by_name.get(WILDCARD)
 
 
@@ -71,22 +71,22 @@ def dns_names(entry: IngressGatewayConfigEntry, datacenter: str, domains: Sequen
 
 
 def listener_and_routes(
-    snapshot: ProxySnapshot, given: IngressListener, upstreams: Sequence[ResolvedUpstream]
+    snapshot: ProxySnapshot, listener_config: IngressListener, upstreams: Sequence[ResolvedUpstream]
 ) -> tuple[list[Document], list[Document]]:
     """Build one of the entry's listeners on each of the gateway's addresses, and its route tables."""
-    if given.protocol in HTTP_PROTOCOLS:
-        name, (chains, tables) = given.protocol, _http(snapshot, given, upstreams)
+    if listener_config.protocol in HTTP_PROTOCOLS:
+        name, (chains, tables) = listener_config.protocol, _http(snapshot, listener_config, upstreams)
     else:
         name, tables = outbound.upstream_id(upstreams[0].upstream), []
         forward = outbound.tcp_filter(snapshot, upstreams[0].upstream, upstreams[0].chain)
-        chains = [{"filters": [forward], "transport_socket": _listener_tls(snapshot, given)}]
+        chains = [{"filters": [forward], "transport_socket": _listener_tls(snapshot, listener_config)}]
     hosts = dict.fromkeys(host for _, host, _ in listeners.gateway_addresses(snapshot.service))
-    places = (elements.address(host, given.port) for host in hosts)
+    places = (elements.address(host, listener_config.port) for host in hosts)
     return [listeners.listener(snapshot.service, name, address, "OUTBOUND", chains) for address in places], tables
 
 
 def _http(
-    snapshot: ProxySnapshot, given: IngressListener, upstreams: Sequence[ResolvedUpstream]
+    snapshot: ProxySnapshot, listener_config: IngressListener, upstreams: Sequence[ResolvedUpstream]
 ) -> tuple[list[Document], list[Document]]:
     """Build the HTTP filter chains and routes. Services share them, except those with their own certificate."""
     chains, tables, shared_hosts = [], [], []
@@ -96,7 +96,7 @@ def _http(
         name = resolved_upstream.upstream.destination_name
         if not domains[name]:
             continue
-        service = _service(given, name) or IngressService()
+        service = _service(listener_config, name) or IngressService()
         host = {
             "name": name,
             "domains": domains[name],
@@ -111,18 +111,27 @@ def _http(
         match = {"server_names": _claim_new_hosts((host.partition(":")[0] for host in service.hosts), server_names)}
         if not match["server_names"]:  # a chain without server names would match every connection
             continue
-        tables.append({"name": f"{given.port}_{name}", "virtual_hosts": [host]})
-        socket = _listener_tls(snapshot, given, service.tls.sds)
-        chains.append({**_http_chain(snapshot, given, f"{given.port}_{name}", socket), "filter_chain_match": match})
+        tables.append({"name": f"{listener_config.port}_{name}", "virtual_hosts": [host]})
+        socket = _listener_tls(snapshot, listener_config, service.tls.sds)
+        chains.append(
+            {
+                **_http_chain(snapshot, listener_config, f"{listener_config.port}_{name}", socket),
+                "filter_chain_match": match,
+            }
+        )
     if shared_hosts:
-        tables.append({"name": str(given.port), "virtual_hosts": shared_hosts})
-        chains.append(_http_chain(snapshot, given, str(given.port), _listener_tls(snapshot, given)))
+        tables.append({"name": str(listener_config.port), "virtual_hosts": shared_hosts})
+        chains.append(
+            _http_chain(snapshot, listener_config, str(listener_config.port), _listener_tls(snapshot, listener_config))
+        )
     return chains, tables
 
 
-def _http_chain(snapshot: ProxySnapshot, given: IngressListener, routes: str, socket: Document | None) -> Document:
+def _http_chain(
+    snapshot: ProxySnapshot, listener_config: IngressListener, routes: str, socket: Document | None
+) -> Document:
     config = listeners.routes_by_ads(snapshot.service, routes)
-    forward = listeners.http_filter(snapshot.service, f"ingress_upstream_{routes}", given.protocol, config)
+    forward = listeners.http_filter(snapshot.service, f"ingress_upstream_{routes}", listener_config.protocol, config)
     return {"filters": [forward], "transport_socket": socket}
 
 
@@ -145,23 +154,23 @@ def _service_domains(upstreams: Sequence[ResolvedUpstream]) -> dict[str, list[st
     return domains
 
 
-def _claim_new_hosts(hosts: Iterable[str], seen: set[str]) -> list[str]:
-    """Return the hosts that are not in `seen`, ignoring case, and add them to it."""
+def _claim_new_hosts(hosts: Iterable[str], claimed_hosts: set[str]) -> list[str]:
+    """Return the hosts that are not in `claimed_hosts`, ignoring case, and add them to it."""
     new_hosts = []
     for host in hosts:
-        if host.lower() not in seen:
-            seen.add(host.lower())
+        if host.lower() not in claimed_hosts:
+            claimed_hosts.add(host.lower())
             new_hosts.append(host)
     return new_hosts
 
 
 def _listener_tls(
-    snapshot: ProxySnapshot, given: IngressListener, own: GatewayTLSSDSConfig | None = None
+    snapshot: ProxySnapshot, listener_config: IngressListener, service_sds: GatewayTLSSDSConfig | None = None
 ) -> Document | None:
     """Return a listener's TLS socket, using an SDS certificate or else the gateway's leaf, or None without TLS."""
     assert snapshot.ingress is not None
-    configs = (given.tls or GatewayTLSConfig(), snapshot.ingress.tls)
-    sources = [sds for sds in (own, *(config.sds for config in configs)) if sds is not None]
+    configs = (listener_config.tls or GatewayTLSConfig(), snapshot.ingress.tls)
+    sources = [sds for sds in (service_sds, *(config.sds for config in configs)) if sds is not None]
     cluster = next((source.cluster_name for source in sources if source.cluster_name), "")
     resource = next((source.cert_resource for source in sources if source.cert_resource), "")
     if cluster and resource:
@@ -175,5 +184,8 @@ def _listener_tls(
         context = tls.certificate_fields(snapshot, tls.OWN_LEAF)
     else:
         return None
-    context |= {"tls_params": tls.parameters(*configs), "alpn_protocols": tls.application_protocols(given.protocol)}
+    context |= {
+        "tls_params": tls.parameters(*configs),
+        "alpn_protocols": tls.application_protocols(listener_config.protocol),
+    }
     return elements.server_tls(context, is_mutual=False)

@@ -83,17 +83,17 @@ def filter_reference(service: str, source: Document) -> Document:
     return {"name": resource_name(service), "config_discovery": discovery}
 
 
-def http_filter(name: str, usable: Verifiers) -> Document:
+def http_filter(name: str, verifiers: Verifiers) -> Document:
     """Return the filter with its configuration, for a listener or as a resource. Without providers it does nothing."""
-    if not usable:
+    if not verifiers:
         return elements.extension(name, FILTER_CONFIG_TYPE, {})
     attempts = [
         {"requires_any": {"requirements": [{"provider_name": provider}, {"allow_missing_or_failed": {}}]}}
-        for provider in usable
+        for provider in verifiers
     ]
     requires = attempts[0] if len(attempts) == 1 else {"requires_all": {"requirements": attempts}}
     config = {
-        "providers": {provider: verifier.config for provider, verifier in usable.items()},
+        "providers": {provider: verifier.config for provider, verifier in verifiers.items()},
         "rules": [{"match": {"prefix": "/"}, "requires": requires}],
     }
     return elements.extension(name, FILTER_CONFIG_TYPE, config)
@@ -102,37 +102,39 @@ def http_filter(name: str, usable: Verifiers) -> Document:
 # --- RBAC -----------------------------------------------------------------------------------------------------
 
 
-def has_token_permission(required: IntentionJWTRequirement, usable: Verifiers) -> Document | None:
+def has_token_permission(requirement: IntentionJWTRequirement, verifiers: Verifiers) -> Document | None:
     """Return the RBAC permission that matches a token of any required provider. None if no token can match."""
     options = [
-        _token_matcher(provider, usable, in_lists=False)
-        for provider in required.providers or ()
-        if _can_check(provider, usable)
+        _token_matcher(provider, verifiers, in_lists=False)
+        for provider in requirement.providers or ()
+        if _can_check(provider, verifiers)
     ]
-    if required.unknown or not options:
+    if requirement.unknown or not options:
         return None
     return {"or_rules": {"rules": options}}
 
 
-def lacks_token_permission(required: IntentionJWTRequirement, usable: Verifiers) -> Document | None:
+def lacks_token_permission(requirement: IntentionJWTRequirement, verifiers: Verifiers) -> Document | None:
     """Return the RBAC permission that matches requests without a required token, or None if that is undecidable."""
-    providers = required.providers or ()
-    if required.unknown or not all(_can_check(provider, usable) for provider in providers):
+    providers = requirement.providers or ()
+    if requirement.unknown or not all(_can_check(provider, verifiers) for provider in providers):
         return None
     return {
-        "not_rule": {"or_rules": {"rules": [_token_matcher(provider, usable, in_lists=True) for provider in providers]}}
+        "not_rule": {
+            "or_rules": {"rules": [_token_matcher(provider, verifiers, in_lists=True) for provider in providers]}
+        }
     }
 
 
-def _can_check(provider: IntentionJWTProvider, usable: Verifiers) -> bool:
+def _can_check(provider: IntentionJWTProvider, verifiers: Verifiers) -> bool:
     claims = provider.verify_claims or ()
     are_claims_valid = all(claim.path and all(claim.path) and not claim.unknown for claim in claims)
-    return provider.name in usable and not provider.unknown and are_claims_valid
+    return provider.name in verifiers and not provider.unknown and are_claims_valid
 
 
-def _token_matcher(provider: IntentionJWTProvider, usable: Verifiers, *, in_lists: bool) -> Document:
+def _token_matcher(provider: IntentionJWTProvider, verifiers: Verifiers, *, in_lists: bool) -> Document:
     """Match a verified token with all of the claims. With `in_lists`, a list that contains the value matches too."""
-    rules = [_claim_matcher(provider.name, ("iss",), {"string_match": {"exact": usable[provider.name].issuer}})]
+    rules = [_claim_matcher(provider.name, ("iss",), {"string_match": {"exact": verifiers[provider.name].issuer}})]
     for claim in provider.verify_claims or ():
         value = {"string_match": {"exact": claim.value}}
         rule = _claim_matcher(provider.name, claim.path or (), value)
@@ -185,16 +187,16 @@ def _build_verifier(name: str, entry: JWTProviderConfigEntry) -> Verifier:
     raise ValueError("the provider has no JSONWebKeySet")
 
 
-def _require_unsigned(field: str, value: int, most: int = UINT32_MAX) -> int:
+def _require_unsigned(field: str, value: int, maximum: int = UINT32_MAX) -> int:
     if value < 0:
         raise ValueError(f"{field} is negative")
-    if value > most:
+    if value > maximum:
         raise ValueError(f"{field} is too large")
     return value
 
 
 def _duration_ns(field: str, value: int) -> int:
-    return _require_unsigned(field, value, most=2**63 - 1)
+    return _require_unsigned(field, value, maximum=2**63 - 1)
 
 
 def _token_locations(entry: JWTProviderConfigEntry) -> Document:

@@ -57,14 +57,14 @@ def tcp_filter(service: NodeService, stat_prefix: str, cluster: str) -> Document
 
 
 def http_filter(
-    service: NodeService, stat_prefix: str, protocol: str, more: Document, filters: Sequence[Document] = ()
+    service: NodeService, stat_prefix: str, protocol: str, overrides: Document, filters: Sequence[Document] = ()
 ) -> Document:
-    """Build the network filter that forwards HTTP requests. `more` must include its routes."""
+    """Build the network filter that forwards HTTP requests. `overrides` must include its routes."""
     config = {
         "upgrade_configs": [{"upgrade_type": "websocket"}],
         "http2_protocol_options": {} if protocol in HTTP2_PROTOCOLS else None,
         "access_log": access_logs.traffic_logs(service.proxy.access_logs),
-        **more,
+        **overrides,
     }
     if (tracing := Settings(service.proxy.config).message("envoy_listener_tracing_json", TRACING_TYPE)) is not None:
         config["tracing"] = tracing

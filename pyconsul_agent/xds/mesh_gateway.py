@@ -131,10 +131,10 @@ class MeshGateway:
                     {"connect_timeout": resolver.connect_timeout} if resolver.connect_timeout else {}
                 )
                 extra_fields |= clusters.load_balancing_fields(_tcp_policy(resolver.load_balancer))
-                yield from self._cluster(name, list(rows), is_remote=False, more=extra_fields)
+                yield from self._cluster(name, list(rows), is_remote=False, overrides=extra_fields)
 
     def _cluster(
-        self, name: str, rows: list[Document], *, is_remote: bool, more: Document | None = None
+        self, name: str, rows: list[Document], *, is_remote: bool, overrides: Document | None = None
     ) -> list[TypedResource]:
         cluster = {
             "name": name,
@@ -143,7 +143,7 @@ class MeshGateway:
             "common_lb_config": clusters.NO_PANIC,
             "upstream_connection_options": terminating.keepalive(self._settings) if is_remote else None,
             **clusters.eds_fields(self._settings),
-            **(more or {}),
+            **(overrides or {}),
         }
         return clusters.with_endpoints(cluster, {"cluster_name": name, "endpoints": [{"lb_endpoints": rows}]})
 
@@ -158,14 +158,14 @@ class MeshGateway:
         proxy = listeners.tcp_filter(self._snapshot.service, stat_prefix, forward.cluster or server_name)
         return {"filters": [proxy] if forward.cluster else [BY_SERVER_NAME, proxy]}
 
-    def export(self, exported: ExportedService) -> list[TypedResource]:
+    def export(self, exported_service: ExportedService) -> list[TypedResource]:
         """Return the clusters, endpoints and routes of an exported service, and open it to its peers."""
-        snapshot, chain = self._snapshot, exported.resolved.chain
+        snapshot, chain = self._snapshot, exported_service.resolved.chain
         is_http, parts = chain.protocol in HTTP_PROTOCOLS, []
         for node in (chain.nodes or {}).values():
             if node.resolver is not None:
                 parts += clusters.resolver_resources(
-                    snapshot, exported.resolved, node, self._report_problem, has_tls=is_http
+                    snapshot, exported_service.resolved, node, self._report_problem, has_tls=is_http
                 )
         stat_prefix = stat_names.service_prefix(
             snapshot, chain.service_name, chain.datacenter, "mesh_gateway_local_peered"
@@ -179,23 +179,24 @@ class MeshGateway:
         else:
             cluster = clusters.cluster_name(chain, (chain.nodes or {})[chain.start_node])
             forward = listeners.tcp_filter(snapshot.service, stat_prefix, cluster)
-        for peer, trust in exported.peers.items():
+        for peer, trust in exported_service.peers.items():
             name = exported_server_name(chain.service_name, peer, snapshot.roots.trust_domain).lower()
             socket = tls.peer_inbound_socket(snapshot, trust, chain.protocol) if is_http else None
             self._exported_chains[name] = {"filters": [forward], "transport_socket": socket}
         return parts
 
-    def listener(self, place: tuple[str, str, int]) -> Document:
+    def listener(self, bind_address: tuple[str, str, int]) -> Document:
         """Return the listener at one address. It closes a connection that asks for an unknown name."""
         passthrough_chains = {
-            name: self._passthrough_chain(name, forward, place[0]) for name, forward in self._passthroughs.items()
+            name: self._passthrough_chain(name, forward, bind_address[0])
+            for name, forward in self._passthroughs.items()
         }
         chains = [
             {**chain, "filter_chain_match": {"server_names": [name]}}
             for name, chain in sorted((passthrough_chains | self._exported_chains).items())
             if "*" not in name.removeprefix("*.")  # Envoy would reject the whole listener
         ]
-        return {**terminating.listener(self._snapshot, place, chains), "traffic_direction": None}
+        return {**terminating.listener(self._snapshot, bind_address, chains), "traffic_direction": None}
 
 
 def _tcp_policy(balancer: LoadBalancer | None) -> LoadBalancer:

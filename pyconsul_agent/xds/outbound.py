@@ -41,9 +41,9 @@ def upstream_id(upstream: Upstream) -> str:
 
 
 def prepared_query_chain(
-    upstream: Upstream, datacenter: str, trust_domain: str, found: DiscoveryTarget
+    upstream: Upstream, datacenter: str, trust_domain: str, target: DiscoveryTarget
 ) -> CompiledDiscoveryChain:
-    """Convert a prepared query to a discovery chain whose only target is the service `found`. Raises ValueError."""
+    """Convert a prepared query to a discovery chain whose only target is the service `target`. Raises ValueError."""
     settings = Settings(upstream.config)
     name = f"{upstream.destination_name}.default.{datacenter}.query.{trust_domain}"
     timeout = Duration(settings.ms_as_ns("connect_timeout_ms") or 0)
@@ -53,9 +53,11 @@ def prepared_query_chain(
         protocol=settings.protocol(),
         start_node=name,
         nodes={
-            name: DiscoveryGraphNode(resolver=DiscoveryResolver(default=True, target=found.id, connect_timeout=timeout))
+            name: DiscoveryGraphNode(
+                resolver=DiscoveryResolver(default=True, target=target.id, connect_timeout=timeout)
+            )
         },
-        targets={found.id: replace(found, name=name, sni=name)},
+        targets={target.id: replace(target, name=name, sni=name)},
     )
 
 

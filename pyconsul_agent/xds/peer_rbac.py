@@ -100,8 +100,8 @@ def _match_forwarded(service: str) -> Document:
     return _match_header({"contains": f"{rbac.uri_suffix(service)},By=spiffe://"})
 
 
-def _match_principal(how: str, text: str) -> Document:
-    return {"authenticated": {"principal_name": {how: text}}}
+def _match_principal(match_type: str, text: str) -> Document:
+    return {"authenticated": {"principal_name": {match_type: text}}}
 
 
 def _match_header(matcher: Document) -> Document:

@@ -133,19 +133,19 @@ class ProxyResources:
             permissive = transparent.with_plain_chain(self._snapshot.service, strict, cluster)
             self._add(LISTENERS, permissive, self.resources[LISTENERS][strict["name"]].fallback)
 
-    def _add_transparent(self, found: TransparentTargets) -> None:
+    def _add_transparent(self, targets: TransparentTargets) -> None:
         snapshot, forwards = self._snapshot, []
-        for upstream in found.upstreams:
+        for upstream in targets.upstreams:
             with self._collect_problems(f"upstream {outbound.upstream_id(upstream.resolved.upstream)}"):
                 if (forward := self._add_upstream(upstream.resolved)) is not None:
                     forwards.append((upstream, forward))
         builder = transparent.OutboundListener(snapshot, self._add, self.problems.append)
         builder.add_upstreams(forwards)
         builder.add_direct()
-        for egress in found.egresses:
+        for egress in targets.egresses:
             with self._collect_problems(f"destination {egress.name}"):
                 builder.add_egress(egress)
-        listener = builder.finish(passes_through=found.passes_through)
+        listener = builder.finish(passes_through=targets.passes_through)
         # All upstreams share this listener. While some are being looked up, Envoy keeps the one that it has.
         if listener is not None and snapshot.is_complete:
             self._add(LISTENERS, listener)
@@ -258,13 +258,15 @@ class ProxyResources:
                 fallback = _build_resource(LISTENERS, terminating.listener(snapshot, bind_address, deny_chains))
                 self._add(LISTENERS, terminating.listener(snapshot, bind_address, chains), fallback)
 
-    def _add_external_service(self, destination: Destination, way: terminating.GatewayTarget) -> None:
-        cluster, endpoints = terminating.cluster_and_endpoints(self._snapshot, destination, way, self.problems.append)
+    def _add_external_service(self, destination: Destination, target: terminating.GatewayTarget) -> None:
+        cluster, endpoints = terminating.cluster_and_endpoints(
+            self._snapshot, destination, target, self.problems.append
+        )
         self._add(CLUSTERS, cluster)
         if endpoints is not None:
             self._add(ENDPOINTS, endpoints)
         if destination.protocol in HTTP_PROTOCOLS:
-            self._add_with_fallback(ROUTES, partial(terminating.routes, self._snapshot, way=way), destination)
+            self._add_with_fallback(ROUTES, partial(terminating.routes, self._snapshot, target=target), destination)
 
     def _add_with_fallback(self, kind: str, build: Callable[[Destination], Document], destination: Destination) -> None:
         """Add a resource with a deny-all fallback.

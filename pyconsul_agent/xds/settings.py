@@ -34,13 +34,13 @@ class Settings:
         value = self._values.get(_fold_key(key))
         return [str(item) for item in value] if isinstance(value, list | tuple) else [self.text(key)] if value else []
 
-    def number(self, key: str, most: int = NUMBER_MAX) -> int | None:
+    def number(self, key: str, maximum: int = NUMBER_MAX) -> int | None:
         """Return an integer, which may be given as a string, or None if it is not set."""
         value = self._values.get(_fold_key(key))
         if isinstance(value, str) and value.isdecimal():
             value = int(value)
-        if value is not None and not (isinstance(value, int | float) and 0 <= value <= most):
-            raise ValueError(f"{key} must be a number from 0 to {most}")
+        if value is not None and not (isinstance(value, int | float) and 0 <= value <= maximum):
+            raise ValueError(f"{key} must be a number from 0 to {maximum}")
         return None if value is None else int(value)
 
     def ms_as_ns(self, key: str) -> int | None:
@@ -99,9 +99,9 @@ class Settings:
                 raise ValueError(Unsupported.PROXY_KEY.refusal(key))
 
 
-def _as_merged_map(key: str, found: Any) -> Mapping[str, Any]:
+def _as_merged_map(key: str, value: Any) -> Mapping[str, Any]:
     """Return a setting as one map. HCL represents blocks as a list of maps, which are merged."""
-    parts = found if isinstance(found, list | tuple) else [found or {}]
+    parts = value if isinstance(value, list | tuple) else [value or {}]
     if not all(isinstance(part, Mapping) for part in parts):
         raise ValueError(f"{key} must be an object")
     return {name: item for part in parts for name, item in part.items()}

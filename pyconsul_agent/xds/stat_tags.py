@@ -14,8 +14,8 @@ CLUSTER_PARTS = ("custom_hash", "service_subset", "service", "namespace", "datac
 TARGET_PARTS = ("target", "full_target")
 
 
-def name_tags(*, deprecated: bool, of_1_16: bool) -> Iterator[Document]:
-    """Yield the tag specifiers. `deprecated` adds the tags that `consul.destination.*` has replaced."""
+def name_tags(*, include_deprecated: bool, of_1_16: bool) -> Iterator[Document]:
+    """Yield the tag specifiers. `include_deprecated` adds the tags that `consul.destination.*` has replaced."""
     for part in (*CLUSTER_PARTS, *TARGET_PARTS, *(["partition"] if of_1_16 else [])):
         pattern = _cluster_pattern(part, of_1_16=of_1_16)
         yield {"regex": rf"^cluster\.(?:passthrough~)?{pattern}", "tag_name": f"consul.destination.{part}"}
@@ -24,7 +24,7 @@ def name_tags(*, deprecated: bool, of_1_16: bool) -> Iterator[Document]:
         yield {"regex": pattern, "tag_name": "consul.destination.peer"}
     for part, pattern in (_upstream_patterns_of_1_16() if of_1_16 else _upstream_patterns()).items():
         yield {"regex": rf"^(?:tcp|http)\.{pattern}", "tag_name": f"consul.upstream.{part}"}
-    for part in (*CLUSTER_PARTS, *TARGET_PARTS) if deprecated else ():
+    for part in (*CLUSTER_PARTS, *TARGET_PARTS) if include_deprecated else ():
         yield {"regex": rf"^cluster\.{_cluster_pattern(part, of_1_16=of_1_16)}", "tag_name": f"consul.{part}"}
 
 
@@ -54,5 +54,5 @@ def _cluster_pattern(part: str, *, of_1_16: bool) -> str:
     return r"({}\.consul\.)".format(f"({full_target})" if part == "full_target" else full_target)
 
 
-def _label_patterns(captured: str, *parts: str) -> list[str]:
-    return [f"({LABEL})" if part == captured else LABEL for part in parts]
+def _label_patterns(captured_part: str, *parts: str) -> list[str]:
+    return [f"({LABEL})" if part == captured_part else LABEL for part in parts]

@@ -43,29 +43,29 @@ def server_name(snapshot: ProxySnapshot, destination: Destination, subset: str) 
     return f"{subset}.{name}" if subset else name
 
 
-def filter_chain(snapshot: ProxySnapshot, destination: Destination, way: GatewayTarget) -> Document:
+def filter_chain(snapshot: ProxySnapshot, destination: Destination, target: GatewayTarget) -> Document:
     """Build the filter chain that presents the service's own leaf certificate and enforces its intentions."""
-    name = way.name
+    name = target.name
     stat_prefix = stat_names.service_prefix(snapshot, destination.name, snapshot.datacenter)
     chain = inbound.filter_chain(snapshot, destination, stat_prefix, cluster=name, routes=name)
     return {**chain, "filter_chain_match": {"server_names": [name]}}
 
 
-def listener(snapshot: ProxySnapshot, place: tuple[str, str, int], chains: list[Document]) -> Document:
+def listener(snapshot: ProxySnapshot, bind_address: tuple[str, str, int], chains: list[Document]) -> Document:
     """Build the listener. It closes connections for unlinked services; its TCP check passes even with no services."""
-    name, host, port = place
+    name, host, port = bind_address
     if not port:
         raise ValueError("the gateway has no port")
     return listeners.listener(snapshot.service, name, elements.address(host, port), "INBOUND", [*chains, {}])
 
 
-def routes(snapshot: ProxySnapshot, destination: Destination, way: GatewayTarget) -> Document:
+def routes(snapshot: ProxySnapshot, destination: Destination, target: GatewayTarget) -> Document:
     """Build the routes of an HTTP service. For an instance with a host name, `Host` is rewritten to that name."""
     assert destination.external is not None
-    name, resolver = way.name, destination.external.resolver
+    name, resolver = target.name, destination.external.resolver
     action = {
         "cluster": name,
-        "auto_host_rewrite": not (way.address or destination.external.link.disable_auto_host_rewrite),
+        "auto_host_rewrite": not (target.address or destination.external.link.disable_auto_host_rewrite),
         "timeout": resolver.request_timeout or None,
         "hash_policy": outbound.hash_policies(resolver.load_balancer),
     }
@@ -73,12 +73,12 @@ def routes(snapshot: ProxySnapshot, destination: Destination, way: GatewayTarget
 
 
 def cluster_and_endpoints(
-    snapshot: ProxySnapshot, destination: Destination, way: GatewayTarget, report: Callable[[str], None]
+    snapshot: ProxySnapshot, destination: Destination, target: GatewayTarget, report: Callable[[str], None]
 ) -> tuple[Document, Document | None]:
     """Build a cluster and its endpoints. Host names go inline, since Envoy resolves them only there."""
     external, settings = destination.external, Settings(snapshot.service.proxy.config)
     assert external is not None
-    name, resolver = way.name, external.resolver
+    name, resolver = target.name, external.resolver
     if external.link.sni and not external.link.ca_file:
         report(f"service {destination.name}: SNI has no effect without CAFile, so connections to it are not encrypted")
     cluster = {
@@ -93,13 +93,13 @@ def cluster_and_endpoints(
         **elements.protocol_options(destination.protocol),
         **clusters.load_balancing_fields(resolver.load_balancer or LoadBalancer()),
     }
-    if way.address:
-        address = elements.address(way.address, external.configured.port, by_name=True)
-        if elements.is_ip(way.address):
+    if target.address:
+        address = elements.address(target.address, external.configured.port, by_name=True)
+        if elements.is_ip(target.address):
             return {**cluster, "type": "STATIC", "load_assignment": elements.one_endpoint(name, address)}, None
         row = {"endpoint": {"address": address}, "health_status": "HEALTHY"}
         return {**cluster, **_dns_cluster_fields(name, [row], settings, report)}, None
-    rows = _endpoints(external, way.subset, report)
+    rows = _endpoints(external, target.subset, report)
     if all(elements.is_ip(_host(row)) for row in rows):
         assignment = {"cluster_name": name, "endpoints": [{"lb_endpoints": rows}]}
         return {**cluster, **clusters.eds_fields(settings)}, assignment

@@ -94,19 +94,19 @@ class OutboundListener:
                 forward = listeners.tcp_filter(self._service, prefix, cluster["name"])
                 self._address_chains.append(_chain_for_addresses(addresses, [forward]))
 
-    def add_egress(self, given: Egress) -> None:
+    def add_egress(self, egress_target: Egress) -> None:
         """Match a destination: for TCP by IP address or TLS server name, and for HTTP by the `Host` header."""
-        port = given.destination.port
+        port = egress_target.destination.port
         for name, address in egress.addresses(
-            self._snapshot, given.name, given.destination, self._report_problem
+            self._snapshot, egress_target.name, egress_target.destination, self._report_problem
         ).items():
-            if not self._is_claimed_by(f"{given.name} (destination)", _normalize_ip(address) or address, port):
+            if not self._is_claimed_by(f"{egress_target.name} (destination)", _normalize_ip(address) or address, port):
                 continue
-            self._add(CLUSTERS, egress.cluster(self._snapshot, given, name))
-            self._add(ENDPOINTS, egress.endpoints(given, name, self._report_problem))
-            if given.protocol in HTTP_PROTOCOLS:
+            self._add(CLUSTERS, egress.cluster(self._snapshot, egress_target, name))
+            self._add(ENDPOINTS, egress.endpoints(egress_target, name, self._report_problem))
+            if egress_target.protocol in HTTP_PROTOCOLS:
                 self._http_hosts.setdefault(port, []).append((address, name))
-                self._http_protocols.setdefault(port, given.protocol)
+                self._http_protocols.setdefault(port, egress_target.protocol)
                 continue
             match = (
                 {"prefix_ranges": _prefix_ranges([address])} if elements.is_ip(address) else {"server_names": [address]}
@@ -213,29 +213,29 @@ def _inspector_fields(chains: Iterable[Document]) -> Document:
     }
 
 
-def _assigned_ips(inferred: InferredUpstream) -> list[str]:
-    chain = inferred.resolved.chain
+def _assigned_ips(upstream: InferredUpstream) -> list[str]:
+    chain = upstream.resolved.chain
     return [*(chain.auto_virtual_ips or ()), *(chain.manual_virtual_ips or ())]
 
 
-def _tagged_ips(inferred: InferredUpstream) -> set[str]:
+def _tagged_ips(upstream: InferredUpstream) -> set[str]:
     """Return the virtual IPs in registrations.
 
     A `consul-virtual` address can be outdated, so the discovery chain's address replaces it.
     """
     ips = set()
-    for service in (row.service for row in inferred.instances if row.service is not None):
+    for service in (row.service for row in upstream.instances if row.service is not None):
         is_gateway = service.kind == TERMINATING_GATEWAY
         tags = [] if is_gateway else [PLATFORM_TAG]
-        if not inferred.resolved.chain.auto_virtual_ips:
-            tags.append(f"{VIRTUAL_TAG}:{inferred.resolved.upstream.destination_name}" if is_gateway else VIRTUAL_TAG)
+        if not upstream.resolved.chain.auto_virtual_ips:
+            tags.append(f"{VIRTUAL_TAG}:{upstream.resolved.upstream.destination_name}" if is_gateway else VIRTUAL_TAG)
         ips |= {address.address for tag, address in (service.tagged_addresses or {}).items() if tag in tags}
     return ips
 
 
-def _needs_virtual_ip(inferred: InferredUpstream) -> bool:
+def _needs_virtual_ip(upstream: InferredUpstream) -> bool:
     """Return whether the service has an instance in the mesh that cannot be dialed directly."""
-    services = (row.service for row in inferred.instances if row.service is not None)
+    services = (row.service for row in upstream.instances if row.service is not None)
     return any(
         not service.proxy.transparent_proxy.dialed_directly
         for service in services

@@ -173,7 +173,9 @@ async def connect(site, server, trust, certificate, key, protocol=FirstByte.CONS
     """The streams of a connection to a server port with this certificate."""
     authorities = der_of("".join(each.certificate for each in trust.authorities))
     issued = IssuedCertificate(der_of(certificate), key, authorities, True)
-    contexts = load_contexts(site.env.files, TLSSettings(verify_outgoing=True), TLSSettings(), issued=issued)
+    contexts = load_contexts(
+        site.env.files, TLSSettings(verify_outgoing=True), TLSSettings(), issued_certificate=issued
+    )
     dialer = ServerDialer(site.env.net, tls=AgentTLS(contexts), datacenter="dc1")
     return await dialer.open(protocol, server.ip, 8300)
 

@@ -206,7 +206,7 @@ class Faults:
     def blocked_port(self, node):
         target, established = self._other_server(node), self._draw.random() < 0.5
         self._oracle.note(f"  to {target}, established connections too: {established}")
-        self._network.block_port(node.host, target.host, SERVER_PORT, established=established)
+        self._network.block_port(node.host, target.host, SERVER_PORT, include_established=established)
 
     def undialable(self, node):
         for other in self._cluster.nodes.values():

@@ -51,8 +51,8 @@ class Clock:
 
     boottime = monotonic
 
-    def lag(self, due):
-        return max(self.monotonic() - due, 0.0)
+    def lag(self, due_at):
+        return max(self.monotonic() - due_at, 0.0)
 
     def wall_ns(self):
         return int(self.monotonic() * 1e9)

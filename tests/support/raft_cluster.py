@@ -123,7 +123,7 @@ class Member:
         self.net = env.net
         node = RaftNode(
             config=self.config,
-            me=server(self.number),
+            local_server=server(self.number),
             storage=SimRaftStorage(self.disk, blocking=env.blocking),
             machine=self.machine,
             dialer=ServerDialer(env.net, local_host=f"10.0.0.{self.number}"),

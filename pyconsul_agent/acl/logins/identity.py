@@ -91,17 +91,17 @@ def _build_templated_policy(rule: ACLBindingRule, name: str, variables: Mapping[
     return ACLTemplatedPolicy(template_name=name, template_variables=template_variables)
 
 
-def apply_binding_rules(rules: Iterable[ACLBindingRule], who: Identity, datacenter: str) -> Bindings:
+def apply_binding_rules(rules: Iterable[ACLBindingRule], identity: Identity, datacenter: str) -> Bindings:
     """Apply binding rules to an identity. Raises RPCError if interpolation produces an invalid name."""
     names_by_type: dict[str, dict[str, None]] = {kind: {} for kind in BIND_TYPES}
     policies = []
     for rule in rules:
-        if rule.bind_type not in BIND_TYPES or not selector_matches(rule.selector, _selector_subject(rule, who)):
+        if rule.bind_type not in BIND_TYPES or not selector_matches(rule.selector, _selector_subject(rule, identity)):
             continue
         try:
-            name = expand_variables(rule.bind_name, who.variables)
+            name = expand_variables(rule.bind_name, identity.variables)
             if rule.bind_type == BIND_TEMPLATED_POLICY:
-                policies.append(_build_templated_policy(rule, name, who.variables))
+                policies.append(_build_templated_policy(rule, name, identity.variables))
         except ValueError as error:
             raise RPCError(f"cannot compute {quote(rule.bind_type)} bind name for bind target: {error}") from None
         if not is_valid_bind_name(rule.bind_type, name):
@@ -117,10 +117,10 @@ def apply_binding_rules(rules: Iterable[ACLBindingRule], who: Identity, datacent
     )
 
 
-def _selector_subject(rule: ACLBindingRule, who: Identity) -> Subject:
+def _selector_subject(rule: ACLBindingRule, identity: Identity) -> Subject:
     names = rule.bind_name + ("" if rule.bind_vars is None else rule.bind_vars.name)
     used_names = {word[1] for part in names.split("${")[1:] if (word := _VARIABLE_PATTERN.match(part))}
-    return Subject(who.fields, {name: value for name, value in who.variables.items() if name in used_names})
+    return Subject(identity.fields, {name: value for name, value in identity.variables.items() if name in used_names})
 
 
 # --- names with variables -----------------------------------------------------------------------------------------
@@ -157,6 +157,6 @@ def expand_variables(text: str, variables: Mapping[str, str]) -> str:
     return "".join(parts)
 
 
-def _parse_error(text: str, at: int, wanted: str) -> str:
-    actual = "end of string" if at >= len(text) else quote(text[at])
-    return f"parse error at 1:{at + 1}: expected {wanted} but found {actual}"
+def _parse_error(text: str, position: int, expected: str) -> str:
+    actual = "end of string" if position >= len(text) else quote(text[position])
+    return f"parse error at 1:{position + 1}: expected {expected} but found {actual}"

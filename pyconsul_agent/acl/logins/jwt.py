@@ -31,10 +31,10 @@ KEY_SOURCE_ERROR = (
 )
 
 
-def decode_config(form: type[Any], given: Mapping[str, Any] | None) -> Any:
+def decode_config(form: type[Any], raw_config: Mapping[str, Any] | None) -> Any:
     """Decode an auth method's `Config` into a struct. Raises ValueError."""
     try:
-        config, unused_keys = decode(form, dict(given or {}))
+        config, unused_keys = decode(form, dict(raw_config or {}))
         if unused_keys:
             raise ValueError(f"1 error(s) decoding:\n\n* '' has invalid keys: {', '.join(sorted(unused_keys))}")
     except ValueError as error:
@@ -88,11 +88,11 @@ def check_claims(config: JWTConfig, claims: Mapping[str, Any], now_s: float) -> 
         raise ValueError(f"error validating claims: {problem}")
 
 
-def _is_of_issuer(config: JWTConfig, given: str | None) -> bool:
-    if config.oidc_discovery_url == GOOGLE_ISSUER and given == GOOGLE_ISSUER.removeprefix("https://"):
-        return config.bound_issuer in ("", GOOGLE_ISSUER, given)
+def _is_of_issuer(config: JWTConfig, claimed_issuer: str | None) -> bool:
+    if config.oidc_discovery_url == GOOGLE_ISSUER and claimed_issuer == GOOGLE_ISSUER.removeprefix("https://"):
+        return config.bound_issuer in ("", GOOGLE_ISSUER, claimed_issuer)
     # compat: Consul ignores BoundIssuer when OIDC discovery is used.
-    return all(issuer in ("", given) for issuer in (config.bound_issuer, config.oidc_discovery_url))
+    return all(issuer in ("", claimed_issuer) for issuer in (config.bound_issuer, config.oidc_discovery_url))
 
 
 def _time_problem(config: JWTConfig, claims: Mapping[str, Any], now_s: float) -> str | None:

@@ -40,36 +40,38 @@ class Subject(Record):
         return isinstance(self.fields, JWTFields) and selector[-1] not in (self.fields.value or {})
 
 
-def selector_matches(selector: str, who: Subject) -> bool:
+def selector_matches(selector: str, subject: Subject) -> bool:
     """Return whether a selector matches. It never matches if it is no longer valid for the auth method's fields."""
     if not selector:
         return True
     try:
-        compile_filter(selector, type(who.fields))
-        return _evaluate(parse_filter(selector), who, excludes=False)
+        compile_filter(selector, type(subject.fields))
+        return _evaluate(parse_filter(selector), subject, excludes=False)
     except FilterError:
         return False
 
 
-def _evaluate(tree: Expression, who: Subject, *, excludes: bool) -> bool:
+def _evaluate(tree: Expression, subject: Subject, *, excludes: bool) -> bool:
     """Evaluate an expression. `excludes` is True if it is nested in an odd number of negations."""
     if isinstance(tree, Not):
-        return not _evaluate(tree.part, who, excludes=not excludes)
+        return not _evaluate(tree.part, subject, excludes=not excludes)
     if not isinstance(tree, Match):
-        return (all if isinstance(tree, And) else any)(_evaluate(part, who, excludes=excludes) for part in tree.parts)
+        return (all if isinstance(tree, And) else any)(
+            _evaluate(part, subject, excludes=excludes) for part in tree.parts
+        )
     if tree.operator in _OPPOSITE_OPERATORS:
         return not _evaluate(
-            Match(tree.selector, _OPPOSITE_OPERATORS[tree.operator], tree.value), who, excludes=not excludes
+            Match(tree.selector, _OPPOSITE_OPERATORS[tree.operator], tree.value), subject, excludes=not excludes
         )
     name = ".".join(tree.selector)
-    if tree.operator == "Matches" and who.lacks(tree.selector):
+    if tree.operator == "Matches" and subject.lacks(tree.selector):
         return False
-    if _comparison_matches(tree, who.fields):
+    if _comparison_matches(tree, subject.fields):
         return True
-    if not excludes or name not in who.bound or tree.value is None:
+    if not excludes or name not in subject.bound or tree.value is None:
         return False
     operand = _with_small_letters(tree.value) if tree.operator == "Matches" else tree.value.lower()
-    return _comparison_matches(Match(("text",), tree.operator, operand), _TextRow(text=who.bound[name].lower()))
+    return _comparison_matches(Match(("text",), tree.operator, operand), _TextRow(text=subject.bound[name].lower()))
 
 
 def _with_small_letters(pattern: str) -> str:

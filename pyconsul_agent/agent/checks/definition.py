@@ -46,7 +46,7 @@ def catalog_row(
     )
 
 
-def with_timing(known: HealthCheck, check: CheckType) -> HealthCheck:
+def with_timing(health_check: HealthCheck, check: CheckType) -> HealthCheck:
     """Return the row with the interval and timeout from its definition."""
     interval, timeout = (format_duration(span) if span else "" for span in (check.interval, check.timeout))
-    return replace(known, interval=interval, timeout=timeout)
+    return replace(health_check, interval=interval, timeout=timeout)

@@ -153,10 +153,10 @@ class DockerExecutor:
             raise DockerFailed(str(error)) from None
 
 
-def _require_status(answer: ResponseHead, status: int, words: str, said: bytes) -> None:
+def _require_status(answer: ResponseHead, status: int, words: str, body: bytes) -> None:
     """Raise DockerFailed unless the response has the expected status."""
     if answer.status != status:
-        text = said[:ERROR_BYTES_MAX].decode("utf-8", "replace")
+        text = body[:ERROR_BYTES_MAX].decode("utf-8", "replace")
         raise DockerFailed(f"{words} with status {answer.status}: {text}")
 
 

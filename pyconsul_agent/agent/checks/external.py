@@ -211,11 +211,11 @@ class ExternalChecks:
             ],
         )
 
-    def _write_problem(self, shared: SharedCheck) -> str:
+    def _write_problem(self, shared_check: SharedCheck) -> str:
         """Return why a check's results do not reach the catalog, or "" if they do."""
-        if unsupported_field_error(shared.row, self._version_gate, ignored=()):
+        if unsupported_field_error(shared_check.row, self._version_gate, ignored_fields=()):
             return external.HELD
-        return shared.problem or (external.REFUSED if shared.is_refused else "")
+        return shared_check.problem or (external.REFUSED if shared_check.is_refused else "")
 
     # --- the share ------------------------------------------------------------------------------------------------
 
@@ -277,20 +277,20 @@ class ExternalChecks:
                 return sorted({service.port for service in services.values() if service and 0 < service.port <= 0xFFFF})
 
     def _run_assigned(
-        self, rows: Sequence[HealthCheck], agents: Sequence[str], known: dict[str, bool]
+        self, rows: Sequence[HealthCheck], agents: Sequence[str], known_ownership: dict[str, bool]
     ) -> Steps[dict[str, bool]]:
         """Run exactly those `rows` that are assigned to this agent.
 
-        Return which nodes this agent owns, in the same format as `known`.
+        Return which nodes this agent owns, in the same format as `known_ownership`.
         """
         is_own: dict[str, bool] = {}
         assigned_keys: set[CheckKey] = set()
         expecting = self._checks_with_expect()
         for count, row in enumerate(rows, 1):
             if row.node not in is_own:
-                is_known = row.node in known
+                is_known = row.node in known_ownership
                 is_own[row.node] = (
-                    known[row.node] if is_known else assigned_agent(row.node, agents) == self._settings.node
+                    known_ownership[row.node] if is_known else assigned_agent(row.node, agents) == self._settings.node
                 )
             if is_own[row.node] and len(assigned_keys) >= CHECKS_MAX:
                 self._warn(
@@ -343,10 +343,13 @@ class ExternalChecks:
             self._start_runner(key, shared_check)
         return True
 
-    def _start_runner(self, key: CheckKey, shared: SharedCheck) -> None:
-        row, settings = shared.row, self._settings
-        if shared.address:
-            check, probe = NODE_PROBE, node_probe(shared.address, partial(self._ports_of, row.node), self._dependencies)
+    def _start_runner(self, key: CheckKey, shared_check: SharedCheck) -> None:
+        row, settings = shared_check.row, self._settings
+        if shared_check.address:
+            check, probe = (
+                NODE_PROBE,
+                node_probe(shared_check.address, partial(self._ports_of, row.node), self._dependencies),
+            )
         elif (definition := runnable_check(row.definition)) is not None:
             check, probe = (
                 definition,
@@ -354,17 +357,19 @@ class ExternalChecks:
             )
         else:
             if needs_runner(row):
-                shared.problem = external.NOT_RUNNABLE
-                shared.result = Result(CRITICAL, external.NOT_RUN_PREFIX + external.PROBLEM_MESSAGES[shared.problem])
-            self._note_change(key, shared)
+                shared_check.problem = external.NOT_RUNNABLE
+                shared_check.result = Result(
+                    CRITICAL, external.NOT_RUN_PREFIX + external.PROBLEM_MESSAGES[shared_check.problem]
+                )
+            self._note_change(key, shared_check)
             return
         thresholds = Thresholds(settings.success_before_passing, settings.failures_before_critical)
         if has_result(row):
-            shared.output_due = self._dependencies.clock.monotonic() + settings.update_interval_s
+            shared_check.output_due = self._dependencies.clock.monotonic() + settings.update_interval_s
             thresholds.resume()
         work = run_probe(
             check,
-            partial(self._run_probe, shared, probe),
+            partial(self._run_probe, shared_check, probe),
             partial(self._record_result, key),
             self._dependencies.random,
             first_s_max=FIRST_RUN_S_MAX,
@@ -393,8 +398,8 @@ class ExternalChecks:
             )
             self._note_change(key, shared_check)
 
-    def _note_change(self, key: CheckKey, shared: SharedCheck) -> None:
-        if shared.operations(self._dependencies.clock.monotonic()):
+    def _note_change(self, key: CheckKey, shared_check: SharedCheck) -> None:
+        if shared_check.operations(self._dependencies.clock.monotonic()):
             self._unwritten_checks[key] = None
             self._has_unwritten.set()
 
@@ -419,7 +424,7 @@ class ExternalChecks:
             del self._unwritten_checks[key := next(iter(self._unwritten_checks))]
             operations = self._running_checks[key].operations(self._dependencies.clock.monotonic())
             if problem := unsupported_field_error(
-                operations, self._version_gate, ignored=()
+                operations, self._version_gate, ignored_fields=()
             ):  # the write would strip the definition
                 self._warn("Cannot write the result of an external check", node=key[0], check=key[1], error=problem)
             elif operations:
@@ -477,8 +482,8 @@ def _without_run_times(report: Report) -> Report:
     return replace(report, last_runs={name: min(ran_s, 1) for name, ran_s in report.last_runs.items()})
 
 
-def _with_node_checks(rows: Sequence[HealthCheck], probed: Iterable[str]) -> list[HealthCheck]:
+def _with_node_checks(rows: Sequence[HealthCheck], probed_nodes: Iterable[str]) -> list[HealthCheck]:
     """Return `rows`, plus a row without an index for each probed node whose node check has not been written yet."""
     checked_nodes = {row.node for row in rows if row.check_id == external.NODE_CHECK_ID}
-    missing = (node for node in probed if node not in checked_nodes)
+    missing = (node for node in probed_nodes if node not in checked_nodes)
     return [*rows, *(HealthCheck(node=node, check_id=external.NODE_CHECK_ID, name=NODE_CHECK_NAME) for node in missing)]

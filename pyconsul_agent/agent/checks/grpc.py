@@ -112,15 +112,15 @@ async def _query_health(wire: HTTP2Client, service: str, target: str) -> int:
     raise RPCFailed("Unavailable", "transport is closing")
 
 
-def _parse_response_status(told: dict[str, str], body: bytes) -> int:
+def _parse_response_status(headers: dict[str, str], body: bytes) -> int:
     """Return the serving status from a response's headers, trailers and body. Raises RPCFailed."""
-    if told.get(":status", "200") != "200":
-        raise RPCFailed("Unavailable", f"unexpected HTTP status code received from server: {told[':status']}")
-    code = told.get("grpc-status", "2")
+    if headers.get(":status", "200") != "200":
+        raise RPCFailed("Unavailable", f"unexpected HTTP status code received from server: {headers[':status']}")
+    code = headers.get("grpc-status", "2")
     if code != "0":
         number = int(code) if code.isascii() and code.isdigit() and len(code) < 4 else 2
         name = STATUS_CODE_NAMES[number] if number < len(STATUS_CODE_NAMES) else f"Code({number})"
-        raise RPCFailed(name, unquote(told.get("grpc-message", "")))
+        raise RPCFailed(name, unquote(headers.get("grpc-message", "")))
     try:
         return serving_status(body)
     except DecodeError as error:

@@ -52,7 +52,7 @@ def http_probe(check: CheckType, client: Client, *, output_bytes_max: int, block
             answer = await client.ask(request, body, timeout_s=timeout_s)
         except NetError as error:
             return Result(CRITICAL, str(error))
-        judge = partial(_evaluate_response, expect, answer, body.start, follows=request.follows)
+        judge = partial(_evaluate_response, expect, answer, body.start, follows_redirects=request.follows)
         is_long = expect.body and body.start.total > SEARCHED_INLINE_BYTES_MAX
         status, failures = await blocking(judge) if blocking and is_long else judge()
         summary = f"{answer.status_text} Output: {body.end.data.decode('utf-8', 'replace')}"
@@ -62,11 +62,11 @@ def http_probe(check: CheckType, client: Client, *, output_bytes_max: int, block
 
 
 def _evaluate_response(
-    expect: Expectation, answer: ResponseHead, body: HeadBuffer, *, follows: bool
+    expect: Expectation, answer: ResponseHead, body: HeadBuffer, *, follows_redirects: bool
 ) -> tuple[str, list[str]]:
     """Return the check's status and the failed expectations. The body is evaluated only if the status code passes."""
     if expect.status:
-        if failure := expectations.status_failure(expect.status, answer.status, follows=follows):
+        if failure := expectations.status_failure(expect.status, answer.status, follow_redirects=follows_redirects):
             return CRITICAL, [failure]
     elif (status := http_status(answer.status)) != PASSING:
         return status, []

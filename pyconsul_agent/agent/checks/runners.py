@@ -175,7 +175,7 @@ class TTLTimer:
         self._report = report
         self._output_limit = output_bytes_max
         self._last_output = ""
-        self._updated = asyncio.Event()
+        self._update_event = asyncio.Event()
 
     @property
     def ttl_s(self) -> float:
@@ -191,7 +191,7 @@ class TTLTimer:
         """Report an update and restart the timer. Return the output as stored, which may be truncated."""
         output = truncate_output(output, self._output_limit)
         self._last_output = output
-        self._updated.set()
+        self._update_event.set()
         self._report(self._check.check_id, status, output)
         return output
 
@@ -202,18 +202,18 @@ class TTLTimer:
     async def run(self) -> None:
         """Report the check as critical once each time its TTL expires, until cancelled."""
         while True:
-            self._updated.clear()
+            self._update_event.clear()
             try:
                 async with timeout(self.ttl_s):
-                    await self._updated.wait()
+                    await self._update_event.wait()
             except TimeoutError:
-                if self._updated.is_set():  # an update arrived in the same loop iteration as the timeout
+                if self._update_event.is_set():  # an update arrived in the same loop iteration as the timeout
                     continue
                 text = "TTL expired"
                 if self._last_output:
                     text = f"TTL expired (last output before timeout follows): {self._last_output}"
                 self._report(self._check.check_id, CRITICAL, text)
-                await self._updated.wait()
+                await self._update_event.wait()
 
 
 def alias_result(service_id: str, exists: bool, checks: Sequence[HealthCheck], *, node: str = "") -> Result:
@@ -233,15 +233,15 @@ def alias_result(service_id: str, exists: bool, checks: Sequence[HealthCheck], *
 
 
 async def run_alias(
-    check_id: str, evaluate: Callable[[], Result], changed: asyncio.Event, report: ReportCallback
+    check_id: str, evaluate: Callable[[], Result], change_event: asyncio.Event, report: ReportCallback
 ) -> None:
     """Evaluate the alias immediately, whenever its target changes, and every minute."""
     while True:
-        changed.clear()
+        change_event.clear()
         result = evaluate()
         report(check_id, result.status, result.output)
         try:
             async with timeout(ALIAS_REFRESH_S):
-                await changed.wait()
+                await change_event.wait()
         except TimeoutError:
             continue

@@ -61,7 +61,7 @@ class SavedStatuses:
         self._confirmed_definitions: dict[str, tuple[CheckType, str]] = {}
         """The definition, and its digest, that produced each check's last result."""
         self._written_statuses: dict[str, str] = {}
-        self._changed = asyncio.Event()
+        self._change_event = asyncio.Event()
 
     # --- at the start -------------------------------------------------------------------------------------------
 
@@ -109,7 +109,7 @@ class SavedStatuses:
         confirmation = self._confirmed_definitions.get(identity)
         if confirmation is None or confirmation[0] is not check:
             self._confirmed_definitions[identity] = check, digest(check, row)
-            self._changed.set()
+            self._change_event.set()
 
     def forget(self, identity: str) -> None:
         """Forget a check that was removed or replaced."""
@@ -125,8 +125,8 @@ class SavedStatuses:
             while True:
                 with suppress(TimeoutError):
                     async with timeout_at(refresh_at if self._written_statuses else None):
-                        await self._changed.wait()
-                self._changed.clear()
+                        await self._change_event.wait()
+                self._change_event.clear()
                 if await self.write(is_due=loop.time() >= refresh_at):
                     refresh_at = loop.time() + SAVE_INTERVAL_S
                 await sleep(WRITE_INTERVAL_S)
@@ -134,7 +134,7 @@ class SavedStatuses:
             self._state.unwatch(self._wake_writer)
 
     def _wake_writer(self, service_id: str) -> None:
-        self._changed.set()
+        self._change_event.set()
 
     async def write(self, *, is_due: bool = True) -> bool:
         """Write the file if the statuses have changed or a refresh `is_due`. Return whether it was written."""

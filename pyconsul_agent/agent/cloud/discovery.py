@@ -26,18 +26,18 @@ Provider = Callable[[Settings], Awaitable[list[str]]]
 class Discovery:
     """Resolves auto-join strings, but only configured ones, because they can name files to read and programs to run."""
 
-    def __init__(self, configured: Iterable[str], providers: Mapping[str, Provider], log: Log) -> None:
+    def __init__(self, join_addresses: Iterable[str], providers: Mapping[str, Provider], log: Log) -> None:
         """Parse the configured strings. Raises ValueError for an invalid one."""
-        self._settings = {text: parse_settings(text) for text in configured if is_cloud(text)}
+        self._settings = {text: parse_settings(text) for text in join_addresses if is_cloud(text)}
         self._providers = providers
         self._log = log
 
-    async def addresses(self, given: Sequence[str]) -> list[str]:
+    async def addresses(self, join_addresses: Sequence[str]) -> list[str]:
         """Return the plain and the newly discovered addresses, without duplicates.
 
         Raises NetError if there are none.
         """
-        answers = await asyncio.gather(*map(self._find_addresses, given))
+        answers = await asyncio.gather(*map(self._find_addresses, join_addresses))
         all_addresses = [address for addresses, _ in answers for address in addresses]
         if not all_addresses:
             raise NetError(f"No servers to join: {'; '.join(problem for _, problem in answers)}")

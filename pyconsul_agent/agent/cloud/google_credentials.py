@@ -57,10 +57,10 @@ class GoogleCredentials:
         except NetError as error:
             raise NetError(f"{error}; give this machine a service account, or add credentials_file=") from None
 
-    def _call_of_file(self, named: str) -> Call | None:
+    def _call_of_file(self, configured_path: str) -> Call | None:
         """Return the request for a token, or None if there is no credentials file. Raises NetError."""
         files, environ = self._env.files, self._env.environ
-        path = named or environ.get("GOOGLE_APPLICATION_CREDENTIALS", "")
+        path = configured_path or environ.get("GOOGLE_APPLICATION_CREDENTIALS", "")
         if not path:
             path = f"{environ.get('HOME', '')}/{GCLOUD_FILE}"
             if not files.is_file(path):

@@ -219,8 +219,8 @@ def _current_context(documents: list[tuple[str, Mapping[str, Any]]]) -> ContextE
     return entry
 
 
-def _resolve_paths(given: Mapping[str, Any], folder: str) -> ContextEntry:
-    entry = {**given, **{key: posixpath.join(folder, given[key]) for key in PATH_KEYS if given.get(key)}}
-    if (plugin := given.get("exec")) and "/" in plugin["command"]:
+def _resolve_paths(raw_entry: Mapping[str, Any], folder: str) -> ContextEntry:
+    entry = {**raw_entry, **{key: posixpath.join(folder, raw_entry[key]) for key in PATH_KEYS if raw_entry.get(key)}}
+    if (plugin := raw_entry.get("exec")) and "/" in plugin["command"]:
         entry["exec"] = {**plugin, "command": posixpath.join(folder, plugin["command"])}
     return entry

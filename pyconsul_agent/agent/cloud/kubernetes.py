@@ -67,13 +67,13 @@ class KubernetesProvider:
             retries += 1
 
     async def _fetch_page(
-        self, access: APIServerAccess, settings: Settings, following: str
+        self, access: APIServerAccess, settings: Settings, continue_token: str
     ) -> tuple[ResponseHead, bytes]:
         query = {
             "labelSelector": settings.get("label_selector"),
             "fieldSelector": settings.get("field_selector"),
             "limit": PODS_PER_PAGE,
-            "continue": following,
+            "continue": continue_token,
         }
         path = f"/api/v1/namespaces/{quote(settings.get('namespace') or 'default', safe='', errors='replace')}/pods"
         headers = {"Accept": "application/json", "User-Agent": USER_AGENT, "Authorization": access.authorization}

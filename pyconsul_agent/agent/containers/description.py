@@ -68,7 +68,7 @@ class ContainerService(Record):
 
 
 def container_services(
-    container: Mapping[str, Any], which: AddressMode, *, node: str, address: str
+    container: Mapping[str, Any], address_mode: AddressMode, *, node: str, address: str
 ) -> list[ContainerService]:
     """Return the services of a running container, given its `GET /containers/{id}/json`. Raises ValueError.
 
@@ -79,9 +79,9 @@ def container_services(
     state = container.get("State") or {}
     if settings.get("IGNORE") or state.get("Restarting") or not state.get("Running", True):
         return []  # the engine lists a container as running while it waits for its restart
-    all_ports = container_ports(container, which, address)
+    all_ports = container_ports(container, address_mode, address)
     if not all_ports and any(text for key, text in settings.items() if NAME_KEY_PATTERN.fullmatch(key)):
-        is_mapped = which == "published" and container["HostConfig"].get("NetworkMode") != "host"
+        is_mapped = address_mode == "published" and container["HostConfig"].get("NetworkMode") != "host"
         raise ValueError(
             "the container has a SERVICE_NAME, but no "
             f"{'published port' if is_mapped else 'exposed port that can be reached'}"
@@ -90,7 +90,7 @@ def container_services(
     return [_describe_service(container, settings, port, node, address, several=len(ports) > 1) for port in ports]
 
 
-def container_ports(container: Mapping[str, Any], which: AddressMode, address: str) -> list[Port]:
+def container_ports(container: Mapping[str, Any], address_mode: AddressMode, address: str) -> list[Port]:
     """Return a container's published or exposed ports. `address` is the node's address."""
     host, network = container["HostConfig"], container["NetworkSettings"]
     if host.get("NetworkMode") == "host":  # nothing is mapped: every port is the host's
@@ -99,7 +99,7 @@ def container_ports(container: Mapping[str, Any], which: AddressMode, address: s
             Port(container_port, protocol, "", container_port)
             for container_port, protocol in _port_numbers(declared_ports)
         ]
-    if which == "internal":
+    if address_mode == "internal":
         networks = (network.get("Networks") or {}).values()
         container_ip = next(
             (network[key] for key in ("IPAddress", "GlobalIPv6Address") for network in networks if network.get(key)), ""
@@ -119,7 +119,7 @@ def container_ports(container: Mapping[str, Any], which: AddressMode, address: s
     ]
 
 
-def _best_binding(inside: int, protocol: str, bindings: Sequence[Mapping[str, str]], node: str) -> Port:
+def _best_binding(container_port: int, protocol: str, bindings: Sequence[Mapping[str, str]], node: str) -> Port:
     """Choose the most reachable binding. A port that is published on one host address is reachable only there."""
 
     def rank(binding: Mapping[str, str]) -> tuple[bool, bool, bool]:
@@ -128,12 +128,12 @@ def _best_binding(inside: int, protocol: str, bindings: Sequence[Mapping[str, st
 
     binding = min(bindings, key=rank)
     address = binding.get("HostIp", "")
-    return Port(inside, protocol, "" if address in WILDCARD_ADDRESSES else address, int(binding["HostPort"]))
+    return Port(container_port, protocol, "" if address in WILDCARD_ADDRESSES else address, int(binding["HostPort"]))
 
 
-def _port_numbers(named: Mapping[str, Any] | None) -> Iterator[tuple[int, str]]:
+def _port_numbers(port_map: Mapping[str, Any] | None) -> Iterator[tuple[int, str]]:
     """Yield the number and protocol of each port in sorted order, for example (80, "tcp") for "80/tcp"."""
-    for number, _, protocol in sorted(name.partition("/") for name in named or ()):
+    for number, _, protocol in sorted(name.partition("/") for name in port_map or ()):
         yield int(number), protocol or "tcp"
 
 
@@ -164,10 +164,10 @@ def _is_public_variable(variable: str, text: str) -> bool:
     return not (is_secret_name(key) or is_document or meta_problem({key.lower(): text}) or redacted(text) != text)
 
 
-def _port_settings(given: Mapping[str, str], port: Port, *, several: bool) -> dict[str, str]:
+def _port_settings(settings: Mapping[str, str], port: Port, *, several: bool) -> dict[str, str]:
     """Return the settings for one port. A name that is shared by several ports gets the port number appended."""
     shared_settings, port_settings = {}, {}
-    for name, text in given.items():
+    for name, text in settings.items():
         match = PORT_KEY_PATTERN.fullmatch(name)
         if match is None:
             shared_settings[name] = f"{text}-{port.container_port}" if several and name == "NAME" else text
@@ -177,9 +177,9 @@ def _port_settings(given: Mapping[str, str], port: Port, *, several: bool) -> di
 
 
 def _describe_service(
-    container: Mapping[str, Any], given: Mapping[str, str], port: Port, node: str, address: str, *, several: bool
+    container: Mapping[str, Any], settings: Mapping[str, str], port: Port, node: str, address: str, *, several: bool
 ) -> ContainerService:
-    words = _port_settings(given, port, several=several)
+    words = _port_settings(settings, port, several=several)
     name = container["Name"].lstrip("/")
     image = container["Config"]["Image"].partition("@")[0].rpartition("/")[2].partition(":")[0]
     udp = ":udp" if port.protocol == "udp" else ""

@@ -69,7 +69,7 @@ class _ChangedContainers:
         self._changed_containers: set[str] | None = set()
 
     async def read(self, events: AsyncIterator[Any]) -> None:
-        """Read events until the stream ends, which also sets `changed`. Raises NetError."""
+        """Read events until the stream ends, which also sets `changed_ids`. Raises NetError."""
         try:
             async for event in events:
                 actor = event.get("Actor") or {}
@@ -102,7 +102,7 @@ class ContainerRegistrar:
         engine: Engine,
         registry: Registry,
         log: Log,
-        which: AddressMode,
+        address_mode: AddressMode,
         *,
         node: str,
         address: str,
@@ -123,7 +123,7 @@ class ContainerRegistrar:
         self._token = token
         self._tokens_used: dict[str, str] = {}
         self._engine, self._registry, self._log = engine, registry, log
-        self._which, self._node, self._address = which, node, address
+        self._address_mode, self._node, self._address = address_mode, node, address
         self._known_services: dict[str, ContainerService] = {}
         self._container_details: dict[str, Any] = {}
         """The engine's last response for each running container."""
@@ -137,7 +137,9 @@ class ContainerRegistrar:
             try:
                 async with self._engine.stream(EVENTS_PATH) as events:
                     await self.sync_services()
-                    self._log.info("registering containers", which=self._which, services=len(self._known_services))
+                    self._log.info(
+                        "registering containers", which=self._address_mode, services=len(self._known_services)
+                    )
                     failures, was_there = 0, True
                     await self._watch_events(events)
                 self._log.warn("the Docker engine closed its event stream")
@@ -174,17 +176,17 @@ class ContainerRegistrar:
             reading.cancel()
             await asyncio.gather(reading, return_exceptions=True)
 
-    async def sync_services(self, changed: Set[str] | None = None) -> None:
+    async def sync_services(self, changed_ids: Set[str] | None = None) -> None:
         """Sync the services with the running containers.
 
-        With `changed`, inspect only those and new ones. Raises NetError.
+        With `changed_ids`, inspect only those and new ones. Raises NetError.
         """
         services_by_id: dict[str, ContainerService] = {}
         refusals: dict[str, str] = {}
-        self._container_details = await self._inspect_containers(changed)
+        self._container_details = await self._inspect_containers(changed_ids)
         for identity, container in self._container_details.items():
             try:
-                services = container_services(container, self._which, node=self._node, address=self._address)
+                services = container_services(container, self._address_mode, node=self._node, address=self._address)
             except (ValueError, LookupError, TypeError) as error:
                 refusals[identity] = f"{container.get('Name', '')}: {error}"
                 continue
@@ -195,12 +197,12 @@ class ContainerRegistrar:
         self._log_refusals(refusals)
         await self._sync_services(services_by_id)
 
-    async def _inspect_containers(self, changed: Set[str] | None) -> dict[str, Any]:
+    async def _inspect_containers(self, changed_ids: Set[str] | None) -> dict[str, Any]:
         """Return the details of the running containers, by ID. Raises NetError."""
         details_by_id = {}
         for row in await self._engine.get("/containers/json"):
             identity = row["Id"]
-            if changed is not None and identity not in changed and identity in self._container_details:
+            if changed_ids is not None and identity not in changed_ids and identity in self._container_details:
                 details_by_id[identity] = self._container_details[identity]
                 continue
             try:
@@ -210,8 +212,8 @@ class ContainerRegistrar:
                     details_by_id[identity] = self._container_details[identity]
         return details_by_id
 
-    async def _sync_services(self, found: Mapping[str, ContainerService]) -> None:
-        """Make the registry's container services match `found`, as far as the token permits."""
+    async def _sync_services(self, desired_services: Mapping[str, ContainerService]) -> None:
+        """Make the registry's container services match `desired_services`, as far as the token permits."""
         token = self._token()
         judge = await self._authorizer(token)
         registered_services = {
@@ -224,8 +226,8 @@ class ContainerRegistrar:
         }
         refusals: dict[str, str] = {}
         lacks_right = False
-        for name in [*sorted(registered_services.keys() - found.keys()), *found]:
-            desired_service = found.get(name)
+        for name in [*sorted(registered_services.keys() - desired_services.keys()), *desired_services]:
+            desired_service = desired_services.get(name)
             try:
                 if desired_service is None:
                     if (
@@ -268,8 +270,8 @@ class ContainerRegistrar:
 
         return refuse
 
-    def _log_refusals(self, refused: Mapping[str, str]) -> None:
-        for name, text in refused.items():
+    def _log_refusals(self, refusals: Mapping[str, str]) -> None:
+        for name, text in refusals.items():
             if self._last_errors.get(name) != text:
                 self._log.warn("container cannot be registered", error=text)
                 self._last_errors[name] = text

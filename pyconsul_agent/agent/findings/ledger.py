@@ -40,19 +40,19 @@ class FindingTracker:
         self.reported_faults: tuple[ReportedFault, ...] = ()
         """The faults to report to other agents, most severe first."""
 
-    def evaluate(self, seen: Observations, now: float) -> None:
+    def evaluate(self, observations: Observations, now: float) -> None:
         """Evaluate one set of observations. `now` is monotonic time."""
-        self._observations, faults = seen, own_faults(seen)
+        self._observations, faults = observations, own_faults(observations)
         self._own_faults_since = start_times = _update_start_times(self._own_faults_since, faults, now)
         aged_faults = [replace(fault, age_s=now - start_times[_key(fault)]) for fault in faults]
         local_faults = sorted((fault for fault in aged_faults if fault.age_s >= KINDS[fault.kind].hold_s), key=_rank)
-        self.reported_faults = _shareable_faults(local_faults, seen)
-        all_faults = _merge_faults(local_faults, seen)
+        self.reported_faults = _shareable_faults(local_faults, observations)
+        all_faults = _merge_faults(local_faults, observations)
         self._shown_since = start_times = _update_start_times(self._shown_since, all_faults, now)
         all_faults = sorted(
             (_escalate_if_long_silent(fault, now - start_times[_key(fault)]) for fault in all_faults), key=_rank
         )
-        self.findings = tuple(_to_finding(fault, seen, now - start_times[_key(fault)]) for fault in all_faults)
+        self.findings = tuple(_to_finding(fault, observations, now - start_times[_key(fault)]) for fault in all_faults)
 
     @property
     def is_settling(self) -> bool:
@@ -91,15 +91,15 @@ def _update_start_times(since: dict[FaultKey, float], faults: Iterable[Fault], n
     return {_key(fault): since.get(_key(fault), now - fault.age_s) for fault in faults}
 
 
-def _to_finding(fault: Fault, seen: Observations, age_s: float = 0.0) -> Finding:
+def _to_finding(fault: Fault, observations: Observations, age_s: float = 0.0) -> Finding:
     action = KINDS.get(fault.kind, UNKNOWN_KIND).action
     return Finding(
         kind=_printable_line(fault.kind),
         severity=fault.severity,
         node=_printable_line(fault.node),
         summary=_printable_line(fault.summary),
-        since=format_time(GoTime(int(max(seen.wall_s - age_s, 0)))),
-        action=ENROLLED_ACTIONS.get(fault.kind, action) if seen.is_enrolled else action,
+        since=format_time(GoTime(int(max(observations.wall_s - age_s, 0)))),
+        action=ENROLLED_ACTIONS.get(fault.kind, action) if observations.is_enrolled else action,
     )
 
 
@@ -109,13 +109,13 @@ def _printable_line(text: str) -> str:
     return line if len(line) <= TEXT_MAX else f"{line[: TEXT_MAX - 3]}..."
 
 
-def _shareable_faults(own: Sequence[Fault], seen: Observations) -> tuple[ReportedFault, ...]:
+def _shareable_faults(local_faults: Sequence[Fault], observations: Observations) -> tuple[ReportedFault, ...]:
     """Return the faults to share with other agents. Gossip has no ACLs, so they may name only its members."""
     faults_by_key: dict[tuple[str, str, str], ReportedFault] = {}
-    for fault in own:
+    for fault in local_faults:
         public = KINDS[fault.kind].public
         node, summary = (
-            "" if public and fault.node != seen.node else fault.node,
+            "" if public and fault.node != observations.node else fault.node,
             _printable_line(public or fault.summary),
         )
         reported_fault = ReportedFault(
@@ -125,14 +125,14 @@ def _shareable_faults(own: Sequence[Fault], seen: Observations) -> tuple[Reporte
     return tuple(faults_by_key.values())
 
 
-def _merge_faults(own: Sequence[Fault], seen: Observations) -> list[Fault]:
+def _merge_faults(local_faults: Sequence[Fault], observations: Observations) -> list[Fault]:
     """Merge faults, using the best source for each kind and node: this agent, the leader, other agents, gossip."""
-    reports = sorted((peer.report for peer in seen.peers if peer.report), key=lambda report: not report.leads)
-    all_faults = list(own)
-    seen_keys = {(fault.kind, fault.node) for fault in own} | {
-        (fault.kind, "") for fault in own if KINDS[fault.kind].public
+    reports = sorted((peer.report for peer in observations.peers if peer.report), key=lambda report: not report.leads)
+    all_faults = list(local_faults)
+    seen_keys = {(fault.kind, fault.node) for fault in local_faults} | {
+        (fault.kind, "") for fault in local_faults if KINDS[fault.kind].public
     }
-    for source in (*(list(_reported_faults(report)) for report in reports), faults_of_peers(seen)):
+    for source in (*(list(_reported_faults(report)) for report in reports), faults_of_peers(observations)):
         new_faults = [fault for fault in source if (fault.kind, fault.node) not in seen_keys]
         all_faults += new_faults
         seen_keys.update((fault.kind, fault.node) for fault in new_faults)
@@ -145,19 +145,19 @@ def _merge_faults(own: Sequence[Fault], seen: Observations) -> list[Fault]:
     all_faults = [
         fault for fault in all_faults if fault.kind != "server-silent" or ("foreign-log", fault.node) not in seen_keys
     ]
-    if ("no-leader", seen.node) in seen_keys and _all_report_no_leader(seen):
-        return _merge_no_leader_faults(all_faults, seen)
+    if ("no-leader", observations.node) in seen_keys and _all_report_no_leader(observations):
+        return _merge_no_leader_faults(all_faults, observations)
     return all_faults
 
 
-def _all_report_no_leader(seen: Observations) -> bool:
+def _all_report_no_leader(observations: Observations) -> bool:
     """Return whether every live server reports no leader.
 
     A server that does not respond may still have a leader behind a broken link.
     """
-    servers = [peer for peer in seen.peers if peer.is_server]
+    servers = [peer for peer in observations.peers if peer.is_server]
     alive_reports = [peer.report for peer in servers if peer.status is MemberStatus.ALIVE]
-    return bool(seen.is_server or servers) and all(
+    return bool(observations.is_server or servers) and all(
         report and any(fault.kind == "no-leader" for fault in report.faults) for report in alive_reports
     )
 
@@ -178,8 +178,10 @@ def _reported_faults(report: Report) -> Iterator[Fault]:
         )
 
 
-def _merge_no_leader_faults(faults: Sequence[Fault], seen: Observations) -> list[Fault]:
+def _merge_no_leader_faults(faults: Sequence[Fault], observations: Observations) -> list[Fault]:
     """Collapse all `no-leader` faults into one for the cluster, preferring a server's wording."""
-    servers = {peer.name for peer in seen.peers if peer.is_server} | ({seen.node} if seen.is_server else set())
+    servers = {peer.name for peer in observations.peers if peer.is_server} | (
+        {observations.node} if observations.is_server else set()
+    )
     best = max((fault for fault in faults if fault.kind == "no-leader"), key=lambda fault: fault.node in servers)
     return [*(fault for fault in faults if fault.kind != "no-leader"), replace(best, node="")]

@@ -13,22 +13,24 @@ from pyconsul_agent.structs.peering import PeeringState, StreamStatus
 FAULTS_PER_RULE_MAX = 10
 
 
-def peering_faults(seen: Observations) -> Iterator[Fault]:
+def peering_faults(observations: Observations) -> Iterator[Fault]:
     """Report problems with cluster peerings.
 
     These are only warnings, because this cluster still works and serves the last known state of its imported services.
     """
-    yield from islice(_stream_faults(seen), FAULTS_PER_RULE_MAX)
-    for peer, user in islice(seen.server.unknown_peers.items(), FAULTS_PER_RULE_MAX):
+    yield from islice(_stream_faults(observations), FAULTS_PER_RULE_MAX)
+    for peer, user in islice(observations.server.unknown_peers.items(), FAULTS_PER_RULE_MAX):
         yield Fault(
             "peer-unknown", WARNING, "", f"{user} refers to the peer {peer}, but no peering has that name.", peer
         )
-    if problem := seen.server.peering_port_problem:
-        yield Fault("peering-port-closed", WARNING, seen.node, f"The server cannot accept cluster peers ({problem}).")
+    if problem := observations.server.peering_port_problem:
+        yield Fault(
+            "peering-port-closed", WARNING, observations.node, f"The server cannot accept cluster peers ({problem})."
+        )
 
 
-def _stream_faults(seen: Observations) -> Iterator[Fault]:
-    for peering in seen.server.peerings:
+def _stream_faults(observations: Observations) -> Iterator[Fault]:
+    for peering in observations.server.peerings:
         name, cause = peering.name, (peering.stream_status or StreamStatus()).cause
         if peering.state == PeeringState.TERMINATED:
             yield Fault("peering-terminated", WARNING, "", f"The peer {name} deleted this peering.", name)

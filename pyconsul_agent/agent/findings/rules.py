@@ -35,125 +35,133 @@ SECOND_CLUSTER_ADVICE = (
 UNKNOWN_CA = "certificate signed by unknown authority"
 
 
-def _check_lifetimes(seen: Observations) -> Iterator[Fault]:
-    node_lifetimes = [(seen.node, lifetime) for lifetime in seen.lifetimes] + [
-        ("", lifetime) for lifetime in seen.server.lifetimes
+def _check_lifetimes(observations: Observations) -> Iterator[Fault]:
+    node_lifetimes = [(observations.node, lifetime) for lifetime in observations.lifetimes] + [
+        ("", lifetime) for lifetime in observations.server.lifetimes
     ]
     for node, life in node_lifetimes:
         if life.family == CA_REPLACEMENT:
-            if 0 < life.ends - seen.wall_s < life.warned_s:
+            if 0 < life.ends - observations.wall_s < life.warned_s:
                 summary = (
                     f"{life.what} will be replaced at {_time(life.ends)}. Copies of its certificate will then stop "
                     "working."
                 )
                 yield Fault("ca-replacement-due", WARNING, node, summary)
             continue
-        if life.ends <= seen.wall_s:
+        if life.ends <= observations.wall_s:
             state, severity, words = "expired", CRITICAL, f"expired at {_time(life.ends)}"
-        elif life.begins > seen.wall_s:
+        elif life.begins > observations.wall_s:
             state, severity, words = "not-yet-valid", CRITICAL, f"is not valid before {_time(life.begins)}"
-        elif life.ends - seen.wall_s < life.warned_s:
+        elif life.ends - observations.wall_s < life.warned_s:
             state, severity, words = "expiring", WARNING, f"expires at {_time(life.ends)}"
         else:
             continue
         yield Fault(f"{life.family}-{state}", severity, node, f"{life.what} {words}.", life.what)
 
 
-def _check_certificates(seen: Observations) -> Iterator[Fault]:
-    for problem in seen.unfit_certificates:
-        yield Fault("certificate-unfit", CRITICAL, seen.node, f"{problem[:1].upper()}{problem[1:]}.", problem)
+def _check_certificates(observations: Observations) -> Iterator[Fault]:
+    for problem in observations.unfit_certificates:
+        yield Fault("certificate-unfit", CRITICAL, observations.node, f"{problem[:1].upper()}{problem[1:]}.", problem)
 
 
-def _check_rpc_errors(seen: Observations) -> Iterator[Fault]:
-    for server, error in seen.call_errors.items():
+def _check_rpc_errors(observations: Observations) -> Iterator[Fault]:
+    for server, error in observations.call_errors.items():
         if tls_error := find_code(error, ErrorCode.TLS_FAILED):
             is_remote = find_code(error, ErrorCode.TLS_ALERT_RECEIVED)
             summary_prefix = f"{server} refuses this agent's" if is_remote else f"This agent refuses {server}'s"
             yield Fault(
                 "certificate-refused",
                 CRITICAL,
-                seen.node,
+                observations.node,
                 f"{summary_prefix} certificate ({error[tls_error.start() :]}).",
             )
             return
-    if seen.call_errors and not (seen.is_server and seen.leaderless):
-        server, error = next(iter(seen.call_errors.items()))
+    if observations.call_errors and not (observations.is_server and observations.leaderless):
+        server, error = next(iter(observations.call_errors.items()))
         yield Fault(
             "servers-unreachable",
             CRITICAL,
-            seen.node,
+            observations.node,
             f"The agent's RPC calls to the servers are failing ({server}: {error}).",
         )
 
 
-def _gossip_key_error(seen: Observations) -> str:
-    return next((text for text in GOSSIP_KEY_ERRORS if text in seen.join_error), "")
+def _gossip_key_error(observations: Observations) -> str:
+    return next((text for text in GOSSIP_KEY_ERRORS if text in observations.join_error), "")
 
 
-def _check_gossip(seen: Observations) -> Iterator[Fault]:
-    if seen.name_taken_by:
-        yield Fault("name-taken", CRITICAL, seen.node, f"The node at {seen.name_taken_by} has the same name.")
-    if reason := _gossip_key_error(seen):
+def _check_gossip(observations: Observations) -> Iterator[Fault]:
+    if observations.name_taken_by:
+        yield Fault(
+            "name-taken", CRITICAL, observations.node, f"The node at {observations.name_taken_by} has the same name."
+        )
+    if reason := _gossip_key_error(observations):
         yield Fault(
             "gossip-key-wrong",
             CRITICAL,
-            seen.node,
+            observations.node,
             f"The agent's gossip key does not match that of the agents it is trying to join ({reason}).",
         )
-    elif seen.join_error:
-        first = seen.join_error.strip().split("\n\t* ")[:2][-1]
+    elif observations.join_error:
+        first = observations.join_error.strip().split("\n\t* ")[:2][-1]
         yield Fault(
             "join-failed",
-            CRITICAL if seen.leaderless else WARNING,
-            seen.node,
+            CRITICAL if observations.leaderless else WARNING,
+            observations.node,
             f"The agent cannot join the cluster ({first}).",
         )
-    for host, reason in seen.wrong_keys.items():
-        summary = f"An agent at {host} is trying to reach {seen.node} with a different gossip key ({reason})."
-        if seen.is_enrolled and seen.is_server and not seen.peers:
+    for host, reason in observations.wrong_keys.items():
+        summary = f"An agent at {host} is trying to reach {observations.node} with a different gossip key ({reason})."
+        if observations.is_enrolled and observations.is_server and not observations.peers:
             summary += f" {SECOND_CLUSTER_ADVICE}"
         yield Fault("gossip-key-wrong", WARNING, "", summary, host)
 
 
-def _check_leader(seen: Observations) -> Iterator[Fault]:
-    is_alone = not any(peer.status is MemberStatus.ALIVE for peer in seen.peers)
-    if seen.is_enrolled and is_alone and UNKNOWN_CA in seen.leaderless:
+def _check_leader(observations: Observations) -> Iterator[Fault]:
+    is_alone = not any(peer.status is MemberStatus.ALIVE for peer in observations.peers)
+    if observations.is_enrolled and is_alone and UNKNOWN_CA in observations.leaderless:
         summary = (
             "The servers that the agent contacts use a different CA, so it cannot determine whether they have a "
             "leader. If this persists, check whether its data directory is from another cluster."
         )
-        yield Fault("certificate-refused", CRITICAL, seen.node, summary, "peers")
-    if seen.leaderless and not _gossip_key_error(seen):  # with a wrong gossip key, the cluster itself may be healthy
+        yield Fault("certificate-refused", CRITICAL, observations.node, summary, "peers")
+    if observations.leaderless and not _gossip_key_error(
+        observations
+    ):  # with a wrong gossip key, the cluster itself may be healthy
         yield Fault(
-            "no-leader", CRITICAL, seen.node, f"No leader is known: {ERROR_CLASS_PATTERN.sub('', seen.leaderless)}."
+            "no-leader",
+            CRITICAL,
+            observations.node,
+            f"No leader is known: {ERROR_CLASS_PATTERN.sub('', observations.leaderless)}.",
         )
 
 
-def _check_other_leader(seen: Observations) -> Iterator[Fault]:
+def _check_other_leader(observations: Observations) -> Iterator[Fault]:
     """Compare this server with any server that has just reported itself as the leader."""
-    for peer in seen.peers:
-        if not (seen.is_server and peer.report and peer.report.leads):
+    for peer in observations.peers:
+        if not (observations.is_server and peer.report and peer.report.leads):
             continue
-        if seen.server.leads:
+        if observations.server.leads:
             summary = (
                 f"Both this server and {peer.name} are leaders: "
                 "the servers have formed separate clusters with different data."
             )
-            yield Fault("several-leaders", CRITICAL, seen.node, summary, peer.name)
-        elif peer.report.acls and peer.report.acls != seen.acls:
+            yield Fault("several-leaders", CRITICAL, observations.node, summary, peer.name)
+        elif peer.report.acls and peer.report.acls != observations.acls:
             summary = (
-                f"This server's ACLs {ACL_MODE_DESCRIPTIONS[seen.acls]}, which differs from the leader, {peer.name}."
+                f"This server's ACLs {ACL_MODE_DESCRIPTIONS[observations.acls]}, which differs from the leader, "
+                f"{peer.name}."
             )
-            yield Fault("acl-mismatch", WARNING, seen.node, summary, peer.name)
+            yield Fault("acl-mismatch", WARNING, observations.node, summary, peer.name)
 
 
-def _check_servers(seen: Observations) -> Iterator[Fault]:
-    server_states = seen.server.judged
-    if seen.server.leads and not server_states:
+def _check_servers(observations: Observations) -> Iterator[Fault]:
+    server_states = observations.server.judged
+    if observations.server.leads and not server_states:
         yield Fault(
             "not-observed",
             UNKNOWN,
-            seen.node,
+            observations.node,
             "The server is the leader, but has not checked the servers' health recently.",
             "servers",
         )
@@ -171,8 +179,8 @@ def _check_servers(seen: Observations) -> Iterator[Fault]:
             )
 
 
-def _check_failure_tolerance(seen: Observations) -> Iterator[Fault]:
-    server = seen.server
+def _check_failure_tolerance(observations: Observations) -> Iterator[Fault]:
+    server = observations.server
     if not server.judged or max(len(server.judged), server.expected_servers, len(server.enrolled_servers)) < 2:
         return
     voters = [state for state in server.judged if state.is_voter]
@@ -194,27 +202,27 @@ def _check_failure_tolerance(seen: Observations) -> Iterator[Fault]:
         yield Fault("no-failure-tolerance", WARNING, "", summary)
 
 
-def _missing_servers(seen: Observations) -> Iterator[Fault]:
+def _missing_servers(observations: Observations) -> Iterator[Fault]:
     """Report expected servers that are missing from Raft. Autopilot removes a dead server within seconds."""
-    server = seen.server
-    if not server.judged or seen.is_trial:  # the servers that a trial lacks are running in production
+    server = observations.server
+    if not server.judged or observations.is_trial:  # the servers that a trial lacks are running in production
         return
     present_names = {state.name.lower() for state in server.judged}
     if server.enrolled_servers:
         # A live server is about to be added. If that fails, the server itself reports that it has no leader.
         present_names.update(
-            peer.name.lower() for peer in seen.peers if peer.is_server and peer.status is MemberStatus.ALIVE
+            peer.name.lower() for peer in observations.peers if peer.is_server and peer.status is MemberStatus.ALIVE
         )
         expected, candidates = len(server.enrolled_servers), list(server.enrolled_servers)
         cause = "The machine is enrolled as a server, but is not part of the cluster"
     elif len(server.judged) < server.expected_servers:
         expected = server.expected_servers
-        candidates = [peer.name for peer in seen.peers if peer.is_server and peer.status is MemberStatus.LEFT]
+        candidates = [peer.name for peer in observations.peers if peer.is_server and peer.status is MemberStatus.LEFT]
         cause = "The server has left or was removed as dead"
     else:
         return
     # A restored server starts alone and has never met the lost ones. That is expected, and `install` must succeed.
-    starts_alone = len(server.judged) == 1 and not any(peer.is_server for peer in seen.peers)
+    starts_alone = len(server.judged) == 1 and not any(peer.is_server for peer in observations.peers)
     severity = CRITICAL if len(server.judged) < RECOMMENDED_SERVERS and not starts_alone else WARNING
     summary = f"{cause}, which leaves {len(server.judged)} of {expected} servers."
     for name in candidates:
@@ -222,127 +230,137 @@ def _missing_servers(seen: Observations) -> Iterator[Fault]:
             yield Fault("server-missing", severity, name, summary)
 
 
-def _check_tokens(seen: Observations) -> Iterator[Fault]:
-    if seen.node_denied and seen.lacks_agent_token:
+def _check_tokens(observations: Observations) -> Iterator[Fault]:
+    if observations.node_denied and observations.lacks_agent_token:
         yield Fault(
             "token-missing",
             CRITICAL,
-            seen.node,
+            observations.node,
             "The agent has no acl.tokens.agent, so it is not permitted to register its node.",
         )
-    elif seen.coordinate_denied and not seen.node_denied:
+    elif observations.coordinate_denied and not observations.node_denied:
         summary = (
             "The agent's token no longer has write access to its node, so the next update of the node or its checks "
             "will be rejected."
         )
-        yield Fault("token-too-weak", WARNING, seen.node, summary)
-    for key in seen.unknown_tokens:
-        yield Fault("token-unknown", CRITICAL, seen.node, f"The servers do not recognize the agent's {key}.", key)
+        yield Fault("token-too-weak", WARNING, observations.node, summary)
+    for key in observations.unknown_tokens:
+        yield Fault(
+            "token-unknown", CRITICAL, observations.node, f"The servers do not recognize the agent's {key}.", key
+        )
 
 
-def _check_registrations(seen: Observations) -> Iterator[Fault]:
-    for subject, error in list(seen.refusals.items())[:LISTED_ITEMS_MAX]:
+def _check_registrations(observations: Observations) -> Iterator[Fault]:
+    for subject, error in list(observations.refusals.items())[:LISTED_ITEMS_MAX]:
         if (
             subject == OWN_NODE
-            and seen.node_denied
-            and (seen.lacks_agent_token or "acl.tokens.agent" in seen.unknown_tokens)
+            and observations.node_denied
+            and (observations.lacks_agent_token or "acl.tokens.agent" in observations.unknown_tokens)
         ):
             continue  # the finding about the token already explains this
         summary = f"The servers refuse to register {subject} ({error})."
-        yield Fault("registration-refused", CRITICAL, seen.node, summary, subject)
-    if not seen.has_synced and not seen.leaderless and not seen.call_errors:
+        yield Fault("registration-refused", CRITICAL, observations.node, summary, subject)
+    if not observations.has_synced and not observations.leaderless and not observations.call_errors:
         yield Fault(
             "not-observed",
             UNKNOWN,
-            seen.node,
+            observations.node,
             "The agent has not synchronized its services with the catalog yet.",
             "sync",
         )
 
 
-def _check_storage(seen: Observations) -> Iterator[Fault]:
-    if seen.disk is not None:
-        (free_bytes, total), (min_bytes, max_bytes) = seen.disk, DISK_WARNED_BYTES
+def _check_storage(observations: Observations) -> Iterator[Fault]:
+    if observations.disk is not None:
+        (free_bytes, total), (min_bytes, max_bytes) = observations.disk, DISK_WARNED_BYTES
         if free_bytes < min(max(total // 20, min_bytes), max_bytes, total // 2):
             summary = f"The agent's data disk has {free_bytes // MIB} of {total // MIB} MiB free."
-            yield Fault("disk-space", CRITICAL if free_bytes < DISK_CRITICAL_BYTES else WARNING, seen.node, summary)
-    if seen.unused_raft:
-        summary = f"The agent is running as a client, but used to be a server: it has the directory {seen.unused_raft}."
-        yield Fault("server-as-client", WARNING, seen.node, summary)
-    if seen.server.journal_fails:
+            yield Fault(
+                "disk-space", CRITICAL if free_bytes < DISK_CRITICAL_BYTES else WARNING, observations.node, summary
+            )
+    if observations.unused_raft:
+        summary = (
+            "The agent is running as a client, but used to be a server: "
+            f"it has the directory {observations.unused_raft}."
+        )
+        yield Fault("server-as-client", WARNING, observations.node, summary)
+    if observations.server.journal_fails:
         summary = "The server's journal cannot be written, so a restart would lose the newest history."
-        yield Fault("journal-unwritable", WARNING, seen.node, summary)
+        yield Fault("journal-unwritable", WARNING, observations.node, summary)
 
 
-def _check_backups(seen: Observations) -> Iterator[Fault]:
-    age_s, failure = seen.backups.age_s, seen.backups.failure
+def _check_backups(observations: Observations) -> Iterator[Fault]:
+    age_s, failure = observations.backups.age_s, observations.backups.failure
     newest = (
         "The server has no verified backup"
         if age_s is None
         else f"The server's newest verified backup is {_span(age_s)} old"
     )
     if failure:
-        yield Fault("backup-failing", WARNING, seen.node, f"{newest}, and backups are failing ({failure}).")
-    elif seen.backups.is_overdue:
-        yield Fault("backup-overdue", WARNING, seen.node, f"{newest}.")
-    if seen.backups.copy_problem:
-        summary = f"The server cannot update its backups in S3 ({seen.backups.copy_problem})."
-        yield Fault("backup-copy-failing", WARNING, seen.node, summary)
-    if seen.is_trial:
+        yield Fault("backup-failing", WARNING, observations.node, f"{newest}, and backups are failing ({failure}).")
+    elif observations.backups.is_overdue:
+        yield Fault("backup-overdue", WARNING, observations.node, f"{newest}.")
+    if observations.backups.copy_problem:
+        summary = f"The server cannot update its backups in S3 ({observations.backups.copy_problem})."
+        yield Fault("backup-copy-failing", WARNING, observations.node, summary)
+    if observations.is_trial:
         yield Fault(
-            "trial", WARNING, seen.node, "This is a trial restore. It does not contact or admit any other machine."
+            "trial",
+            WARNING,
+            observations.node,
+            "This is a trial restore. It does not contact or admit any other machine.",
         )
-    for folder in seen.set_aside[:LISTED_ITEMS_MAX]:
+    for folder in observations.set_aside[:LISTED_ITEMS_MAX]:
         summary = (
             f"The server's data from before the restore is in {folder}, and may contain writes that are not in the "
             "backup."
         )
-        yield Fault("data-set-aside", WARNING, seen.node, summary, folder)
+        yield Fault("data-set-aside", WARNING, observations.node, summary, folder)
 
 
-def _check_takeover(seen: Observations) -> Iterator[Fault]:
-    status = seen.takeover
+def _check_takeover(observations: Observations) -> Iterator[Fault]:
+    status = observations.takeover
     if status.rival:
         summary = (
             "The cluster has split in two: machines have joined this restored or recovered server, but the original "
             f"servers have also had a leader since then ({status.rival}). Writes to one cluster do not reach the other."
         )
-        yield Fault("takeover-contested", CRITICAL, seen.node, summary)
+        yield Fault("takeover-contested", CRITICAL, observations.node, summary)
     if status.removed_rival:
         summary = (
             f"The removed server {status.removed_rival} is running and has a leader, so two clusters accept writes."
         )
-        yield Fault("removed-server-running", CRITICAL, seen.node, summary)
+        yield Fault("removed-server-running", CRITICAL, observations.node, summary)
     if status.machines_ahead:
         summary = (
             f"{', '.join(status.machines_ahead[:LISTED_ITEMS_MAX])} cannot connect, "
             "because the servers have lost a rotation "
             "or removal. They were probably reverted to older disks."
         )
-        yield Fault("servers-reverted", CRITICAL, seen.node, summary)
+        yield Fault("servers-reverted", CRITICAL, observations.node, summary)
     if status.waits_for:
         summary = (
             f"The agent is not joining the restored server at {status.waits_for}, because its previous servers may "
             "still be running."
         )
-        yield Fault("takeover-unconfirmed", CRITICAL, seen.node, summary)
+        yield Fault("takeover-unconfirmed", CRITICAL, observations.node, summary)
     elif status.is_unconfirmed:
         summary = (
             "The server was restored or recovered, and will not take over any machine while the previous servers may "
             "still be running."
         )
-        yield Fault("takeover-unconfirmed", WARNING, seen.node, summary)
+        yield Fault("takeover-unconfirmed", WARNING, observations.node, summary)
     for name in status.absent_clients[:LISTED_ITEMS_MAX]:
         summary = "The client is enrolled, but has not joined the cluster since the restore or recovery."
         yield Fault("client-not-returned", WARNING, name, summary)
 
 
-def _check_state(seen: Observations) -> Iterator[Fault]:
-    if seen.server.lacks_connect_ca:
+def _check_state(observations: Observations) -> Iterator[Fault]:
+    if observations.server.lacks_connect_ca:
         yield Fault("connect-ca-missing", CRITICAL, "", "Connect is enabled, but its CA has no root certificate.")
-    for line in seen.server.divergence[:LISTED_ITEMS_MAX]:
+    for line in observations.server.divergence[:LISTED_ITEMS_MAX]:
         yield Fault("divergence", WARNING, "", f"The servers' data has diverged or may diverge: {line}.", line)
-    for node, reason in list(seen.server.unattended.items())[:LISTED_ITEMS_MAX]:
+    for node, reason in list(observations.server.unattended.items())[:LISTED_ITEMS_MAX]:
         yield Fault(
             "check-unattended",
             WARNING,
@@ -351,9 +369,9 @@ def _check_state(seen: Observations) -> Iterator[Fault]:
         )
 
 
-def _report_unobserved(seen: Observations) -> Iterator[Fault]:
-    for subject in seen.unseen:
-        yield Fault("not-observed", UNKNOWN, seen.node, f"The agent could not check {subject}.", subject)
+def _report_unobserved(observations: Observations) -> Iterator[Fault]:
+    for subject in observations.unseen:
+        yield Fault("not-observed", UNKNOWN, observations.node, f"The agent could not check {subject}.", subject)
 
 
 RULES: tuple[Callable[[Observations], Iterable[Fault]], ...] = (
@@ -385,23 +403,23 @@ RULES: tuple[Callable[[Observations], Iterable[Fault]], ...] = (
 )
 
 
-def own_faults(seen: Observations) -> list[Fault]:
+def own_faults(observations: Observations) -> list[Fault]:
     """Return the faults that this agent has observed itself, which it reports to other agents."""
-    return [fault for rule in RULES for fault in rule(seen)]
+    return [fault for rule in RULES for fault in rule(observations)]
 
 
-def faults_of_peers(seen: Observations) -> list[Fault]:
+def faults_of_peers(observations: Observations) -> list[Fault]:
     """Return the faults inferred from other members' responses or silence. Each agent derives these itself."""
-    of_members = [fault for peer in seen.peers for fault in _check_peer(peer, seen.node)]
-    return [*of_members, *_unconfirmed_commit_faults(seen), *_check_clocks(seen)]
+    of_members = [fault for peer in observations.peers for fault in _check_peer(peer, observations.node)]
+    return [*of_members, *_unconfirmed_commit_faults(observations), *_check_clocks(observations)]
 
 
-def _unconfirmed_commit_faults(seen: Observations) -> Iterator[Fault]:
+def _unconfirmed_commit_faults(observations: Observations) -> Iterator[Fault]:
     """Report that no leader has confirmed that writes are committed, unless another finding already explains why."""
-    if seen.has_leader_report or seen.leaderless or seen.call_errors:
+    if observations.has_leader_report or observations.leaderless or observations.call_errors:
         return
-    if all(peer.report for peer in seen.peers if peer.is_server and peer.status is MemberStatus.ALIVE):
-        summary = f"No leader has reported to {seen.node}, so it is not known whether writes are committed."
+    if all(peer.report for peer in observations.peers if peer.is_server and peer.status is MemberStatus.ALIVE):
+        summary = f"No leader has reported to {observations.node}, so it is not known whether writes are committed."
         yield Fault("not-observed", UNKNOWN, "", summary, "commits")
 
 
@@ -430,15 +448,15 @@ def _check_peer(peer: Peer, observer: str) -> Iterator[Fault]:
         yield Fault("packet-loss", WARNING, peer.name, summary)
 
 
-def _check_clocks(seen: Observations) -> Iterator[Fault]:
+def _check_clocks(observations: Observations) -> Iterator[Fault]:
     """Report clock skew. The reference is the server that most agents agree with, or the leader in a tie."""
-    peer_offsets = [(peer, peer.clock_ahead_s) for peer in seen.peers if peer.clock_ahead_s is not None]
-    clock_offsets_s = {seen.node: 0.0} | {peer.name: ahead_s for peer, ahead_s in peer_offsets}
+    peer_offsets = [(peer, peer.clock_ahead_s) for peer in observations.peers if peer.clock_ahead_s is not None]
+    clock_offsets_s = {observations.node: 0.0} | {peer.name: ahead_s for peer, ahead_s in peer_offsets}
     is_leader_by_name = {
         peer.name: bool(peer.report and peer.report.leads) for peer, _ in peer_offsets if peer.is_server
     }
-    if seen.is_server or not is_leader_by_name:
-        is_leader_by_name[seen.node] = seen.server.leads
+    if observations.is_server or not is_leader_by_name:
+        is_leader_by_name[observations.node] = observations.server.leads
 
     def support(name: str) -> tuple[int, bool, str]:
         return (

@@ -109,7 +109,7 @@ class Client:
                     await self._open_tunnel(request, url, proxy, (reader, writer))
                 writer.write(request_bytes)
                 answer = ResponseParser(
-                    body, method=request.method, follows=request.follows, takes_gzip=request.accepts_gzip
+                    body, method=request.method, follows_redirects=request.follows, takes_gzip=request.accepts_gzip
                 )
                 await _read_head(answer, reader)
         except TimeoutError:
@@ -151,7 +151,7 @@ class Client:
                 [f"CONNECT {authority} HTTP/1.1", f"Host: {authority}", *map(": ".join, headers), "", ""]
             ).encode()
         )
-        answer = ResponseParser(HeadBuffer(0), method="CONNECT", follows=False, takes_gzip=False)
+        answer = ResponseParser(HeadBuffer(0), method="CONNECT", follows_redirects=False, takes_gzip=False)
         await _read_head(answer, reader)
         if answer.status != 200:
             raise ConnectionLost(f"proxyconnect tcp: {answer.status_text}")

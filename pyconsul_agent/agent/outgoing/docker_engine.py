@@ -58,7 +58,7 @@ class DockerEngine:
         `content` is sent as JSON. Errors use the wording of Go's client.
         """
         return await self._client.ask(
-            self._build_request(method, path, content, follows=True), body, timeout_s=timeout_s
+            self._build_request(method, path, content, follows_redirects=True), body, timeout_s=timeout_s
         )
 
     async def get(self, path: str) -> Any:
@@ -72,7 +72,9 @@ class DockerEngine:
         async with self._open_body(path) as chunks:
             yield self._decode_json_lines(chunks)
 
-    def _build_request(self, method: str, path: str, content: Any = None, *, follows: bool = False) -> Request:
+    def _build_request(
+        self, method: str, path: str, content: Any = None, *, follows_redirects: bool = False
+    ) -> Request:
         scheme, _, rest = self._host.partition("://")
         if scheme not in ("unix", "tcp", "http"):
             raise BadHost(self._host)
@@ -82,7 +84,7 @@ class DockerEngine:
             method=method,
             headers=(("Content-Type", "application/json"),) if content is not None else (),
             body=json.dumps(content).encode() if content is not None else b"",
-            follows=follows,
+            follows=follows_redirects,
         )
 
     @contextlib.asynccontextmanager
@@ -115,19 +117,19 @@ class DockerEngine:
                 raise self._engine_error(text or f"status {answer.status}")
             yield pieces()
 
-    async def _read_all(self, pieces: AsyncIterator[bytes]) -> bytes:
+    async def _read_all(self, chunks: AsyncIterator[bytes]) -> bytes:
         try:
             async with timeout(RESPONSE_TIMEOUT_S):
-                data = b"".join([chunk async for chunk in pieces])
+                data = b"".join([chunk async for chunk in chunks])
         except TimeoutError:
             raise self._engine_error("no response") from None
         if len(data) >= BODY_BYTES_MAX:
             raise self._engine_error("the response is too long")
         return data
 
-    async def _decode_json_lines(self, pieces: AsyncIterator[bytes]) -> AsyncIterator[Any]:
+    async def _decode_json_lines(self, chunks: AsyncIterator[bytes]) -> AsyncIterator[Any]:
         rest = b""
-        async for chunk in pieces:
+        async for chunk in chunks:
             *lines, rest = (rest + chunk).split(b"\n")
             for line in filter(bytes.strip, lines):
                 yield self._decode_json(line)

@@ -86,11 +86,11 @@ class ResponseParser:
     `has_started` is set once the headers are complete, and `is_complete` when no more data is needed.
     """
 
-    def __init__(self, body: BodySink, *, method: str, follows: bool, takes_gzip: bool) -> None:
+    def __init__(self, body: BodySink, *, method: str, follows_redirects: bool, takes_gzip: bool) -> None:
         """Create a reader. `accepts_gzip` means that this client requested gzip, so it must decompress the body."""
         self._body_sink = body
         self._has_body = method not in ("HEAD", "CONNECT")
-        self._follows_redirects = follows
+        self._follows_redirects = follows_redirects
         self._accepts_gzip = takes_gzip
         self._decompressor: Any = None
         self._unread = bytearray()

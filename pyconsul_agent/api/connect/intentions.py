@@ -43,9 +43,11 @@ def decisions_by_source(matches: Sequence[Mapping[str, Any]]) -> dict[str, Decis
     return decisions
 
 
-async def default_decision(caller: Caller, own: Identity) -> Decision:
+async def default_decision(caller: Caller, own_identity: Identity) -> Decision:
     """Fetch the agent's decision for a source that matches no intention. Raises ConsulError, but never APIError."""
-    body = json.dumps({"Target": own.name, "ClientCertURI": own._replace(name=str(uuid.uuid4())).uri}).encode()
+    body = json.dumps(
+        {"Target": own_identity.name, "ClientCertURI": own_identity._replace(name=str(uuid.uuid4())).uri}
+    ).encode()
     for _ in range(ATTEMPTS_MAX):
         try:
             answer = (await caller.ask("POST", "/v1/agent/connect/authorize", body=body)).json()

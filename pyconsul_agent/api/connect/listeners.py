@@ -57,7 +57,7 @@ class Listeners:
         for address in list(self.routes):
             self.remove(address)
 
-    async def drained(self) -> None:
+    async def wait_drained(self) -> None:
         """Wait until all connections have closed."""
         while self.connections:
             self._slot_freed.clear()
@@ -70,7 +70,7 @@ class Listeners:
             task.cancel()
         for relay in list(self._relays):
             relay.close()
-        await self.drained()
+        await self.wait_drained()
 
     def _resume_accepting(self, address: Address) -> None:
         if address in self._sockets:

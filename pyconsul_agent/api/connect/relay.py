@@ -33,7 +33,7 @@ Converted = tuple[bytes | memoryview, bool]
 class _Buffers(threading.local):
     def __init__(self) -> None:
         self.received = memoryview(bytearray(READ_BYTES))
-        self.decrypted = memoryview(bytearray(READ_BYTES + 2 * RECORD_BYTES))
+        self.plaintext = memoryview(bytearray(READ_BYTES + 2 * RECORD_BYTES))
         self.incoming, self.outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
 
 
@@ -109,7 +109,7 @@ class TLSSession:
 
         The result is valid until the next call in this thread.
         """
-        incoming, plaintext, size, is_last = _BUFFERS.incoming, _BUFFERS.decrypted, 0, False
+        incoming, plaintext, size, is_last = _BUFFERS.incoming, _BUFFERS.plaintext, 0, False
         tls = self._tls
         # Skip the peer check on each record, since `handshake` has already done it.
         read: Callable[..., Any] = ssl.SSLObject.read
@@ -166,9 +166,9 @@ class _Direction:
             return
         self.forward(buffer[:count], is_last=not count)
 
-    def forward(self, received: memoryview, *, is_last: bool) -> None:
+    def forward(self, chunk: memoryview, *, is_last: bool) -> None:
         try:
-            data, is_eof = self._convert(received)
+            data, is_eof = self._convert(chunk)
         except OSError as error:
             self._relay.close(error)
             return
@@ -215,10 +215,10 @@ class Relay:
 
     __slots__ = ("_closed", "_half_closed", "_linger_timer", "_plain_socket", "_tls_session", "loop")
 
-    def __init__(self, plain: socket.socket, secured: TLSSession, closed: Callable[[Relay], None]) -> None:
+    def __init__(self, plain_socket: socket.socket, tls_session: TLSSession, closed: Callable[[Relay], None]) -> None:
         self.loop = asyncio.get_running_loop()
-        self._plain_socket = plain
-        self._tls_session = secured
+        self._plain_socket = plain_socket
+        self._tls_session = tls_session
         self._closed = closed
         self._half_closed = False
         self._linger_timer: asyncio.TimerHandle | None = None

@@ -70,11 +70,13 @@ class Inbound:
 class Outbound:
     """A route to an upstream that tries its passing instances in random order."""
 
-    def __init__(self, context: ServiceContext, upstream: Upstream, caller: Caller, own: Identity) -> None:
+    def __init__(self, context: ServiceContext, upstream: Upstream, caller: Caller, own_identity: Identity) -> None:
         self._context = context
         self._upstream = upstream
         self._caller = caller
-        self._expected_identity = Identity(own.trust_domain, upstream.datacenter or own.datacenter, upstream.name)
+        self._expected_identity = Identity(
+            own_identity.trust_domain, upstream.datacenter or own_identity.datacenter, upstream.name
+        )
         name = quote_name(upstream.name)
         self._path = f"/v1/query/{name}/execute" if upstream.is_query else f"/v1/health/connect/{name}"
         self._known_instances: list[tuple[Address, Identity]] = []

@@ -60,20 +60,20 @@ class _SingleAttemptConnector(aiohttp.BaseConnector):
     these requests are not always idempotent, for example when they check-and-set, create a session or fire an event.
     """
 
-    def __init__(self, *arguments: Any, **named: Any) -> None:
-        super().__init__(*arguments, **named)
+    def __init__(self, *arguments: Any, **kwargs: Any) -> None:
+        super().__init__(*arguments, **kwargs)
         self._used_connections: WeakSet[object] = WeakSet()
 
-    async def connect(self, *arguments: Any, **named: Any) -> Link:
+    async def connect(self, *arguments: Any, **kwargs: Any) -> Link:
         attempt = _CURRENT_ATTEMPT.get()
         delivery = attempt.delivery
         is_write = delivery.method != "GET"
         if is_write and delivery.was_sent:
             raise aiohttp.ServerDisconnectedError
-        link = await super().connect(*arguments, **named)
+        link = await super().connect(*arguments, **kwargs)
         while is_write and link.protocol in self._used_connections and not _is_open(link):
             link.close()
-            link = await super().connect(*arguments, **named)
+            link = await super().connect(*arguments, **kwargs)
         if is_write and link.protocol not in self._used_connections:
             attempt.socket = _duplicate_socket(link)
         self._used_connections.add(link.protocol)

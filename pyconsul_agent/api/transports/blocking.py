@@ -106,9 +106,9 @@ class _PooledConnection(http.client.HTTPConnection):
                 self.delivery.was_sent = True
             self.sock.sendall(data[start : start + PIECE_BYTES])
 
-    def response_class(self, sock: socket.socket, *arguments: Any, **named: Any) -> http.client.HTTPResponse:  # type: ignore[override]
+    def response_class(self, sock: socket.socket, *arguments: Any, **kwargs: Any) -> http.client.HTTPResponse:  # type: ignore[override]
         self._reader = _TimedReader(sock, self._socket_timeout_s)
-        return http.client.HTTPResponse(cast("socket.socket", self._reader), *arguments, **named)
+        return http.client.HTTPResponse(cast("socket.socket", self._reader), *arguments, **kwargs)
 
     def getresponse(self) -> http.client.HTTPResponse:
         """Return the response, rejecting truncated headers that http.client would accept as a complete response."""

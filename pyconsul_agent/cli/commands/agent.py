@@ -205,17 +205,17 @@ FLAGS = (
 _IGNORED_KEYS = ("read_replica", "primary_gateways", "segment")
 
 
-def sources_from_flags(given: Mapping[str, Value], environ: Mapping[str, str]) -> Sources:
+def sources_from_flags(given_flags: Mapping[str, Value], environ: Mapping[str, str]) -> Sources:
     """Convert the flags to configuration keys."""
     flags: dict[str, Any] = {}
     list_flags: dict[str, Any] = {}
     warnings = [
         f"-{name} has no effect: the service that it used no longer exists"
         for name in (*OBSOLETE_FLAGS, "atlas-join")
-        if name in given
+        if name in given_flags
     ]
     for name, kind, key, _ in _CONFIG_KEY_FLAGS:
-        if name not in given:
+        if name not in given_flags:
             continue
         if key in _IGNORED_KEYS:
             warnings.append(f"-{name} has no effect in this agent")
@@ -224,24 +224,24 @@ def sources_from_flags(given: Mapping[str, Value], environ: Mapping[str, str]) -
         *sections, last = key.split(".")
         for section in sections:
             target = target.setdefault(section, {})
-        target[last] = given[name]
-    paths, fragments = given.get("paths", []), given.get("hcl", [])
+        target[last] = given_flags[name]
+    paths, fragments = given_flags.get("paths", []), given_flags.get("hcl", [])
     return Sources(
         flags=flags,
         list_flags=list_flags,
         paths=paths if isinstance(paths, list) else (),
         fragments=fragments if isinstance(fragments, list) else (),
-        config_format=str(given.get("config-format", "")),
-        dev_mode=given.get("dev") is True,
+        config_format=str(given_flags.get("config-format", "")),
+        dev_mode=given_flags.get("dev") is True,
         environ=environ,
         warnings=warnings,
-        init=given.get("init") is True,
-        init_file=str(given["init-file"]) if "init-file" in given else None,
-        restore=str(given["restore"]) if "restore" in given else None,
-        backup_key_file=str(given["backup-key-file"]) if "backup-key-file" in given else None,
-        trial=given.get("trial") is True,
-        join_token=str(given["join-token"]) if "join-token" in given else None,
-        join_token_file=str(given["join-token-file"]) if "join-token-file" in given else None,
+        init=given_flags.get("init") is True,
+        init_file=str(given_flags["init-file"]) if "init-file" in given_flags else None,
+        restore=str(given_flags["restore"]) if "restore" in given_flags else None,
+        backup_key_file=str(given_flags["backup-key-file"]) if "backup-key-file" in given_flags else None,
+        trial=given_flags.get("trial") is True,
+        join_token=str(given_flags["join-token"]) if "join-token" in given_flags else None,
+        join_token_file=str(given_flags["join-token-file"]) if "join-token-file" in given_flags else None,
     )
 
 

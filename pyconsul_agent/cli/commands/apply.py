@@ -155,7 +155,7 @@ def _apply_plan(context: Context, plan: Plan, scope: Scope, changes: Sequence[Ch
     applied_count, failure = 0, None
     # On a terminal, the list of changes already shows the progress.
     is_listed = context.out.isatty() and not context.wants_json()
-    with Progress(context.err, "Applying", len(changes), unit="changes", shown=not is_listed) as progress:
+    with Progress(context.err, "Applying", len(changes), unit="changes", visible=not is_listed) as progress:
         for step in plan.steps:
             try:
                 _run(step)

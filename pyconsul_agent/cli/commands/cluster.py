@@ -165,7 +165,7 @@ def _retire_after_s(context: Context) -> int:
     return retire_after_s
 
 
-def _new_token(context: Context, wanted: Mapping[str, object]) -> Any:
+def _new_token(context: Context, body: Mapping[str, object]) -> Any:
     """Create a join token.
 
     If the first server has just started, wait for it to open its port, elect itself and write admin.token.
@@ -173,7 +173,7 @@ def _new_token(context: Context, wanted: Mapping[str, object]) -> Any:
     deadline, refusals = time.monotonic() + START_S_MAX, 0
     while True:
         try:
-            return enrollment_request(context, "POST", "tokens", wanted)
+            return enrollment_request(context, "POST", "tokens", body)
         except APIError as error:
             if has_code(error, ErrorCode.UNKNOWN_TO_0_3_0):
                 raise Failure(f"Error: {OLDER_RELEASE_ERROR}") from None

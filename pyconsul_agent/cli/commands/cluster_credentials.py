@@ -105,19 +105,23 @@ def _certificate_request(context: Context, folder: Path) -> str:
     return issuing.signing_request(key, AUDIENCE_URI_PREFIX + CREDENTIALS_AUDIENCE)
 
 
-def _client_agent_config(name: str, issued: Mapping[str, Any], place: Path) -> str:
+def _client_agent_config(name: str, credentials: Mapping[str, Any], directory: Path) -> str:
     """Return the configuration for a Consul client agent.
 
     Consul 1.16 has no DNS-only token. The keyring file is disabled because it would override the key in renewed files.
     """
-    paths = {"ca_file": str(place / AUTHORITY), "cert_file": str(place / CERTIFICATE), "key_file": str(place / KEY)}
-    tokens = {"agent": issued["AgentToken"], "default": issued["DNSToken"]}
+    paths = {
+        "ca_file": str(directory / AUTHORITY),
+        "cert_file": str(directory / CERTIFICATE),
+        "key_file": str(directory / KEY),
+    }
+    tokens = {"agent": credentials["AgentToken"], "default": credentials["DNSToken"]}
     settings = {
         "node_name": name,
-        "datacenter": issued["Datacenter"],
-        "domain": issued["Domain"],
-        "retry_join": issued["Servers"],
-        "encrypt": issued["GossipKey"],
+        "datacenter": credentials["Datacenter"],
+        "domain": credentials["Domain"],
+        "retry_join": credentials["Servers"],
+        "encrypt": credentials["GossipKey"],
         "disable_keyring_file": True,
         "acl": {"enabled": True, "default_policy": "deny", "tokens": tokens},
         "tls": {"defaults": {**paths, "verify_outgoing": True}, "internal_rpc": {"verify_server_hostname": True}},
@@ -125,17 +129,17 @@ def _client_agent_config(name: str, issued: Mapping[str, Any], place: Path) -> s
     return json.dumps(settings, indent=2) + "\n"
 
 
-def _shell_exports(issued: Mapping[str, Any], place: Path) -> str:
+def _shell_exports(credentials: Mapping[str, Any], directory: Path) -> str:
     """Return shell `export` lines that configure an HTTPS client.
 
     They pin the TLS server name, because every client agent's certificate is also valid for `localhost`.
     """
     values = {
         "CONSUL_HTTP_SSL": "true",
-        "CONSUL_TLS_SERVER_NAME": f"server.{issued['Datacenter']}.{issued['Domain']}",
-        "CONSUL_CACERT": place / AUTHORITY,
-        "CONSUL_CLIENT_CERT": place / CERTIFICATE,
-        "CONSUL_CLIENT_KEY": place / KEY,
+        "CONSUL_TLS_SERVER_NAME": f"server.{credentials['Datacenter']}.{credentials['Domain']}",
+        "CONSUL_CACERT": directory / AUTHORITY,
+        "CONSUL_CLIENT_CERT": directory / CERTIFICATE,
+        "CONSUL_CLIENT_KEY": directory / KEY,
     }
     return "".join(f"export {name}={shlex.quote(str(value))}\n" for name, value in values.items())
 

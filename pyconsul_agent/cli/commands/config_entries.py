@@ -82,11 +82,11 @@ def _read_input(context: Context, name: str) -> str:
         return decode_text(file.read(ENTRY_BYTES_MAX))
 
 
-def parse_entry(text: str, doubts: list[str]) -> dict[str, Any]:
+def parse_entry(text: str, warnings: list[str]) -> dict[str, Any]:
     """Parse an HCL or JSON entry into the form that the HTTP API expects. Raises BadEntry with Consul's messages."""
     language = detect_language(text, "hcl")
     try:
-        raw = read(text, language, doubts)
+        raw = read(text, language, warnings)
     except DecodeError as error:
         raise BadEntry(str(error)) from None
     if language == "hcl":

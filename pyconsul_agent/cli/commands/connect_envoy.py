@@ -115,10 +115,10 @@ def _has_metrics_of_1_16(api: API) -> bool:
     return presented_for_release(tuple(map(int, re.findall(r"\d+", version)[:3]))).envoy_metrics_of_1_16
 
 
-def _access_logs(given: dict[str, Any]) -> AccessLogsConfig:
+def _access_logs(settings: dict[str, Any]) -> AccessLogsConfig:
     names = {"type": "Type", "path": "Path", "json_format": "JSONFormat", "text_format": "TextFormat"}
     return AccessLogsConfig(
-        enabled=bool(given.get("Enabled")), **{name: given.get(key, "") for name, key in names.items()}
+        enabled=bool(settings.get("Enabled")), **{name: settings.get(key, "") for name, key in names.items()}
     )
 
 

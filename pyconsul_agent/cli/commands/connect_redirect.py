@@ -69,8 +69,8 @@ def _build_redirection(context: Context) -> Redirection:
     )
 
 
-def _port(what: str, given: object) -> int:
-    text = str(given)
+def _port(what: str, value: object) -> int:
+    text = str(value)
     if not (text.isascii() and text.isdecimal() and 0 < int(text) <= PORT_MAX):
         raise Failure(f"{what} must be a port from 1 to {PORT_MAX}, not {text!r}")
     return int(text)

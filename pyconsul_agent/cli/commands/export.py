@@ -253,7 +253,7 @@ def _write(
     directory: Directory,
     export: Export,
     manifest: Scope | None,
-    outdated: Sequence[str],
+    outdated_names: Sequence[str],
     *,
     is_partial: bool,
 ) -> None:
@@ -263,7 +263,7 @@ def _write(
     write_file(root, INCOMPLETE_MARKER_FILE, INCOMPLETE_TEXT)
     if manifest is not None and manifest != directory.manifest:
         write_file(root, MANIFEST, encode_manifest(manifest))
-    for name in outdated:
+    for name in outdated_names:
         remove_file(root, name)
         report(context, [f"Removed {printable(str(root / name))}"])
     with Progress(context.err, "Exporting", len(export.files), unit="files") as progress:

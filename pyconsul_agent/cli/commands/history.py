@@ -166,16 +166,16 @@ def _parse_time(flag: str, text: str) -> datetime:
         ) from None
 
 
-def _omission_notes(found: Changes, options: ChangeOptions) -> list[str]:
+def _omission_notes(changes: Changes, options: ChangeOptions) -> list[str]:
     """Return notes about what the search results leave out."""
-    lines = [UNATTRIBUTED_NOTICE] * found.unattributed
+    lines = [UNATTRIBUTED_NOTICE] * changes.unattributed
     if not (options.get("actor") or "since" in options or "until" in options):
         return lines
     since = options.get("since")
-    if found.more:
-        lines.append(f"Only the last {len(found)} changes are shown; see -limit\n")
-    elif found and found.since_index and (since is None or since < found.since_time):
-        lines.append(f"The journal may be incomplete before {_time_text(found.since_time)}\n")
+    if changes.more:
+        lines.append(f"Only the last {len(changes)} changes are shown; see -limit\n")
+    elif changes and changes.since_index and (since is None or since < changes.since_time):
+        lines.append(f"The journal may be incomplete before {_time_text(changes.since_time)}\n")
     return lines
 
 

@@ -109,26 +109,26 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     return report(context, options, outcome, has_founded=is_founding)
 
 
-def _options(context: Context, given: Mapping[str, Value]) -> Options:
+def _options(context: Context, given_flags: Mapping[str, Value]) -> Options:
     """Return the options that the service will have, so that mistakes surface before any change. Raises Failure."""
     paths = [*([str(CONFIG_DIR)] if CONFIG_DIR.is_dir() else []), *context.flag_values("paths")]
     environ = {name: value for name, value in context.environ.items() if name.startswith("PYCONSUL_JOIN_TOKEN")}
     is_enrolled = (DATA_DIR / IDENTITY_FILE).exists()
     as_handed = {
-        name: str(_service_copy_path(name, given[name]))
+        name: str(_service_copy_path(name, given_flags[name]))
         for name in FIRST_START_FILE_FLAGS
-        if is_enrolled and name in given
+        if is_enrolled and name in given_flags
     }
     if is_enrolled:
-        given = _with_piped_token(given)
-    sources = agent.sources_from_flags({"data-dir": str(DATA_DIR), **given, **as_handed, "paths": paths}, environ)
+        given_flags = _with_piped_token(given_flags)
+    sources = agent.sources_from_flags({"data-dir": str(DATA_DIR), **given_flags, **as_handed, "paths": paths}, environ)
     with fail_on_error("Error", ConfigError):
         options = agent.build_options(sources, context.make_env())
     if Path(options.data_dir) != DATA_DIR:
         raise Failure(
             f"Error: the service keeps its data in {DATA_DIR}: omit -data-dir, and mount the data disk there instead"
         )
-    is_offered = environ or given.keys() & {"join-token", "join-token-file"}
+    is_offered = environ or given_flags.keys() & {"join-token", "join-token-file"}
     if is_offered and is_enrolled and options.enrolled and not _needed_token(options):
         context.err.write(
             f"The join token is ignored: {DATA_DIR} already belongs to an enrolled {options.enrolled.role}\n"
@@ -136,18 +136,18 @@ def _options(context: Context, given: Mapping[str, Value]) -> Options:
     return options
 
 
-def _with_piped_token(given: Mapping[str, Value]) -> Mapping[str, Value]:
+def _with_piped_token(given_flags: Mapping[str, Value]) -> Mapping[str, Value]:
     """Read the join token now if -join-token-file is a pipe.
 
     An agent that is already enrolled would not wait for the pipe, but the token may be needed to promote it to a
     server.
     """
-    path = Path(str(given.get("join-token-file", "")))
-    if "join-token" in given or not path.is_fifo():
-        return given
+    path = Path(str(given_flags.get("join-token-file", "")))
+    if "join-token" in given_flags or not path.is_fifo():
+        return given_flags
     with fail_on_os_error("Error: -join-token-file: "), path.open("rb") as pipe:
         token = normalize_text(pipe.read(TOKEN_FILE_BYTES_MAX))
-    return {name: value for name, value in given.items() if name != "join-token-file"} | {"join-token": token}
+    return {name: value for name, value in given_flags.items() if name != "join-token-file"} | {"join-token": token}
 
 
 def _needed_token(options: Options) -> str:
@@ -165,9 +165,9 @@ def _program() -> list[str]:
     return [str(script)] if script.name in (NAME, "consul") else [sys.executable, "-m", "pyconsul_agent"]
 
 
-def _permanent_flags(given: Mapping[str, Value]) -> Iterator[str]:
+def _permanent_flags(given_flags: Mapping[str, Value]) -> Iterator[str]:
     """Yield the unit's permanent flags. Paths are made absolute, since a service starts in `/`."""
-    for name, value in given.items():
+    for name, value in given_flags.items():
         if name in (*FIRST_START_FLAGS, "data-dir"):
             continue
         if isinstance(value, bool):
@@ -257,13 +257,13 @@ def interruptible() -> Iterator[None]:
 
 
 @contextmanager
-def _first_start_drop_in(command: Sequence[str], given: Mapping[str, Value], options: Options) -> Iterator[None]:
+def _first_start_drop_in(command: Sequence[str], given_flags: Mapping[str, Value], options: Options) -> Iterator[None]:
     """Give the unit the flags for the first start, for the duration of the block."""
     try:
         _forget_first_start()
         is_enrolled = (DATA_DIR / IDENTITY_FILE).exists()
         if _needed_token(options) or (options.enrolled and not is_enrolled):
-            words = list(_first_start_flags({} if is_enrolled else given, _needed_token(options)))
+            words = list(_first_start_flags({} if is_enrolled else given_flags, _needed_token(options)))
             DROP_IN.parent.mkdir(exist_ok=True)
             DROP_IN.write_text(systemd.first_start_text([*command, *words]))
             DROP_IN.parent.chmod(0o755)
@@ -274,23 +274,23 @@ def _first_start_drop_in(command: Sequence[str], given: Mapping[str, Value], opt
         run_program("systemctl", "daemon-reload")
 
 
-def _first_start_flags(given: Mapping[str, Value], join_token: str) -> Iterator[str]:
+def _first_start_flags(given_flags: Mapping[str, Value], join_token: str) -> Iterator[str]:
     """Yield the flags for the first start, and create the file copies that they refer to."""
     FIRST_START_DIR.mkdir(mode=0o700)
     _make_group_readable(FIRST_START_DIR)
-    if given.get("init"):
+    if given_flags.get("init"):
         yield "-init"
-    if given.get("trial"):
+    if given_flags.get("trial"):
         yield "-trial"
     if join_token:
         (FIRST_START_DIR / "join-token").write_text(join_token)
         _make_group_readable(FIRST_START_DIR / "join-token")
         yield f"-join-token-file={FIRST_START_DIR / 'join-token'}"
     for name in FIRST_START_FILE_FLAGS:
-        if name in given:
-            copy = _service_copy_path(name, given[name])
+        if name in given_flags:
+            copy = _service_copy_path(name, given_flags[name])
             with fail_on_os_error(f"Error: -{name}: "):
-                copy.write_bytes(Path(str(given[name])).read_bytes())  # it may be a pipe
+                copy.write_bytes(Path(str(given_flags[name])).read_bytes())  # it may be a pipe
             _make_group_readable(copy)
             yield f"-{name}={copy}"
 
@@ -332,15 +332,15 @@ def replace_unit(context: Context, options: Options, unit: systemd.Unit) -> Outc
         raise
 
 
-def _activate_unit(context: Context, options: Options, unit: systemd.Unit, earlier: str) -> Outcome:
+def _activate_unit(context: Context, options: Options, unit: systemd.Unit, previous_text: str) -> Outcome:
     """Start the unit unless it is already running unchanged, and wait. If the agent fails, restore the earlier unit."""
     before, text = systemd.state(), unit.text()
     try:
-        if text != earlier:
+        if text != previous_text:
             _write_unit(context, text)
         run_program("systemctl", "daemon-reload")
         run_program("systemctl", "enable", UNIT)
-        if text == earlier and before.is_running and not _needed_token(options):
+        if text == previous_text and before.is_running and not _needed_token(options):
             return _wait_until_healthy(context, options, None)
         systemd.restart()
         return _wait_until_healthy(context, options, before.invocation)
@@ -348,7 +348,7 @@ def _activate_unit(context: Context, options: Options, unit: systemd.Unit, earli
         if isinstance(error, Failure) or not systemd.state().is_running:
             if not before.is_wanted:
                 run_program("systemctl", "stop", UNIT)
-            _restore_unit(context, earlier, restart=before.is_wanted)
+            _restore_unit(context, previous_text, restart=before.is_wanted)
         raise
 
 
@@ -362,16 +362,16 @@ def wait_s(context: Context) -> float:
     return seconds(parse_duration(context.text("wait")))
 
 
-def _wait_until_healthy(context: Context, options: Options, replaced: str | None) -> Outcome:
+def _wait_until_healthy(context: Context, options: Options, old_invocation: str | None) -> Outcome:
     """Wait until `troubleshoot` finds no problems or the timeout expires, and return its last result.
 
-    `replaced` is the systemd invocation from before the restart, which is expected to exit. Raises Failure if no agent
-    is running.
+    `old_invocation` is the systemd invocation from before the restart, which is expected to exit. Raises Failure if no
+    agent is running.
     """
     started_at, invocation, has_spoken = time.monotonic(), "", False
     while True:
         now = systemd.state()
-        is_restarting = now.invocation == replaced and now.is_wanted
+        is_restarting = now.invocation == old_invocation and now.is_wanted
         if not is_restarting and (now.has_ended or invocation not in ("", now.invocation)):
             cause = systemd.last_error_line(invocation or now.invocation)
             raise Failure(f"Error: {cause or f'the agent has exited: see `journalctl -u {NAME}` for the reason'}")
@@ -396,14 +396,14 @@ def _write_unit(context: Context, text: str) -> None:
     context.make_env().files.write_atomic(str(systemd.UNIT_FILE), text.encode(), mode=0o644)
 
 
-def _restore_unit(context: Context, earlier: str, *, restart: bool) -> None:
+def _restore_unit(context: Context, previous_text: str, *, restart: bool) -> None:
     """Restore the earlier unit, or delete the new one if there was none."""
-    if not earlier:
+    if not previous_text:
         _delete_unit()
         return
     _forget_first_start()
-    if systemd.UNIT_FILE.read_text(errors="replace") != earlier:
-        _write_unit(context, earlier)
+    if systemd.UNIT_FILE.read_text(errors="replace") != previous_text:
+        _write_unit(context, previous_text)
     run_program("systemctl", "daemon-reload")
     if restart:
         systemd.restart()

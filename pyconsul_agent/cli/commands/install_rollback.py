@@ -50,7 +50,9 @@ def _refusal_message(reason: str) -> str:
     return f"Error: nothing was changed, because {reason}. -force switches anyway"
 
 
-def _state_features_in_use(context: Context, options: Options, lacking: set[Capability]) -> set[Capability]:
+def _state_features_in_use(
+    context: Context, options: Options, missing_capabilities: set[Capability]
+) -> set[Capability]:
     """Ask the running server which of these capabilities its replicated state relies on.
 
     A rollback is the remedy for a release that does not work, so a check that fails only prints a warning.
@@ -58,7 +60,7 @@ def _state_features_in_use(context: Context, options: Options, lacking: set[Capa
     api = operator_client(context, options) if systemd.state().is_running else None
     in_use = set()
     for capability, is_used in _STATE_CHECKS.items():
-        if capability not in lacking:
+        if capability not in missing_capabilities:
             continue
         try:
             if api is None:

@@ -268,7 +268,7 @@ def run_export(context: Context, arguments: Sequence[str]) -> int:
     api = context.api()
     with (
         fail_on_error("Error querying Consul agent", APIError),
-        Progress(context.err, "Exporting", shown=not context.out.isatty()) as progress,
+        Progress(context.err, "Exporting", visible=not context.out.isatty()) as progress,
     ):
         reply = api.reply_with_progress(call(read_tree, key, {}), progress.add)
         pairs = _rows(reply)

@@ -64,7 +64,7 @@ def run_import(context: Context, arguments: Sequence[str]) -> int:
     if context.on("dry-run"):
         return _print_diff(context, api, dict(keyed_entries)) or _report_failing_keys(context, api, keyed_entries)
     # At a terminal, the output lines already show the progress.
-    progress = Progress(context.err, "Importing", len(entries), unit="keys", shown=not context.out.isatty())
+    progress = Progress(context.err, "Importing", len(entries), unit="keys", visible=not context.out.isatty())
     with progress:
         for written_count, (key, entry) in enumerate(keyed_entries):
             try:
@@ -87,11 +87,11 @@ def _warn_of_program_state(context: Context, entries: Mapping[str, Entry]) -> No
         context.err.write(f"Warning: this import overwrites {printable(state.root)}, and {state.reason}\n")
 
 
-def _describe_partial_import(written: int, total: int, error: APIError) -> str:
+def _describe_partial_import(written_count: int, total: int, error: APIError) -> str:
     """Describe the state of an import after a failed write. Only a rejection proves that the write had no effect."""
     outcome = "was not" if 400 <= error.status < 500 else "may have been"
     return (
-        f"The import is incomplete: {written} of {total} keys were written, and this one {outcome}. "
+        f"The import is incomplete: {written_count} of {total} keys were written, and this one {outcome}. "
         "Running it again writes all keys."
     )
 
@@ -137,12 +137,12 @@ def _keys_with_expiry(context: Context, api: API, keys: Sequence[str]) -> set[st
         return set()
 
 
-def _report_failing_keys(context: Context, api: API, keyed: Sequence[tuple[str, Entry]]) -> int:
+def _report_failing_keys(context: Context, api: API, keyed_entries: Sequence[tuple[str, Entry]]) -> int:
     """Report the keys at which an import would fail."""
-    values = [(key, len(from_base64(entry.value))) for key, entry in keyed]
-    requests = [(key, len(_write(key, entry).body)) for key, entry in keyed if not is_url_safe_key(key)]
+    values = [(key, len(from_base64(entry.value))) for key, entry in keyed_entries]
+    requests = [(key, len(_write(key, entry).body)) for key, entry in keyed_entries if not is_url_safe_key(key)]
     with fail_on_error("Error! Cannot tell whether the import would succeed", APIError):
-        stops = [*oversized_keys(api, values, requests), *_forbidden_keys(api, list(dict(keyed)))]
+        stops = [*oversized_keys(api, values, requests), *_forbidden_keys(api, list(dict(keyed_entries)))]
     for key, reason in stops:
         context.print_error(f"Error! The import would stop at key {printable(key)}: {reason}")
     return 1 if stops else 0

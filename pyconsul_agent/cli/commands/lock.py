@@ -211,11 +211,11 @@ class _LockRun:
             self._context.print_error(f"Error running handler: {problem}")
         return bool(problem)
 
-    def _terminate_child(self, child: ProcessGroup, why: str) -> None:
+    def _terminate_child(self, child: ProcessGroup, reason: str) -> None:
         """Terminate the process group: gracefully at first, but always before the session can expire."""
         child.signal(signal.SIGTERM)
         child.signal(signal.SIGCONT)
-        self._print_verbose(why)
+        self._print_verbose(reason)
         self._print_verbose(f"Terminating child pid {child.pid}")
         if not child.wait(min(boot_clock.now() + KILL_GRACE_S, self._hold.deadline - KILL_MARGIN_S)):
             has_exited = child.poll() is not None

@@ -89,9 +89,9 @@ def _restore_state(archive: Iterable[bytes]) -> Store:
         return snapshot.read(iter(partial(state.read, CHUNK_BYTES), b""))[0]
 
 
-def _format_finding(what: str, names: list[str]) -> str:
+def _format_finding(description: str, names: list[str]) -> str:
     overflow = [f"{len(names) - NAMES_SHOWN} more"] if len(names) > NAMES_SHOWN else []
-    return f"{what} ({', '.join(names[:NAMES_SHOWN] + overflow)})" if names else what
+    return f"{description} ({', '.join(names[:NAMES_SHOWN] + overflow)})" if names else description
 
 
 def _printable(line: str) -> str:

@@ -53,7 +53,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     except (ConsulError, OSError) as error:
         reason = format_os_error(error) if isinstance(error, OSError) else error
         return context.print_error(f"Error reading a data directory: {reason}. Pass the directories of stopped servers")
-    best = max(survivors, key=lambda one: one.progress)
+    best = max(survivors, key=lambda survivor: survivor.progress)
     _show_survivors(context, survivors, best, compared_all=not other_peers)
     if refusal := _refusal_reason(survivors, best, other_peers):
         return context.print_error(refusal)
@@ -136,7 +136,7 @@ def _show_survivors(context: Context, survivors: Sequence[Survivor], best: Survi
             )
 
 
-def _refusal_reason(survivors: Sequence[Survivor], best: Survivor, others: Mapping[str, str]) -> str | None:
+def _refusal_reason(survivors: Sequence[Survivor], best: Survivor, other_servers: Mapping[str, str]) -> str | None:
     """Return why the recovery must not proceed, or None if it is safe."""
     names = [candidate.node_id for candidate in survivors]
     if len(set(names)) < len(names):
@@ -148,13 +148,13 @@ def _refusal_reason(survivors: Sequence[Survivor], best: Survivor, others: Mappi
             f"These servers were never voters, or have been removed: {', '.join(non_voter_dirs)}. Omit them; "
             "they can join as new servers"
         )
-    for name, address in others.items():
+    for name, address in other_servers.items():
         if all(name not in candidate.voters for candidate in survivors):
             return f"-peer {name} is not a voter according to these directories. Known voters: {', '.join(best.voters)}"
         if not _is_address(address):
             return f'-peer {name}: "{address}" is not of the form IP:port'
-    surviving_voters = {*names, *others} & best.voters.keys()
-    if have_quorum(best.voters, survivors, others) and not any(candidate.recovering for candidate in survivors):
+    surviving_voters = {*names, *other_servers} & best.voters.keys()
+    if have_quorum(best.voters, survivors, other_servers) and not any(candidate.recovering for candidate in survivors):
         return (
             f"{len(surviving_voters)} of {len(best.voters)} voters are left, which is a quorum: just start them, "
             "and nothing is lost"

@@ -137,11 +137,11 @@ def run_deregister(context: Context, files: Sequence[str]) -> int:
     return 0
 
 
-def _deregister_locally(api: API, failed: str, service_id: str) -> bool:
+def _deregister_locally(api: API, error_prefix: str, service_id: str) -> bool:
     """Deregister a service, and return whether it was registered. Consul 1.10 and earlier ignore an unknown ID."""
-    with fail_on_error(failed, APIError):
+    with fail_on_error(error_prefix, APIError):
         is_unknown = bool(service_id) and api.reply(call(LocalAgent.service, service_id)).status == HTTPStatus.NOT_FOUND
-    api.perform(failed, call(LocalAgent.deregister, service_id))
+    api.perform(error_prefix, call(LocalAgent.deregister, service_id))
     return not is_unknown
 
 

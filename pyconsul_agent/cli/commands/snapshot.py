@@ -100,26 +100,26 @@ def _append_to_filename(api: API, path: str, parts: Sequence[str], datacenter: s
     return "-".join([stem, *(quote(facts[part], safe="+") for part in FILENAME_PARTS if part in parts)]) + extension
 
 
-def _verify_saved(context: Context, unverified: str, path: str, index: str, *, hints: bool) -> int:
+def _verify_saved(context: Context, unverified_path: str, path: str, index: str, *, hints: bool) -> int:
     try:
-        read_archive_meta(unverified)
+        read_archive_meta(unverified_path)
     except OSError as error:
         return context.print_error(f"Error opening snapshot file for verify: {_format_error(error)}")
     except DecodeError as error:
         return context.print_error(f"Error verifying snapshot file: {error}")
     if not context.on("ca-in-clear"):
         try:
-            _encrypt_ca(context, unverified, hints=hints)
+            _encrypt_ca(context, unverified_path, hints=hints)
         except (OSError, ValueError, DecodeError) as error:
             reason = _format_error(error) if isinstance(error, OSError) else error
             return context.print_error(
                 f"Error encrypting the key of the Connect CA (-ca-in-clear skips that): {reason}"
             )
     try:
-        os.replace(unverified, path)
+        os.replace(unverified_path, path)
         sync_parent_directory(path)
     except OSError as error:
-        return context.print_error(f'Error renaming "{unverified}" to "{path}": {_format_error(error)}')
+        return context.print_error(f'Error renaming "{unverified_path}" to "{path}": {_format_error(error)}')
     context.print_line(f"Saved and verified snapshot to index {index}")
     return 0
 
@@ -297,7 +297,7 @@ def _write(path: str, pieces: Iterator[bytes], progress: Progress) -> None:
 def read_archive_meta(path: str) -> SnapshotMeta:
     """Read a whole archive and return its metadata. Raises OSError, or DecodeError if it is damaged."""
     with open(path, "rb") as file:
-        return read_archive(file, lambda piece: None)
+        return read_archive(file, lambda chunk: None)
 
 
 def _remove_if_exists(path: str) -> None:
@@ -317,14 +317,14 @@ def _largest_first(counts: dict[str, RecordCount]) -> list[tuple[str, RecordCoun
     return sorted(counts.items(), key=lambda item: (-item[1].size, item[0]))
 
 
-def _format_pretty(meta: SnapshotMeta, found: RecordStats) -> str:
+def _format_pretty(meta: SnapshotMeta, stats: RecordStats) -> str:
     facts = (("ID", meta.id), ("Size", meta.size), ("Index", meta.index), ("Term", meta.term), ("Version", 1))
     parts = [
         align_to_tab_stops([[f" {name}", str(value)] for name, value in facts]),
-        _table("Type", found.types, found.size),
+        _table("Type", stats.types, stats.size),
     ]
-    if found.keys:
-        parts.append(_table("Key Name", found.keys, found.keys_size))
+    if stats.keys:
+        parts.append(_table("Key Name", stats.keys, stats.keys_size))
     return "\n\n".join(parts)
 
 
@@ -343,17 +343,17 @@ def _format_bytes(size: int) -> str:
     return f"{size}B" if size else "0"
 
 
-def _format_json(meta: SnapshotMeta, found: RecordStats) -> str:
+def _format_json(meta: SnapshotMeta, stats: RecordStats) -> str:
     def rows(counts: dict[str, RecordCount]) -> list[Ordered] | None:
         stat_rows = [Ordered(Name=name, Sum=row.size, Count=row.count) for name, row in _largest_first(counts)]
         return stat_rows or None
 
     document = Ordered(
         Meta=Ordered(ID=meta.id, Size=meta.size, Index=meta.index, Term=meta.term, Version=1),
-        Stats=rows(found.types),
-        StatsKV=rows(found.keys),
-        TotalSize=found.size,
-        TotalSizeKV=found.keys_size,
+        Stats=rows(stats.types),
+        StatsKV=rows(stats.keys),
+        TotalSize=stats.size,
+        TotalSizeKV=stats.keys_size,
     )
     lines = encode(document, pretty=True).decode("utf-8", "surrogateescape").rstrip("\n").split("\n")
     return "\n".join(f"{(len(line) - len(line.lstrip(' '))) // 4 * '   '}{line.lstrip(' ')}" for line in lines)

@@ -67,43 +67,46 @@ def _explain_error(api: API, error: APIError) -> str:
     return f"Error reading the status: {error}{denial_advice(api, error.status, 'node:read and service:read')}"
 
 
-def _print_overview(context: Context, shown: Row, *, as_json: bool) -> None:
+def _print_overview(context: Context, summary: Row, *, as_json: bool) -> None:
     if as_json:
-        context.print_json(shown)
+        context.print_json(summary)
     else:
-        context.print_line("\n".join(_overview_lines(shown)))
+        context.print_line("\n".join(_overview_lines(summary)))
 
 
-def _overview_lines(shown: Row) -> Iterator[str]:
-    if shown["Leader"]:
-        yield f"Leader: {printable(shown['Leader'])}"
+def _overview_lines(summary: Row) -> Iterator[str]:
+    if summary["Leader"]:
+        yield f"Leader: {printable(summary['Leader'])}"
     else:
         yield "This agent has no leader, so the health information may be outdated."
-    if shown["CatalogError"]:
-        yield f"The health of services is unknown: {printable(shown['CatalogError'])}"
+    if summary["CatalogError"]:
+        yield f"The health of services is unknown: {printable(summary['CatalogError'])}"
     else:
-        yield _format_counts(shown)
-    if shown["Partial"]:
+        yield _format_counts(summary)
+    if summary["Partial"]:
         yield "ACLs hide some nodes or services from this token."
-    if shown["Findings"]:
+    if summary["Findings"]:
         yield "\nFindings (run `troubleshoot` for suggested fixes):"
-    for finding in shown["Findings"]:
+    for finding in summary["Findings"]:
         location = finding["Node"] or "the cluster"
         yield printable(f"  {finding['Severity']}: {location}: {finding['Kind']}: {finding['Summary']}")
-    if problems := [problem for problem in shown["Problems"] if not problem["HasChecks"]]:
+    if problems := [problem for problem in summary["Problems"] if not problem["HasChecks"]]:
         yield "\nProblems:"
         yield from (f"  {line}" for problem in problems for line in problem_lines(problem))
-    if shown.get("Passing"):
-        yield "\n" + columnize([("Status", "ID", "Node", "Address"), *map(_passing_row, shown["Passing"])])
-    if shown["Failing"]:
+    if summary.get("Passing"):
+        yield "\n" + columnize([("Status", "ID", "Node", "Address"), *map(_passing_row, summary["Passing"])])
+    if summary["Failing"]:
         header = ("Status", "Service", "ID", "Node", "Since", "Reason")
-        yield "\n" + columnize([header, *map(_failing_row, shown["Failing"])])
+        yield "\n" + columnize([header, *map(_failing_row, summary["Failing"])])
 
 
-def _format_counts(shown: Row) -> str:
-    states = Counter(row["Status"] for row in shown["Failing"] if row["Service"])
-    parts = [f"{shown['Instances'] - states.total()} passing", *(f"{states[s]} {s}" for s in STATUS_ORDER if states[s])]
-    return f"Nodes: {shown['Nodes']}  Services: {shown['Services']}  Instances: {', '.join(parts)}"
+def _format_counts(summary: Row) -> str:
+    states = Counter(row["Status"] for row in summary["Failing"] if row["Service"])
+    parts = [
+        f"{summary['Instances'] - states.total()} passing",
+        *(f"{states[s]} {s}" for s in STATUS_ORDER if states[s]),
+    ]
+    return f"Nodes: {summary['Nodes']}  Services: {summary['Services']}  Instances: {', '.join(parts)}"
 
 
 def _passing_row(row: Row) -> list[str]:

@@ -39,7 +39,7 @@ def run_ca_create(context: Context, arguments: Sequence[str]) -> int:
             domain=domain,
             common_name=context.text("common-name"),
             cluster_id=context.text("cluster-id"),
-            permitted=permitted_domains,
+            permitted_domains=permitted_domains,
         )
     except (Refused, ValueError) as error:
         return context.print_error(str(error))

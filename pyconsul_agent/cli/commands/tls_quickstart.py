@@ -90,16 +90,16 @@ def _expiry_of(certificate: bytes) -> datetime.datetime:
     return load_certificate(normalize_text(certificate)).not_valid_after_utc.astimezone()
 
 
-def _certificate_names(context: Context, earlier: Path) -> dict[str, Any]:
-    """Return the arguments for `sign` from the flags, defaulting to those of the `earlier` server certificate."""
+def _certificate_names(context: Context, previous_path: Path) -> dict[str, Any]:
+    """Return the arguments for `sign` from the flags, defaulting to those of the `previous_path` server certificate."""
     from cryptography import x509
 
     from pyconsul_agent.env.issuing import find_extension, load_certificate
 
     flags = {"datacenter": "dc", "domain": "domain", "dns": "additional-dnsname", "addresses": "additional-ipaddress"}
     names: dict[str, Any] = {key: context.values[flag] or "" for key, flag in flags.items()}
-    if earlier.exists():
-        certificate = load_certificate(normalize_text(earlier.read_bytes()))
+    if previous_path.exists():
+        certificate = load_certificate(normalize_text(previous_path.read_bytes()))
         common_name = certificate.subject.rfc4514_string().removeprefix("CN=")
         alt_names = find_extension(certificate, x509.SubjectAlternativeName) or x509.SubjectAlternativeName([])
         datacenter, _, domain = common_name.removeprefix("server.").partition(".")
@@ -166,15 +166,15 @@ def _write(path: Path, data: bytes, mode: int) -> None:
         raise
 
 
-def _renewal_summary(folder: Path, ends: datetime.date) -> str:
+def _renewal_summary(folder: Path, expires_on: datetime.date) -> str:
     return (
         f"New certificates are in {folder}/server, client and cli; the agents' settings are unchanged.\nCopy them "
-        f"over the old ones, and running agents reload them. They expire on {ends}."
+        f"over the old ones, and running agents reload them. They expire on {expires_on}."
     )
 
 
-def _summary(folder: Path, installed: Path | None, ends: datetime.date) -> str:
-    destination_note = f", to {installed}" if installed else ", to the same place"
+def _summary(folder: Path, install_dir: Path | None, expires_on: datetime.date) -> str:
+    destination_note = f", to {install_dir}" if install_dir else ", to the same place"
     return f"""\
 ==> {folder}/server  copy it to each server{destination_note}
 ==> {folder}/client  copy it to each other agent{destination_note}
@@ -182,11 +182,11 @@ def _summary(folder: Path, installed: Path | None, ends: datetime.date) -> str:
 ==> {folder}/ca      signs more certificates: keep it safe, and do not copy it
 
 Start each agent with one more option:
-    -config-file={installed or folder / "server"}/tls.hcl{"" if installed else "     (others: client/tls.hcl)"}
+    -config-file={install_dir or folder / "server"}/tls.hcl{"" if install_dir else "     (others: client/tls.hcl)"}
 Then, for the command line:
     . {folder}/cli/env
 
-The certificates expire on {ends}. Agents warn weeks in advance. `tls quickstart -renew` creates new ones.
+The certificates expire on {expires_on}. Agents warn weeks in advance. `tls quickstart -renew` creates new ones.
 Copy them over the old ones, and running agents reload them."""
 
 

@@ -104,91 +104,109 @@ class AgentObservations(Record):
     live_servers: int = 0
 
 
-def find_faults(seen: AgentObservations) -> list[str]:
+def find_faults(observations: AgentObservations) -> list[str]:
     """Return why this agent is not in a working cluster, root cause first, or an empty list if it is."""
-    alive_peers = sorted(name for name, state in seen.members.items() if name != seen.name and state == ALIVE)
+    alive_peers = sorted(
+        name for name, state in observations.members.items() if name != observations.name and state == ALIVE
+    )
     faults = []
-    if seen.rate_limited:
-        return [f"the leader and the catalog could not be checked, because of a rate limit: {seen.rate_limited}"]
+    if observations.rate_limited:
+        return [
+            f"the leader and the catalog could not be checked, because of a rate limit: {observations.rate_limited}"
+        ]
     # ACLs hide members silently. Every agent knows itself, and a client that has a leader knows a server.
-    if seen.has_acls and (seen.name not in seen.members or (seen.leader and not alive_peers and not seen.is_server)):
+    if observations.has_acls and (
+        observations.name not in observations.members
+        or (observations.leader and not alive_peers and not observations.is_server)
+    ):
         return ["the token cannot list the members: it needs node:read on all nodes"]
-    if not alive_peers and not (seen.is_server and seen.leader):
-        faults += _isolation_reasons(seen)
-    if not seen.leader:
-        faults += _duplicate_nodes(seen, is_alone=not alive_peers)
-        unknown = "the servers report no reason" if seen.is_server else "run this command on a server to see why"
+    if not alive_peers and not (observations.is_server and observations.leader):
+        faults += _isolation_reasons(observations)
+    if not observations.leader:
+        faults += _duplicate_nodes(observations, is_alone=not alive_peers)
+        unknown = (
+            "the servers report no reason" if observations.is_server else "run this command on a server to see why"
+        )
         if not any(
-            finding["Severity"] == CRITICAL and finding["Node"] in ("", seen.name) for finding in seen.findings or ()
+            finding["Severity"] == CRITICAL and finding["Node"] in ("", observations.name)
+            for finding in observations.findings or ()
         ):
-            faults.append(f"there is no leader: {ERROR_CLASS_PATTERN.sub('', seen.reason) or unknown}")
+            faults.append(f"there is no leader: {ERROR_CLASS_PATTERN.sub('', observations.reason) or unknown}")
         return faults
-    if seen.catalog_error:
-        return [*faults, f"the leader is {seen.leader}, but the catalog cannot be read: {seen.catalog_error}"]
-    if seen.is_refused and seen.findings is not None:  # the findings show whether it is registered
+    if observations.catalog_error:
+        return [
+            *faults,
+            f"the leader is {observations.leader}, but the catalog cannot be read: {observations.catalog_error}",
+        ]
+    if observations.is_refused and observations.findings is not None:  # the findings show whether it is registered
         return faults
-    if seen.is_refused:
-        return [f"the leader is {seen.leader}, but the servers do not recognize the token: the catalog was not checked"]
-    if not seen.catalog and not seen.has_acls and not seen.is_server:
+    if observations.is_refused:
+        return [
+            f"the leader is {observations.leader}, but the servers do not recognize the token: "
+            "the catalog was not checked"
+        ]
+    if not observations.catalog and not observations.has_acls and not observations.is_server:
         return [
             "the catalog shows no nodes: check whether ACLs are enabled on the servers. "
             "They are disabled on this agent (acl.enabled)"
         ]
-    catalog_id = seen.catalog.get(seen.name)
+    catalog_id = observations.catalog.get(observations.name)
     if catalog_id is None:
-        faults.append(f"the node {seen.name} is not in the catalog yet")
-    elif catalog_id and catalog_id != seen.node_id:
-        faults.append(f"another node is named {seen.name} (ID {catalog_id}): rename one of them with -node")
-    elif seen.health == "critical":
+        faults.append(f"the node {observations.name} is not in the catalog yet")
+    elif catalog_id and catalog_id != observations.node_id:
+        faults.append(f"another node is named {observations.name} (ID {catalog_id}): rename one of them with -node")
+    elif observations.health == "critical":
         faults.append(
             "the other members cannot reach this agent: is port 8301 open for UDP and TCP, in both directions?"
         )
-    if missing := [name for name in alive_peers if name not in seen.catalog]:
+    if missing := [name for name in alive_peers if name not in observations.catalog]:
         faults.append(f"these members are not in the catalog yet: {', '.join(missing)}")
-    if seen.is_follower and not alive_peers and len(seen.catalog) > 1:
+    if observations.is_follower and not alive_peers and len(observations.catalog) > 1:
         faults.append("the agent follows the leader, but gossip shows no other members yet: is port 8301 open?")
     return faults
 
 
-def _isolation_reasons(seen: AgentObservations) -> list[str]:
+def _isolation_reasons(observations: AgentObservations) -> list[str]:
     """Return the reasons why the agent has not found any other cluster members."""
-    if not seen.dialled and MemberStatus.FAILED in seen.members.values():
+    if not observations.dialled and MemberStatus.FAILED in observations.members.values():
         return [
             "the agent cannot reach any of the members that it knows: check that they are running. "
             "If their addresses have changed, start it with -retry-join=<member address>"
         ]
-    if not seen.dialled:
+    if not observations.dialled:
         return [
             "the agent has not found other members and has no join address: start it with -retry-join=<member address>"
             " or, if it has joined before, check that the servers are running"
         ]
     faults = [
         f"the agent is configured to join {address}: {dial_error}"
-        for address, dial_error in seen.dialled.items()
+        for address, dial_error in observations.dialled.items()
         if dial_error
     ]
-    if len(faults) < len(seen.dialled):
-        answering = ", ".join(address for address, dial_error in seen.dialled.items() if not dial_error)
+    if len(faults) < len(observations.dialled):
+        answering = ", ".join(address for address, dial_error in observations.dialled.items() if not dial_error)
         reason = (
-            _flatten_multi_error(seen.join_error)
+            _flatten_multi_error(observations.join_error)
             or "check that it uses the same gossip key and datacenter, and that the address is not this agent's own"
         )
         faults.append(f"{answering} responds, but does not accept this agent as a member: {reason}")
     faults += [
         f"{address} uses the usual port for {use}, but members join on port 8301 (ports.serf_lan)"
-        for address in seen.dialled
+        for address in observations.dialled
         if (use := NON_GOSSIP_PORTS.get(address.rpartition(":")[2]))
     ]
     return faults
 
 
-def _duplicate_nodes(seen: AgentObservations, *, is_alone: bool) -> list[str]:
+def _duplicate_nodes(observations: AgentObservations, *, is_alone: bool) -> list[str]:
     """Report a duplicate node name or ID, which keeps a server out of Raft even though gossip shows other members."""
     faults = []
-    if seen.name_taken_by:
-        faults.append(f"the node at {seen.name_taken_by} is also named {seen.name}: rename one of them with -node")
-    if not is_alone and ID_CONFLICT in seen.join_error:
-        faults.append(f"was one data directory copied from another? {_flatten_multi_error(seen.join_error)}")
+    if observations.name_taken_by:
+        faults.append(
+            f"the node at {observations.name_taken_by} is also named {observations.name}: rename one of them with -node"
+        )
+    if not is_alone and ID_CONFLICT in observations.join_error:
+        faults.append(f"was one data directory copied from another? {_flatten_multi_error(observations.join_error)}")
     return faults
 
 
@@ -295,24 +313,26 @@ def dial_member(address: str, port: int) -> str | None:
     return None
 
 
-def dns_fault(seen: AgentObservations) -> str | None:
+def dns_fault(observations: AgentObservations) -> str | None:
     """Return why the agent's DNS server cannot resolve the agent's own name, or None if it can."""
-    host, _, port = seen.dns.rpartition(":")
+    host, _, port = observations.dns.rpartition(":")
     if not host:
         return None
     from pyconsul_agent.cli.dns_probe import probe_dns
 
-    name = f"{seen.name}.node.{seen.domain}"
+    name = f"{observations.name}.node.{observations.domain}"
     host = host.strip("[]").replace("0.0.0.0", "127.0.0.1")  # noqa: S104 - replaced, not bound
     dns_error = probe_dns("::1" if host == "::" else host, int(port), name)
-    is_refused = seen.has_acls and dns_error in ("NXDOMAIN", "SERVFAIL")
+    is_refused = observations.has_acls and dns_error in ("NXDOMAIN", "SERVFAIL")
     hint = (
         ". Check that its token (acl.tokens.dns, or acl.tokens.default if that is unset) can read nodes and services."
         if is_refused
         else ""
     )
     return (
-        f"but its DNS server at {seen.dns} cannot resolve its name: {dns_error} for {name}{hint}" if dns_error else None
+        f"but its DNS server at {observations.dns} cannot resolve its name: {dns_error} for {name}{hint}"
+        if dns_error
+        else None
     )
 
 
@@ -356,14 +376,14 @@ def diagnose_agent(apis: Iterable[API], dial: Callable[[str, int], str | None]) 
     return Outcome(None, faults)
 
 
-def _findings_of(seen: AgentObservations) -> Sequence[Mapping[str, str]]:
-    if seen.findings is not None:
-        return seen.findings
+def _findings_of(observations: AgentObservations) -> Sequence[Mapping[str, str]]:
+    if observations.findings is not None:
+        return observations.findings
     summary = "The agent does not report findings, so certificates, tokens, clocks and disks were not checked."
     unknown = _make_finding(
-        "agent-unobserved", UNKNOWN, seen.name, summary, "Check the agent's log, or upgrade it to this release."
+        "agent-unobserved", UNKNOWN, observations.name, summary, "Check the agent's log, or upgrade it to this release."
     )
-    return [unknown, *(_make_finding("divergence", WARNING, "", line) for line in seen.divergence)]
+    return [unknown, *(_make_finding("divergence", WARNING, "", line) for line in observations.divergence)]
 
 
 def _make_finding(kind: str, severity: str, node: str, summary: str, action: str = "") -> dict[str, str]:

@@ -28,9 +28,9 @@ class Result:
     action: str = ""
 
 
-def check_certificates(listed: Json, config: EnvoyConfig, now: datetime) -> Iterator[Result]:
+def check_certificates(listing: Json, config: EnvoyConfig, now: datetime) -> Iterator[Result]:
     """Check the certificates listed by Envoy's `/certs` endpoint."""
-    contexts = listed.get("certificates") or ()
+    contexts = listing.get("certificates") or ()
     if not contexts:
         if config.listeners and not config.uses_tls():
             yield Result("This proxy needs no certificates")
@@ -71,8 +71,8 @@ def _is_draining_certificate(context: Json, serials: set[int]) -> bool:
 def check_statistics(stats: Json, config: EnvoyConfig) -> Iterator[Result]:
     """Check the connection to the agent, and the counters of rejections and failed connections."""
 
-    def total(ending: str) -> int:
-        return sum(stat.get("value", 0) for stat in stats.get("stats", ()) if stat.get("name", "").endswith(ending))
+    def total(suffix: str) -> int:
+        return sum(stat.get("value", 0) for stat in stats.get("stats", ()) if stat.get("name", "").endswith(suffix))
 
     if not total("control_plane.connected_state"):
         action = "Check that the agent is running, and look for `xDS stream refused` in its log"

@@ -19,21 +19,23 @@ VALID_ELSEWHERE = (
 )
 
 
-def collect_warnings(context: Context, paths: Sequence[str], config_format: str, **assumed: str) -> list[str]:
+def collect_warnings(context: Context, paths: Sequence[str], config_format: str, **assumed_flags: str) -> list[str]:
     """Validate a configuration and return its warnings. Raises ConfigError."""
-    return validate_options(context, paths, config_format, **assumed)[1]
+    return validate_options(context, paths, config_format, **assumed_flags)[1]
 
 
 def validate_options(
-    context: Context, paths: Sequence[str], config_format: str, **assumed: str
+    context: Context, paths: Sequence[str], config_format: str, **assumed_flags: str
 ) -> tuple[Options, list[str]]:
-    """Return the validated options and their warnings. Files override the `assumed` keys. Raises ConfigError."""
+    """Return the validated options and their warnings. Files override the `assumed_flags` keys. Raises ConfigError."""
     from pyconsul_agent.config.configure import configure
     from pyconsul_agent.config.sources import Sources
     from pyconsul_agent.config.validate import start_warnings
 
     env = context.make_env()
-    sources = Sources(list_flags=assumed, paths=tuple(paths), config_format=config_format, environ=context.environ)
+    sources = Sources(
+        list_flags=assumed_flags, paths=tuple(paths), config_format=config_format, environ=context.environ
+    )
     options = configure(sources, files=env.files, interfaces=env.interfaces.addresses(), hostname=env.hostname)
     judgment = importlib.import_module("pyconsul_agent.app.preflight")
     judgment.check_options(options, context.environ)

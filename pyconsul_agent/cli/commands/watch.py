@@ -125,17 +125,17 @@ def _log(context: Context, kind: str, failure: Failure) -> None:
     context.print_error(f"{now} [ERROR] watch.watch: Watch errored: type={kind} error={quote(text)} retry={wait}")
 
 
-def _run_handler(context: Context, words: Sequence[str], news: WatchUpdate) -> str | None:
+def _run_handler(context: Context, words: Sequence[str], update: WatchUpdate) -> str | None:
     """Run the handler with the result on its standard input, and return any error message."""
     arguments = children.command_arguments(words, shell=context.on("shell"), environ=context.environ)
-    surroundings = environment(context.environ, news.index)
+    surroundings = environment(context.environ, update.index)
     try:
         process = children.start(arguments, surroundings, stdin=subprocess.PIPE, out=context.out, err=context.err)
     except OSError as error:
         return f"Error starting handler: {children.could_not_start(arguments[0], error)}"
     children.forward_signals(process)
     try:
-        process.communicate(news.compact())
+        process.communicate(update.compact())
     except BaseException:
         process.terminate()  # a program must not outlive the watch that started it
         process.wait()

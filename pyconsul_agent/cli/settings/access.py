@@ -73,13 +73,15 @@ def read_files(directory: Directory, errors: list[str]) -> AccessFiles:
     return access_files
 
 
-def _read_each(files: list[File], parse: Callable[[File, str], Document], into: ParsedFiles, errors: list[str]) -> None:
+def _read_each(
+    files: list[File], parse: Callable[[File, str], Document], parsed_files: ParsedFiles, errors: list[str]
+) -> None:
     for file in files:
         name = file.name.rpartition(".")[0]
         try:
-            if name.lower() in into:
-                raise ValueError(f"{name} is also defined in {into[name.lower()][0].display_path}")
-            into[name.lower()] = file, parse(file, name)
+            if name.lower() in parsed_files:
+                raise ValueError(f"{name} is also defined in {parsed_files[name.lower()][0].display_path}")
+            parsed_files[name.lower()] = file, parse(file, name)
         except PARSE_ERRORS as error:
             errors.append(file.error(error))
 
@@ -123,9 +125,9 @@ def _parse_role(file: File, name: str) -> Document:
     return role
 
 
-def canonical_role(given: Document) -> Document:
+def canonical_role(raw_role: Document) -> Document:
     """Normalize a role for export and comparison, referring to its policies by name. Raises ValueError or RPCError."""
-    document = _without_underscores(given)
+    document = _without_underscores(raw_role)
     if isinstance(links := document.get("policies"), list):
         document["policies"] = [{"name": link} if isinstance(link, str) else link for link in links]
     role, unused_keys = mapstructure.decode(ACLRole, document)
@@ -184,17 +186,17 @@ class _Planner:
         token: Document = self._api.json(call(ACL.own_token))
         return token
 
-    def _token_uses(self, token: Document, stored: Document) -> bool:
+    def _token_uses(self, token: Document, stored_object: Document) -> bool:
         """Return whether a token has a policy or role, directly or through one of its roles."""
-        granting = {role["ID"] for role in self.roles.values() if stored["ID"] in _linked_ids(role)}
-        return not _linked_ids(token).isdisjoint({stored["ID"], *granting})
+        granting = {role["ID"] for role in self.roles.values() if stored_object["ID"] in _linked_ids(role)}
+        return not _linked_ids(token).isdisjoint({stored_object["ID"], *granting})
 
-    def _require_force_if_used(self, verb: str, change: Change, stored: Document) -> None:
+    def _require_force_if_used(self, verb: str, change: Change, stored_object: Document) -> None:
         """Refuse to prune or empty a policy or role that tokens use, unless -force was given."""
-        users = [_token_name(token) for token in self._tokens if self._token_uses(token, stored)]
+        users = [_token_name(token) for token in self._tokens if self._token_uses(token, stored_object)]
         if not users:
             return
-        if self._token_uses(self._own_token, stored):
+        if self._token_uses(self._own_token, stored_object):
             self._plan.errors.append(f"Cannot {verb} {change}: the token used by this command uses it")
             return
         loss = f"that takes permissions from {len(users)} token(s): {format_names(users)}"
@@ -205,9 +207,9 @@ class _Planner:
         else:
             self._plan.denials.append(f"Cannot {verb} {change} without -force, because {loss}")
 
-    def write_policy(self, file: File, written: Document) -> None:
-        plan, stored_policy = self._plan, self.policies.get(written["Name"].lower())
-        policy = {**policy_meta(stored_policy or {}), **written}
+    def write_policy(self, file: File, desired_policy: Document) -> None:
+        plan, stored_policy = self._plan, self.policies.get(desired_policy["Name"].lower())
+        policy = {**policy_meta(stored_policy or {}), **desired_policy}
         if stored_policy is not None and (stored_policy["Name"], _policy_text(stored_policy)) == (
             policy["Name"],
             _policy_text(policy),
@@ -279,9 +281,9 @@ class _Planner:
             self._plan_deletion(change, policy)
         return {policy["Name"].lower() for policy in policies}
 
-    def _plan_deletion(self, change: Change, stored: Document) -> None:
-        self._require_force_if_used("prune", change, stored)
-        self._plan.deletions.append(Step([change], partial(_apply_change, self._api, change, None, stored)))
+    def _plan_deletion(self, change: Change, stored_object: Document) -> None:
+        self._require_force_if_used("prune", change, stored_object)
+        self._plan.deletions.append(Step([change], partial(_apply_change, self._api, change, None, stored_object)))
 
 
 def plan_access(
@@ -323,19 +325,19 @@ def _token_name(token: Document) -> str:
     return f"{token['AccessorID']} ({token['Description']})" if token.get("Description") else str(token["AccessorID"])
 
 
-def _apply_change(api: API, change: Change, body: Document | None, stored: Document | None) -> None:
+def _apply_change(api: API, change: Change, body: Document | None, stored_object: Document | None) -> None:
     """Write or delete one object.
 
     The API has no check-and-set for ACLs, so the object's index is rechecked just before the write.
     """
     try:
-        if stored is None:
+        if stored_object is None:
             api.body(command_calls.acl_object("PUT", change.kind, "", body))
             return
-        current_row = api.json(command_calls.acl_object("GET", change.kind, stored["ID"]), absent=404)
-        if current_row is None or current_row["ModifyIndex"] != stored["ModifyIndex"]:
+        current_row = api.json(command_calls.acl_object("GET", change.kind, stored_object["ID"]), absent=404)
+        if current_row is None or current_row["ModifyIndex"] != stored_object["ModifyIndex"]:
             raise Conflict(str(change))
-        api.body(command_calls.acl_object("DELETE" if body is None else "PUT", change.kind, stored["ID"], body))
+        api.body(command_calls.acl_object("DELETE" if body is None else "PUT", change.kind, stored_object["ID"], body))
     except APIError as error:
         if has_code(error, ErrorCode.ALREADY_EXISTS):
             raise Conflict(str(change)) from None

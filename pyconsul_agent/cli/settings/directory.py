@@ -102,17 +102,17 @@ def read_directory(root: Path) -> Directory:
     return directory
 
 
-def _read_manifest(found: Directory, entry: os.DirEntry[str]) -> None:
+def _read_manifest(directory: Directory, entry: os.DirEntry[str]) -> None:
     if not entry.is_file(follow_symlinks=False) or entry.stat().st_size > FILE_BYTES_MAX:
-        found.errors.append(
+        directory.errors.append(
             f"{_display_path(entry)}: this must be a regular file of at most {FILE_BYTES_MAX >> 20} MiB"
         )
         return
     file = File(MANIFEST, _display_path(entry), Path(entry.path).read_bytes())
     try:
-        found.manifest = parse_manifest(file.text())
+        directory.manifest = parse_manifest(file.text())
     except (ValueError, DecodeError) as error:
-        found.errors.append(file.error(error))
+        directory.errors.append(file.error(error))
 
 
 def _list_directory(path: Path) -> list[os.DirEntry[str]]:
@@ -124,35 +124,35 @@ def _display_path(entry: os.DirEntry[str]) -> str:
     return printable(os.path.normpath(entry.path))
 
 
-def _walk_files(found: Directory, section: str, path: Path, prefix: str) -> Iterator[File]:
+def _walk_files(directory: Directory, section: str, path: Path, prefix: str) -> Iterator[File]:
     for entry in _list_directory(path):
         name, display_path = prefix + entry.name, _display_path(entry)
         is_document = entry.name.lower().endswith(DOCUMENT_SUFFIXES)
         if is_tool_file(entry.name):
             continue
         if is_backup(entry.name):
-            found.notes.append(f"Ignored {display_path}: it is a backup or temporary file")
+            directory.notes.append(f"Ignored {display_path}: it is a backup or temporary file")
         elif entry.is_symlink():
-            found.errors.append(f"{display_path}: symbolic links are not followed; replace it with a copy")
+            directory.errors.append(f"{display_path}: symbolic links are not followed; replace it with a copy")
         elif entry.is_dir() and name.count("/") >= DEPTH_MAX:
-            found.errors.append(f"{display_path}: the directories are nested too deeply")
+            directory.errors.append(f"{display_path}: the directories are nested too deeply")
         elif entry.is_dir():
-            child_files = list(_walk_files(found, section, Path(entry.path), f"{name}/"))
-            if section == KV and _is_key_prefix(found, entry, f"{name}/", child_files):
-                found.key_prefixes.append(f"{name}/")
+            child_files = list(_walk_files(directory, section, Path(entry.path), f"{name}/"))
+            if section == KV and _is_key_prefix(directory, entry, f"{name}/", child_files):
+                directory.key_prefixes.append(f"{name}/")
             yield from child_files
         elif not entry.is_file():
-            found.errors.append(f"{display_path}: this is not a regular file")
+            directory.errors.append(f"{display_path}: this is not a regular file")
         elif section != KV and not is_document:
             if not entry.name.lower().startswith("readme") and not entry.name.lower().endswith(".md"):
-                found.errors.append(f"{display_path}: files in {section}/ must end with .hcl or .json")
+                directory.errors.append(f"{display_path}: files in {section}/ must end with .hcl or .json")
         elif entry.stat().st_size > FILE_BYTES_MAX:
-            found.errors.append(f"{display_path}: the file is larger than {FILE_BYTES_MAX >> 20} MiB")
+            directory.errors.append(f"{display_path}: the file is larger than {FILE_BYTES_MAX >> 20} MiB")
         else:
             yield File(name, display_path, Path(entry.path).read_bytes())
 
 
-def _is_key_prefix(found: Directory, entry: os.DirEntry[str], prefix: str, keys: list[File]) -> bool:
+def _is_key_prefix(directory: Directory, entry: os.DirEntry[str], prefix: str, keys: list[File]) -> bool:
     """Return whether a directory in `kv/` is evidence that the settings directory owns its prefix.
 
     A directory that only leads to other directories is not: `kv/config/web/data` says nothing about `config/billing/`.
@@ -163,7 +163,7 @@ def _is_key_prefix(found: Directory, entry: os.DirEntry[str], prefix: str, keys:
         return any("/" not in file.name.removeprefix(prefix) for file in keys)
     names = [name for _, _, files in os.walk(entry.path) for name in files]
     if names and not PLACEHOLDER_FILES.intersection(names):
-        found.notes.append(f"Ignored {_display_path(entry)}: it contains only ignored files")
+        directory.notes.append(f"Ignored {_display_path(entry)}: it contains only ignored files")
         return False
     return not any(item.is_dir() for item in _list_directory(Path(entry.path)))
 

@@ -122,9 +122,9 @@ def read_files(directory: Directory, errors: list[str]) -> ParsedEntries:
     return entries
 
 
-def has_hidden_key(stored: Document) -> bool:
+def has_hidden_key(stored_entry: Document) -> bool:
     """Return whether this is a certificate whose private key the token may not read."""
-    return stored.get("PrivateKey") == HIDDEN_KEY
+    return stored_entry.get("PrivateKey") == HIDDEN_KEY
 
 
 def _parse_entry(document: Document) -> ConfigEntry | None:
@@ -134,11 +134,11 @@ def _parse_entry(document: Document) -> ConfigEntry | None:
         return None
 
 
-def is_same(document: Document, stored: Document) -> bool:
+def is_same(document: Document, stored_entry: Document) -> bool:
     """Return whether writing a document would leave a stored entry unchanged."""
-    if has_hidden_key(stored):  # a certificate matches only one key, so comparing certificates is enough
-        stored = {**stored, "PrivateKey": getattr(_parse_entry(document), "private_key", HIDDEN_KEY)}
-    return document == to_exported_form(stored) or _comparable(document) == _comparable(stored)
+    if has_hidden_key(stored_entry):  # a certificate matches only one key, so comparing certificates is enough
+        stored_entry = {**stored_entry, "PrivateKey": getattr(_parse_entry(document), "private_key", HIDDEN_KEY)}
+    return document == to_exported_form(stored_entry) or _comparable(document) == _comparable(stored_entry)
 
 
 def _comparable(document: Document) -> bytes:
@@ -150,23 +150,25 @@ def _comparable(document: Document) -> bytes:
     return encode_json_file(to_exported_form(json.loads(gojson.encode(entry_json(entry)))))
 
 
-def plan_entries(api: API, written: ParsedEntries, scope: Scope, plan: Plan, *, prune: bool, is_stated: bool) -> None:
+def plan_entries(
+    api: API, desired_entries: ParsedEntries, scope: Scope, plan: Plan, *, prune: bool, is_stated: bool
+) -> None:
     """Add the steps for config entries to the plan. `is_stated` is True if a manifest gave the scope.
 
     The entries of other kinds are read too, because they decide whether a write is valid. Raises APIError.
     """
-    if not (written or prune) or (is_stated and not scope.kinds):
+    if not (desired_entries or prune) or (is_stated and not scope.kinds):
         return
     stored_entries = {identity(entry): entry for entry in cluster.read_entries(api)}
     errors_before = len(plan.errors)
     writes = [
         write
-        for key, (file, document) in written.items()
+        for key, (file, document) in desired_entries.items()
         if (write := _write(file, document, stored_entries.get(key), plan))
     ]
     writes.sort(key=lambda write: (*KIND_WRITE_ORDER, write.document["Kind"]).index(write.document["Kind"]))
     if prune:
-        surplus = [document for key, document in stored_entries.items() if key not in written]
+        surplus = [document for key, document in stored_entries.items() if key not in desired_entries]
         writes += _plan_deletions(api, scope, surplus, plan)
         if not is_stated:
             plan.record_unpruned(
@@ -224,12 +226,14 @@ def _entry_label(document: Document) -> str:
     return f"{document['Kind']}/{document['Name']}"
 
 
-def _check_permissions(api: API, writes: Sequence[_EntryWrite], stored: dict[Identity, Document], plan: Plan) -> None:
+def _check_permissions(
+    api: API, writes: Sequence[_EntryWrite], stored_entries: dict[Identity, Document], plan: Plan
+) -> None:
     """Run the servers' permission rules on each write."""
     authorizer = cast(Authorizer, AgentAuthorizer(api))
     for write in writes:
         kind, name = write.document["Kind"], write.document["Name"]
-        stored_entry = stored.get(identity(write.document))
+        stored_entry = stored_entries.get(identity(write.document))
         entry = write.entry or decode_entry({"Kind": kind, "Name": name})
         method = CONFIG_ENTRY_APPLY if write.entry else CONFIG_ENTRY_DELETE
         try:
@@ -251,14 +255,14 @@ def _is_readable(authorizer: Authorizer, kind: str, name: str) -> bool:
 
 
 def _in_valid_order(
-    stored: Sequence[Document], writes: list[_EntryWrite]
+    stored_entries: Sequence[Document], writes: list[_EntryWrite]
 ) -> tuple[list[_EntryWrite], list[tuple[_EntryWrite, str]]]:
     """Order the writes so that each is valid when applied.
 
     Also return the writes that are invalid in any order, each with the reason.
     """
     store = Store()
-    for document in stored:
+    for document in stored_entries:
         with suppress(ValueError), store.begin(1) as txn:  # skip entries from a later version
             config_entry.insert(txn, decode_entry(to_exported_form(document)))
     ordered_writes: list[_EntryWrite] = []

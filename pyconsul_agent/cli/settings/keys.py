@@ -41,8 +41,8 @@ def value_of(pair: Document) -> bytes:
 class ProgramStateFilter:
     """Decides which keys to leave out as a program's state, by the evidence in the cluster and in the files."""
 
-    def __init__(self, api: API, stored: StoredKeys, directory: Directory, manifest: Scope | None) -> None:
-        self._api, self._stored, self._manifest = api, stored, manifest
+    def __init__(self, api: API, stored_keys: StoredKeys, directory: Directory, manifest: Scope | None) -> None:
+        self._api, self._stored_keys, self._manifest = api, stored_keys, manifest
         files = {file.name: file.data for file in directory.files[KV]}
         self._program_finder = ProgramFinder(self._cluster_value, files.get)
         self._prefixes = manifest.prefixes if manifest else ()
@@ -50,8 +50,8 @@ class ProgramStateFilter:
 
     def _cluster_value(self, key: str) -> bytes | None:
         """Return a key's value. The keys that identify a program may be outside a scope that has some of its state."""
-        if key in self._stored:
-            return value_of(self._stored[key])
+        if key in self._stored_keys:
+            return value_of(self._stored_keys[key])
         if self._manifest is None or self._manifest.owns_key(key) or name_problem(key):
             return None
         if not check_permissions(self._api, [("key", key, "read")])[0]:
@@ -227,9 +227,9 @@ def _batches(changes: Sequence[Change]) -> Iterator[list[Change]]:
         yield batch
 
 
-def _commit(api: API, batch: Sequence[Change], stored: StoredKeys) -> None:
-    """Write a batch if none of its keys has changed since `stored` was read. Keys keep their flags."""
-    operations = [_txn_operation(change, stored.get(change.name, {})) for change in batch]
+def _commit(api: API, batch: Sequence[Change], stored_keys: StoredKeys) -> None:
+    """Write a batch if none of its keys has changed since `stored_keys` was read. Keys keep their flags."""
+    operations = [_txn_operation(change, stored_keys.get(change.name, {})) for change in batch]
     # A large value is alone in its batch, and might exceed the transaction limit once base64-encoded.
     if len(batch[0].new) > BATCH_BYTES_MAX:
         write = call(replace_any_key, batch[0].name, operations[0]["Index"], batch[0].new, operations[0]["Flags"], {})

@@ -62,11 +62,11 @@ class Plan:
         self.lacks_permission = True
         (self.errors if blocks_dry_run else self.denials).append(message)
 
-    def record_unpruned(self, what: str, names: Iterable[str]) -> None:
+    def record_unpruned(self, plural_noun: str, names: Iterable[str]) -> None:
         """Record the settings that `-prune` does not reach in a directory without a manifest."""
         if name_list := format_names(sorted(set(names))):
             self.notes.append(
-                f"Not pruning these {what}, because no manifest says that the directory owns them: {name_list}"
+                f"Not pruning these {plural_noun}, because no manifest says that the directory owns them: {name_list}"
             )
 
     @property

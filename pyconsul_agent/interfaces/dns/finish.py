@@ -48,9 +48,9 @@ class Outcome:
 
     __slots__ = ("additional", "answers", "authority", "is_fixed", "made_of", "rcode", "uses_subnet")
 
-    def __init__(self, rcode: int = NOERROR, built: AnswerRecords | None = None) -> None:
-        self.answers = built.answers if built else []
-        self.additional = built.additional if built else []
+    def __init__(self, rcode: int = NOERROR, records: AnswerRecords | None = None) -> None:
+        self.answers = records.answers if records else []
+        self.additional = records.additional if records else []
         self.rcode = rcode
         self.authority: list[Record] = []
         self.uses_subnet = False
@@ -69,14 +69,15 @@ class Instances:
 
     __slots__ = ("asked", "enough", "rows")
 
-    def __init__(self, rows: Sequence[CheckServiceNode], asked: RecordContext, enough: int = 0) -> None:
+    def __init__(self, rows: Sequence[CheckServiceNode], context: RecordContext, needed_count: int = 0) -> None:
         """Store the instances.
 
-        If `enough` is nonzero, every instance yields a distinct answer, and `enough` instances fill the reply.
+        If `needed_count` is nonzero, every instance yields a distinct answer, and `needed_count` instances fill the
+        reply.
         """
-        self.enough = enough
+        self.enough = needed_count
         self.rows = rows
-        self.asked = asked
+        self.asked = context
 
     def reply(self, query: Query, places: Sequence[int]) -> bytes:
         """Build the UDP reply from the instances at the indexes `places`. Raises CannotPack."""
@@ -114,22 +115,22 @@ def pack_outcome_in_steps(
 
 
 def pack_udp_outcome(
-    query: Query, rcode: int, built: AnswerRecords, authority: Sequence[Record], config: DNSConfig
+    query: Query, rcode: int, records: AnswerRecords, authority: Sequence[Record], config: DNSConfig
 ) -> bytes:
     """Pack a UDP reply like `pack_outcome`, with a fast path for ordinary queries that need no truncation.
 
     Raises CannotPack.
     """
-    count = len(built.answers)
+    count = len(records.answers)
     bytes_max = untrimmed_bytes_max(count, query.edns, config.udp_answer_limit)
     if query.question and count * ANSWER_BYTES_MIN < bytes_max and not config.disable_compression:
-        additional = built.additional if query.edns is None else [*built.additional, opt_record(query.edns)]
+        additional = records.additional if query.edns is None else [*records.additional, opt_record(query.edns)]
         reply = pack_reply(
-            query, authoritative_flags(config) | _copied_flags(query) | rcode, built.answers, authority, additional
+            query, authoritative_flags(config) | _copied_flags(query) | rcode, records.answers, authority, additional
         )
         if len(reply) <= bytes_max:
             return reply
-    outcome = Outcome(rcode, built)
+    outcome = Outcome(rcode, records)
     outcome.authority = list(authority)
     return pack_outcome(query, outcome, config, tcp=False, may_trim=True)
 

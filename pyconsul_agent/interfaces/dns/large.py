@@ -18,12 +18,12 @@ RECORD_BYTES_MIN = 16
 """The size of an A record with a compressed name."""
 
 
-def distinct_instances(rows: Sequence[CheckServiceNode], asked: RecordContext) -> Steps[list[CheckServiceNode]]:
+def distinct_instances(rows: Sequence[CheckServiceNode], context: RecordContext) -> Steps[list[CheckServiceNode]]:
     """Return the instances that each add a distinct answer, in order.
 
     If there are none, return the first instance that has a host name.
     """
-    keys = yield from in_slices(rows, lambda part: [resolve.answer_key(row, asked) for row in part])
+    keys = yield from in_slices(rows, lambda part: [resolve.answer_key(row, context) for row in part])
     first: dict[object, CheckServiceNode] = {}
     for key, row in zip(keys, rows, strict=True):
         first.setdefault(key, row)
@@ -32,28 +32,28 @@ def distinct_instances(rows: Sequence[CheckServiceNode], asked: RecordContext) -
     return list(first.values()) or ([] if alias is None else [alias])
 
 
-def instances_needed(asked: RecordContext) -> int:
+def instances_needed(context: RecordContext) -> int:
     """Return how many distinct instances fill any reply: one more than fits, so that the reply counts as truncated."""
-    if asked.type == SRV:
+    if context.type == SRV:
         return TCP_SRV_ANSWERS_MAX + 1
-    limit = asked.config.a_record_limit
+    limit = context.config.a_record_limit
     return limit if 0 < limit <= TCP_ANSWERS_MAX else TCP_ANSWERS_MAX + 1
 
 
-def instances_needed_for_udp(query: Query, asked: RecordContext) -> int:
+def instances_needed_for_udp(query: Query, context: RecordContext) -> int:
     """Return how many distinct instances fill the UDP reply to this query, like `instances_needed`."""
     size = query.edns.udp_size if query.edns is not None else 0
-    return min(instances_needed(asked), 1 + (size // RECORD_BYTES_MIN if size > UDP_BYTES else UDP_ANSWERS_MAX))
+    return min(instances_needed(context), 1 + (size // RECORD_BYTES_MIN if size > UDP_BYTES else UDP_ANSWERS_MAX))
 
 
 def service_answer(
-    rows: Sequence[CheckServiceNode], asked: RecordContext, chased: ResolvedHosts
+    rows: Sequence[CheckServiceNode], context: RecordContext, resolved_hosts: ResolvedHosts
 ) -> Steps[AnswerRecords]:
     """Build the records of distinct instances like `resolve.service_answer`, one slice at a time."""
     records, ranks = AnswerRecords([], []), dict[str, int]()
     for start in range(0, len(rows), SLICE_ROWS):
         yield
-        part = resolve.service_answer(rows[start : start + SLICE_ROWS], asked, chased, ranks)
+        part = resolve.service_answer(rows[start : start + SLICE_ROWS], context, resolved_hosts, ranks)
         records.answers += part.answers
         records.additional += part.additional
     return records

@@ -262,7 +262,7 @@ class Lookups:
     def _is_on_this_node(self, row: CheckServiceNode) -> bool:
         return row.node is not None and row.node.node.lower() == self.config.node_name.lower()
 
-    def _shuffled(self, rows: Sequence[CheckServiceNode]) -> list[CheckServiceNode]:
+    def _shuffle_rows(self, rows: Sequence[CheckServiceNode]) -> list[CheckServiceNode]:
         return [rows[index] for index in random_indexes(self._random, len(rows), len(rows))]
 
     # --- kinds of names -------------------------------------------------------------------------------------------
@@ -274,7 +274,7 @@ class Lookups:
         ttl = resolve.service_ttl(plan.service, self.config)
         if plan.place == plans.NEAREST:
             return await self._answer_nearest(query, plan, rows, ttl, depth)
-        outcome = await self._answer_rows(query, self._shuffled(rows), plan.datacenter, ttl, depth)
+        outcome = await self._answer_rows(query, self._shuffle_rows(rows), plan.datacenter, ttl, depth)
         if not self._is_cacheable(plan):
             outcome.made_of, outcome.is_fixed = None, False
         elif outcome.made_of is not None and not outcome.made_of.enough:
@@ -290,7 +290,7 @@ class Lookups:
         else:
             rows = await self._instances(lookup, plan.peer) if lookup.service else []
             ttl = resolve.service_ttl(lookup.service, self.config)
-            outcome = await self._answer_rows(query, self._shuffled(rows), _peer_labels(plan.peer), ttl, depth)
+            outcome = await self._answer_rows(query, self._shuffle_rows(rows), _peer_labels(plan.peer), ttl, depth)
         outcome.made_of, outcome.is_fixed = None, False  # the reply cache only tracks the local catalog
         return outcome
 
@@ -312,7 +312,7 @@ class Lookups:
                     rcode = SERVFAIL  # that datacenter may have instances
                 self._log.debug("a datacenter did not respond to a nearest-service lookup", datacenter=name)
             if rows:
-                outcome = await self._answer_rows(query, self._shuffled(rows), name, ttl, depth)
+                outcome = await self._answer_rows(query, self._shuffle_rows(rows), name, ttl, depth)
                 outcome.made_of, outcome.is_fixed = None, False
                 return outcome
         raise Failed(rcode)
@@ -378,20 +378,23 @@ class Lookups:
         return outcome
 
     async def _answer_many_rows(
-        self, query: Query, rows: Sequence[CheckServiceNode], asked: RecordContext, depth: int
+        self, query: Query, rows: Sequence[CheckServiceNode], context: RecordContext, depth: int
     ) -> Outcome:
-        rows = await run_paced(large.distinct_instances(rows, asked))
-        hosts = await run_paced(in_slices(rows, lambda part: resolve.hosts_to_resolve(part, asked)))
-        resolved_hosts = await self._resolve_hosts(list(dict.fromkeys(hosts)), asked.type, depth)
+        rows = await run_paced(large.distinct_instances(rows, context))
+        hosts = await run_paced(in_slices(rows, lambda part: resolve.hosts_to_resolve(part, context)))
+        resolved_hosts = await self._resolve_hosts(list(dict.fromkeys(hosts)), context.type, depth)
         outcome = Outcome(
-            NOERROR, await run_paced(large.service_answer(rows[: large.instances_needed(asked)], asked, resolved_hosts))
+            NOERROR,
+            await run_paced(large.service_answer(rows[: large.instances_needed(context)], context, resolved_hosts)),
         )
-        needed_count = large.instances_needed_for_udp(query, asked)
+        needed_count = large.instances_needed_for_udp(query, context)
         if not outcome.answers:
             self._add_soa(outcome, query)
             outcome.is_fixed = True
-        elif not hosts and (needed_count <= SLICE_ROWS + 1 or asked.is_ranked):  # building a cached reply cannot pause
-            outcome.made_of = Instances(rows, asked, needed_count)
+        elif not hosts and (
+            needed_count <= SLICE_ROWS + 1 or context.is_ranked
+        ):  # building a cached reply cannot pause
+            outcome.made_of = Instances(rows, context, needed_count)
         return outcome
 
     async def _answer_node(
@@ -488,7 +491,7 @@ class Lookups:
         """Return the NS records of a zone and their glue. Raises Failed."""
         config = plans.config_for_zone(zone, self.config)
         rows = await self._instances(plans.ServiceLookup(SERVERS_SERVICE, "", config.datacenter))
-        nodes = resolve.name_servers(self._shuffled(rows))
+        nodes = resolve.name_servers(self._shuffle_rows(rows))
         hosts = (resolve.node_host(node, ANY, config.datacenter, config) for node in nodes)
         return resolve.name_server_records(
             nodes, zone, config, await self._resolve_hosts([host for host in hosts if host is not None], ANY, depth)

@@ -70,19 +70,22 @@ ENTRY_BYTES, ROW_BYTES, PIECE_BYTES, RECORD_BYTES = 1024, 160, 48, 256
 """The approximate memory overhead of an entry, of each instance in it, of each piece of a reply, and of a record."""
 
 
-def random_indexes(draw: random.Random, count: int, wanted: int) -> Sequence[int]:
-    """Return the first `wanted` of `count` indexes in random order. A larger `wanted` only appends indexes."""
+def random_indexes(draw: random.Random, count: int, sample_size: int) -> Sequence[int]:
+    """Return the first `sample_size` of `count` indexes in random order.
+
+    A larger `sample_size` only appends indexes.
+    """
     if count <= 1:
-        return range(min(count, wanted))
+        return range(min(count, sample_size))
     if count <= PERMUTED_MAX:
         orders = _PERMUTATIONS_BY_COUNT[count]
-        return orders[int(draw.random() * len(orders))][:wanted]
+        return orders[int(draw.random() * len(orders))][:sample_size]
     uniform = draw.random
     places = list(range(count))
-    for index in range(min(count, wanted)):
+    for index in range(min(count, sample_size)):
         other = index + int(uniform() * (count - index))
         places[index], places[other] = places[other], places[index]
-    return places[:wanted]
+    return places[:sample_size]
 
 
 class ValidityStamp:
@@ -103,11 +106,11 @@ class LocalCatalog(Protocol):
         Return None if this server cannot serve even stale reads.
         """
 
-    def watch_catalog(self, changed: Callable[[], None]) -> None:
-        """Call `changed` after each commit that touches nodes, services, checks or ACLs, before readers can see it."""
+    def watch_catalog(self, on_change: Callable[[], None]) -> None:
+        """Call `on_change` after each commit that touches nodes, services, checks or ACLs, before readers see it."""
 
-    def watch_coordinates(self, changed: Callable[[], None]) -> None:
-        """Call `changed` when network coordinates change, like `watch_catalog`."""
+    def watch_coordinates(self, on_change: Callable[[], None]) -> None:
+        """Call `on_change` when network coordinates change, like `watch_catalog`."""
 
     def is_notified_of(self, secret: str) -> bool:
         """Return True if `watch_catalog` reports every change to what this token may see."""
@@ -126,7 +129,7 @@ ReplyBuilder = Callable[[Sequence[int]], bytes]
 """Builds the reply from the instances at these indexes, like `Instances.reply`."""
 
 
-def _prebuilt_builder(instances: Instances, query: Query, grown: Callable[[int], None]) -> ReplyBuilder | None:
+def _prebuilt_builder(instances: Instances, query: Query, on_growth: Callable[[int], None]) -> ReplyBuilder | None:
     """Return a builder that only packs records, or None if an instance's records depend on the other instances."""
     context = instances.asked
     parts = [resolve.service_answer([row], context, {}) for row in instances.rows]
@@ -135,7 +138,7 @@ def _prebuilt_builder(instances: Instances, query: Query, grown: Callable[[int],
         return None
     if query.type == SRV and len(set(answers)) < len(answers):
         return None
-    grown(RECORD_BYTES * sum(len(part.answers) + len(part.additional) for part in parts))
+    on_growth(RECORD_BYTES * sum(len(part.answers) + len(part.additional) for part in parts))
 
     def build(places: Sequence[int]) -> bytes:
         answers = dict.fromkeys([record for index in places for record in parts[index].answers])
@@ -145,7 +148,9 @@ def _prebuilt_builder(instances: Instances, query: Query, grown: Callable[[int],
     return build
 
 
-def _permuted_builder(build: ReplyBuilder, instances: int, draw: random.Random, grown: Callable[[int], None]) -> Reply:
+def _permuted_builder(
+    build: ReplyBuilder, instances: int, draw: random.Random, on_growth: Callable[[int], None]
+) -> Reply:
     orders = _PERMUTATIONS_BY_COUNT[instances]
     cached_bodies: list[bytes | None] = [None] * len(orders)
     uniform, count = draw.random, len(orders)
@@ -155,14 +160,14 @@ def _permuted_builder(build: ReplyBuilder, instances: int, draw: random.Random, 
         body = cached_bodies[index]
         if body is None:
             body = cached_bodies[index] = build(orders[index])[2:]
-            grown(len(body) + PIECE_BYTES)
+            on_growth(len(body) + PIECE_BYTES)
         return body
 
     return reply
 
 
 def _sampled_builder(
-    instances: Instances, query: Query, draw: random.Random, grown: Callable[[int], None]
+    instances: Instances, query: Query, draw: random.Random, on_growth: Callable[[int], None]
 ) -> Reply | None:
     """Return a builder that joins packed records, or None unless each instance yields one same-sized address record."""
     count, context = len(instances.rows), instances.asked
@@ -187,7 +192,7 @@ def _sampled_builder(
     head, tail = sample_reply[2:bare], sample_reply[bare + answer_count * len(packed_records[0]) :]
     if sample_reply[bare:] != b"".join(packed_records[:answer_count]) + tail:
         return None
-    grown((len(packed_records[0]) + PIECE_BYTES) * count)
+    on_growth((len(packed_records[0]) + PIECE_BYTES) * count)
     join = b"".join
     if len(sample) == count:
         return lambda: (
@@ -229,21 +234,21 @@ def _shortened_builder(build: ReplyBuilder, instances: Instances, query: Query, 
     return reply
 
 
-def _strategy(instances: Instances, query: Query, draw: random.Random, grown: Callable[[int], None]) -> Reply:
+def _strategy(instances: Instances, query: Query, draw: random.Random, on_growth: Callable[[int], None]) -> Reply:
     count = len(instances.rows)
     if (
         query.name is not None
         and query.type in (A, AAAA)
-        and (sampled_reply := _sampled_builder(instances, query, draw, grown))
+        and (sampled_reply := _sampled_builder(instances, query, draw, on_growth))
     ):
         return sampled_reply
     if needed_count := instances.enough:
         return lambda: instances.reply(query, random_indexes(draw, count, needed_count))[2:]
-    build = (_prebuilt_builder(instances, query, grown) if count <= PREBUILT_INSTANCES_MAX else None) or partial(
+    build = (_prebuilt_builder(instances, query, on_growth) if count <= PREBUILT_INSTANCES_MAX else None) or partial(
         instances.reply, query
     )
     if count <= PERMUTED_MAX:
-        return _permuted_builder(build, count, draw, grown)
+        return _permuted_builder(build, count, draw, on_growth)
     return _shortened_builder(build, instances, query, draw) or (lambda: build(random_indexes(draw, count, count))[2:])
 
 
@@ -278,11 +283,11 @@ def reply_source(outcome: Outcome, reply: bytes) -> Instances | FixedReply | Non
 
 
 def prepare_reply(
-    source: ReplySource, query: Query, draw: random.Random, clock: Clock, grown: Callable[[int], None]
+    source: ReplySource, query: Query, draw: random.Random, clock: Clock, on_growth: Callable[[int], None]
 ) -> Reply:
-    """Return a reply builder, which calls `grown` with the number of bytes it retains. Raises CannotPack."""
+    """Return a reply builder, which calls `on_growth` with the number of bytes it retains. Raises CannotPack."""
     if isinstance(source, Instances):
-        return _strategy(source, query, draw, grown)
+        return _strategy(source, query, draw, on_growth)
     prepared_reply = source.reply(clock) if isinstance(source, FixedReply) else source
     if prepared_reply is None:
         raise CannotPack("cannot locate the SOA serial in the reply")

@@ -78,10 +78,14 @@ def packed_address(address: str) -> bytes | None:
     return ip.packed
 
 
-def address_records(owner: str, packed: bytes, type_: int, ttl: int) -> list[Record]:
+def address_records(owner: str, packed_address: bytes, type_: int, ttl: int) -> list[Record]:
     """Return the address as an A or AAAA record, if the query type accepts it."""
-    record_type = TYPE_BY_SIZE[len(packed)]
-    return [Record(owner, record_type, ttl, (packed,))] if type_ == record_type or type_ in ANY_FAMILY_TYPES else []
+    record_type = TYPE_BY_SIZE[len(packed_address)]
+    return (
+        [Record(owner, record_type, ttl, (packed_address,))]
+        if type_ == record_type or type_ in ANY_FAMILY_TYPES
+        else []
+    )
 
 
 _IP_VERSION_BY_TYPE = {A: 4, AAAA: 6}
@@ -148,7 +152,7 @@ def node_host(node: Node, type_: int, datacenter: str, config: DNSConfig) -> str
 
 
 def node_records(
-    node: Node, owner: str, type_: int, datacenter: str, config: DNSConfig, chased: ResolvedHosts
+    node: Node, owner: str, type_: int, datacenter: str, config: DNSConfig, resolved_hosts: ResolvedHosts
 ) -> list[Record]:
     """Return a node's address records, or a CNAME followed by the records it resolves to."""
     address = node_address(node, type_, datacenter, config)
@@ -156,7 +160,7 @@ def node_records(
     if packed_ip is not None:
         return address_records(owner, packed_ip, type_, config.node_ttl_s)
     host = fqdn(address)
-    return [Record(owner, CNAME, config.node_ttl_s, (host,)), *chased.get(host, ())]
+    return [Record(owner, CNAME, config.node_ttl_s, (host,)), *resolved_hosts.get(host, ())]
 
 
 def meta_records(node: Node, owner: str, ttl: int) -> list[Record]:
@@ -180,10 +184,10 @@ def meta_text(key: str, value: str) -> str:
 
 
 def node_answer(
-    node: Node, owner: str, type_: int, datacenter: str, config: DNSConfig, chased: ResolvedHosts
+    node: Node, owner: str, type_: int, datacenter: str, config: DNSConfig, resolved_hosts: ResolvedHosts
 ) -> AnswerRecords:
     """Build the records for a node query whose type is in NODE_TYPES."""
-    addresses = node_records(node, owner, type_, datacenter, config, chased) if type_ != TXT else []
+    addresses = node_records(node, owner, type_, datacenter, config, resolved_hosts) if type_ != TXT else []
     if type_ in (ANY, TXT):
         return AnswerRecords([*addresses, *meta_records(node, owner, config.node_ttl_s)], [])
     return AnswerRecords(
@@ -279,11 +283,11 @@ class _Location(MutableRecord):
     packed: bytes | None
 
 
-def _locate_instance(row: CheckServiceNode, asked: RecordContext) -> _Location:
-    node, config = row.node, asked.config
+def _locate_instance(row: CheckServiceNode, context: RecordContext) -> _Location:
+    node, config = row.node, context.config
     assert node is not None, "Health.ServiceNodes rows must have a node"
-    service_host, _ = service_address(row, asked.type, asked.datacenter, config)
-    at_node = node_address(node, asked.type, asked.datacenter, config)
+    service_host, _ = service_address(row, context.type, context.datacenter, config)
+    at_node = node_address(node, context.type, context.datacenter, config)
     address = service_host or at_node
     packed_ip = packed_address(address)
     if packed_ip is None:
@@ -291,103 +295,108 @@ def _locate_instance(row: CheckServiceNode, asked: RecordContext) -> _Location:
         node_packed = packed_address(at_node)
         if (
             service_host
-            and host == asked.name
+            and host == context.name
             and node_packed is not None
-            and is_encodable_name(_node_fqdn(node, asked))
+            and is_encodable_name(_node_fqdn(node, context))
         ):
-            return _Location(_node_fqdn(node, asked), node_packed)
+            return _Location(_node_fqdn(node, context), node_packed)
         return _Location(host if is_encodable_name(host) else "", None)
-    if not service_host and at_node == node.address and is_encodable_name(name := _node_fqdn(node, asked)):
+    if not service_host and at_node == node.address and is_encodable_name(name := _node_fqdn(node, context)):
         return _Location(name, packed_ip)
-    return _Location(f"{packed_ip.hex()}.addr.{asked.datacenter}.{config.domain}", packed_ip)
+    return _Location(f"{packed_ip.hex()}.addr.{context.datacenter}.{config.domain}", packed_ip)
 
 
-def _node_fqdn(node: Node, asked: RecordContext) -> str:
-    return f"{node.node}.node.{asked.datacenter}.{asked.config.domain}"
+def _node_fqdn(node: Node, context: RecordContext) -> str:
+    return f"{node.node}.node.{context.datacenter}.{context.config.domain}"
 
 
-def hosts_to_resolve(rows: Iterable[CheckServiceNode], asked: RecordContext) -> list[str]:
+def hosts_to_resolve(rows: Iterable[CheckServiceNode], context: RecordContext) -> list[str]:
     """Return the distinct host names to resolve before these instances' records can be built. See `_Location`."""
-    places = (_locate_instance(row, asked) for row in rows)
+    places = (_locate_instance(row, context) for row in rows)
     return list(dict.fromkeys(location.target for location in places if location.packed is None))
 
 
-def _resolved_host_records(host: str, asked: RecordContext, chased: ResolvedHosts) -> list[Record]:
+def _resolved_host_records(host: str, context: RecordContext, resolved_hosts: ResolvedHosts) -> list[Record]:
     """Return the records a host name resolves to, for a service reply. Each record keeps its own TTL."""
-    records = [record for record in chased.get(host, ()) if record.type in (CNAME, A, AAAA)]
-    return records if asked.has_edns else records[:CHASED_WITHOUT_EDNS_MAX]
+    records = [record for record in resolved_hosts.get(host, ()) if record.type in (CNAME, A, AAAA)]
+    return records if context.has_edns else records[:CHASED_WITHOUT_EDNS_MAX]
 
 
-def answer_key(row: CheckServiceNode, asked: RecordContext) -> object:
+def answer_key(row: CheckServiceNode, context: RecordContext) -> object:
     """Return a key shared by instances that yield the same answer: None for no answer, or ALIAS_KEY for a CNAME."""
-    if asked.type == SRV:
-        return row.node and row.node.node, service_address(row, SRV, asked.datacenter, asked.config)
-    location = _locate_instance(row, asked)
+    if context.type == SRV:
+        return row.node and row.node.node, service_address(row, SRV, context.datacenter, context.config)
+    location = _locate_instance(row, context)
     if (packed_ip := location.packed) is None:
         return ALIAS_KEY if location.target else None
-    return packed_ip if asked.type in ANY_FAMILY_TYPES or asked.type == TYPE_BY_SIZE[len(packed_ip)] else None
+    return packed_ip if context.type in ANY_FAMILY_TYPES or context.type == TYPE_BY_SIZE[len(packed_ip)] else None
 
 
 def service_answer(
-    rows: Sequence[CheckServiceNode], asked: RecordContext, chased: ResolvedHosts, ranks: dict[str, int] | None = None
+    rows: Sequence[CheckServiceNode],
+    context: RecordContext,
+    resolved_hosts: ResolvedHosts,
+    ranks: dict[str, int] | None = None,
 ) -> AnswerRecords:
     """Build the records for a service query from healthy instances, in the given order.
 
     `ranks` holds the SRV priorities of nodes in earlier parts of the same reply, and is updated with this part's.
     """
-    if asked.type == SRV:
-        return _srv_answer(rows, asked, chased, {} if ranks is None else ranks)
-    return _address_answer(rows, asked, chased)
+    if context.type == SRV:
+        return _srv_answer(rows, context, resolved_hosts, {} if ranks is None else ranks)
+    return _address_answer(rows, context, resolved_hosts)
 
 
-def _address_answer(rows: Sequence[CheckServiceNode], asked: RecordContext, chased: ResolvedHosts) -> AnswerRecords:
+def _address_answer(
+    rows: Sequence[CheckServiceNode], context: RecordContext, resolved_hosts: ResolvedHosts
+) -> AnswerRecords:
     answers: list[Record] = []
     alias: list[Record] = []
     seen_records: set[Record] = set()
     record_count = 0
     for row in rows:
-        location = _locate_instance(row, asked)
+        location = _locate_instance(row, context)
         if location.packed is None:
             if location.target and not alias:
-                first = Record(asked.name, CNAME, asked.ttl, (location.target,))
-                alias = [first, *_resolved_host_records(location.target, asked, chased)]
+                first = Record(context.name, CNAME, context.ttl, (location.target,))
+                alias = [first, *_resolved_host_records(location.target, context, resolved_hosts)]
             continue
-        for record in address_records(asked.name, location.packed, asked.type, asked.ttl):
+        for record in address_records(context.name, location.packed, context.type, context.ttl):
             if record in seen_records:
                 continue
             seen_records.add(record)
             answers.append(record)
             record_count += 1
-        if record_count and record_count == asked.config.a_record_limit:
+        if record_count and record_count == context.config.a_record_limit:
             break
     return AnswerRecords(answers or alias, [])
 
 
 def _srv_answer(
-    rows: Sequence[CheckServiceNode], asked: RecordContext, chased: ResolvedHosts, ranks: dict[str, int]
+    rows: Sequence[CheckServiceNode], context: RecordContext, resolved_hosts: ResolvedHosts, ranks: dict[str, int]
 ) -> AnswerRecords:
     records = AnswerRecords([], [])
     seen_keys: set[tuple[str, str, int]] = set()
     for row in rows:
         node = row.node
         assert node is not None, "Health.ServiceNodes rows must have a node"
-        address, port = service_address(row, SRV, asked.datacenter, asked.config)
+        address, port = service_address(row, SRV, context.datacenter, context.config)
         key = (node.node, address, port)
         if key in seen_keys:
             continue
         seen_keys.add(key)
-        location = _locate_instance(row, asked)
+        location = _locate_instance(row, context)
         if not location.target:
             continue
-        priority = min(ranks.setdefault(node.node, len(ranks) + 1), 0xFFFF) if asked.is_ranked else 1
+        priority = min(ranks.setdefault(node.node, len(ranks) + 1), 0xFFFF) if context.is_ranked else 1
         srv_fields = _SRV_FIELDS.pack(priority, weight(row), port & 0xFFFF)
-        records.answers.append(Record(asked.name, SRV, asked.ttl, (srv_fields, location.target)))
+        records.answers.append(Record(context.name, SRV, context.ttl, (srv_fields, location.target)))
         if location.packed is None:
-            records.additional += _resolved_host_records(location.target, asked, chased)
+            records.additional += _resolved_host_records(location.target, context, resolved_hosts)
         else:
-            records.additional += address_records(location.target, location.packed, SRV, asked.ttl)
-        if asked.config.node_meta_txt and node.meta and is_encodable_name(name := _node_fqdn(node, asked)):
-            records.additional += meta_records(node, name, asked.ttl)
+            records.additional += address_records(location.target, location.packed, SRV, context.ttl)
+        if context.config.node_meta_txt and node.meta and is_encodable_name(name := _node_fqdn(node, context)):
+            records.additional += meta_records(node, name, context.ttl)
     return records
 
 
@@ -413,13 +422,15 @@ def name_servers(rows: Iterable[CheckServiceNode]) -> list[Node]:
     return nodes[:NAME_SERVERS_MAX]
 
 
-def name_server_records(nodes: Sequence[Node], zone: str, config: DNSConfig, chased: ResolvedHosts) -> AnswerRecords:
+def name_server_records(
+    nodes: Sequence[Node], zone: str, config: DNSConfig, resolved_hosts: ResolvedHosts
+) -> AnswerRecords:
     """Return the NS records of `zone` and their glue."""
     records = AnswerRecords([], [])
     for node in nodes:
         name = f"{node.node}.node.{config.datacenter}.{config.domain}".lower()
         records.answers.append(Record(zone, NS, config.node_ttl_s, (name,)))
-        records.additional += node_records(node, name, ANY, config.datacenter, config, chased)
+        records.additional += node_records(node, name, ANY, config.datacenter, config, resolved_hosts)
     return records
 
 

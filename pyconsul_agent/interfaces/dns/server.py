@@ -231,20 +231,20 @@ class DNSServer:
     # --- answering ------------------------------------------------------------------------------------------------
 
     def _answer(
-        self, query: Query | bytes | None, data: bytes, peer: Address, replied: ReplyCallback, *, tcp: bool
+        self, query: Query | bytes | None, data: bytes, peer: Address, on_reply: ReplyCallback, *, tcp: bool
     ) -> None:
         if not isinstance(query, Query):
-            replied(query)
+            on_reply(query)
         elif not self._has_room:
-            replied(servfail_reply(query))
+            on_reply(servfail_reply(query))
         else:
             self._in_flight[work := _PendingQuery()] = None
             work.job = inline.start(
-                asyncio.get_running_loop(), self._reply_before_deadline(work, query, data, peer, replied, tcp)
+                asyncio.get_running_loop(), self._reply_before_deadline(work, query, data, peer, on_reply, tcp)
             )
 
     async def _reply_before_deadline(
-        self, work: _PendingQuery, query: Query, data: bytes, peer: Address, replied: ReplyCallback, tcp: bool
+        self, work: _PendingQuery, query: Query, data: bytes, peer: Address, on_reply: ReplyCallback, tcp: bool
     ) -> None:
         """Deliver the reply before the deadline, or SERVFAIL if the deadline passes."""
         reply = None
@@ -264,7 +264,7 @@ class DNSServer:
         finally:
             del self._in_flight[work]
             self._deadlines.remove(work, instant)
-        replied(reply)
+        on_reply(reply)
 
     async def _build_reply(self, query: Query, data: bytes, peer: Address, *, tcp: bool) -> bytes | None:
         """Build the reply to a query. Raises CannotPack."""
@@ -311,10 +311,10 @@ def may_recurse(host: str, config: DNSConfig) -> bool:
     return any(address in network for network in config.recursion_for)
 
 
-def _take_messages(unread: bytearray, most: int) -> list[bytes]:
-    """Remove and return up to `most` complete messages from the start of a TCP buffer."""
+def _take_messages(unread: bytearray, limit: int) -> list[bytes]:
+    """Remove and return up to `limit` complete messages from the start of a TCP buffer."""
     messages: list[bytes] = []
-    while len(messages) < most and len(unread) >= (end := 2 + int.from_bytes(unread[:2], "big")):
+    while len(messages) < limit and len(unread) >= (end := 2 + int.from_bytes(unread[:2], "big")):
         messages.append(bytes(unread[2:end]))
         del unread[:end]
     return messages

@@ -80,12 +80,12 @@ class _KnownLookup:
         self.call: tuple[Method[Any, Any], bytes] | None = None
         self.reset(None, None)
 
-    def reset(self, kept: CachedReply | None, instances: Sequence[CheckServiceNode] | None) -> None:
+    def reset(self, cached_reply: CachedReply | None, instances: Sequence[CheckServiceNode] | None) -> None:
         """Start over with a new result: another agent's reply, or this server's own rows."""
-        self.kept = kept
+        self.kept = cached_reply
         self.instances = instances
         self.replies: dict[Hashable, Reply] = {}
-        self.size = len(kept or b"") + INSTANCE_BYTES * len(instances or ())
+        self.size = len(cached_reply or b"") + INSTANCE_BYTES * len(instances or ())
 
 
 def _question_key(query: Query) -> Hashable:
@@ -96,27 +96,27 @@ def _question_key(query: Query) -> Hashable:
 class DNSShortcuts:
     """The fast path for UDP queries.
 
-    `general` answers a datagram in a task, and `prepared` caches replies built from this server's own catalog.
+    `general` answers a datagram in a task, and `prepared_replies` caches replies built from this server's own catalog.
     """
 
     def __init__(
         self,
-        reads: ReadFastPath,
+        fast_path: ReadFastPath,
         rows: CatalogReader | None,
         config: DNSConfig,
         clock: Clock,
         draw: random.Random,
         log: Log,
         meter: DNSMeter,
-        prepared: PreparedReplies | None,
+        prepared_replies: PreparedReplies | None,
         general: Callable[[bytes, Address, Send], None],
     ) -> None:
-        self._reads = reads
+        self._reads = fast_path
         self._rows = rows
         self._clock = clock
         self._random = draw
         self._meter = meter
-        self._prepared = prepared
+        self._prepared = prepared_replies
         self._general_path = general
         self._lookups = Lookups(SUSPENDING_CALLER, config, clock, draw, _NoRecursion(), log, stale=meter.record_stale)
         self._known_lookups = ReadCache[Hashable, _KnownLookup](CACHE_BYTES_MAX)

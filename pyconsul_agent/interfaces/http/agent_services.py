@@ -155,8 +155,8 @@ class AgentServices(Handlers):
         document = service_json(service, self._defaults.datacenter, with_hash=True)
         return self._json(document, request, headers={"X-Consul-Contenthash": document["ContentHash"]})
 
-    async def _wait_for_change(self, identity: str, known: str, limit_s: float) -> None:
-        """Wait until the service's hash differs from `known`, within the usual limits of a blocking query."""
+    async def _wait_for_change(self, identity: str, known_hash: str, limit_s: float) -> None:
+        """Wait until the service's hash differs from `known_hash`, within the usual limits of a blocking query."""
         state = self._registry.state
         changes = Notifier()
 
@@ -165,7 +165,7 @@ class AgentServices(Handlers):
                 changes.notify()
 
         def has_changed() -> bool:
-            return (service := state.service(identity)) is None or content_hash(service) != known
+            return (service := state.service(identity)) is None or content_hash(service) != known_hash
 
         state.watch(notify)
         try:
@@ -179,7 +179,7 @@ class AgentServices(Handlers):
         body = decode_body(request, ServiceDefinition)
         reject_unsupported_fields(body, self._defaults)
         has_new_wording = self._defaults.presented.reworded_registration_errors
-        for fault in definition_faults(body, reworded=has_new_wording):
+        for fault in definition_faults(body, newer_wording=has_new_wording):
             if fault.about in FAULT_RESPONSES:
                 status, text = FAULT_RESPONSES[fault.about]
                 if fault.about == "proxy" and has_new_wording:
@@ -342,7 +342,7 @@ class AgentServices(Handlers):
 
     async def health_by_id(self, request: Request) -> Response:
         """Return the health of one local service, as status code and body."""
-        identity = name_in_path(request, "/v1/agent/health/service/id/", "Missing serviceID", 500, prefixed=True)
+        identity = name_in_path(request, "/v1/agent/health/service/id/", "Missing serviceID", 500, add_prefix=True)
         service = self._registry.state.service(identity)
         if service is None:
             reason = f"ServiceId {identity} not found"
@@ -359,7 +359,7 @@ class AgentServices(Handlers):
 
     async def health_by_name(self, request: Request) -> Response:
         """Return the health of all local instances of a service; the worst sets the status code."""
-        name = name_in_path(request, "/v1/agent/health/service/name/", "Missing service Name", 500, prefixed=True)
+        name = name_in_path(request, "/v1/agent/health/service/name/", "Missing service Name", 500, add_prefix=True)
         require_allowed(request.rights.service_read(name), "service:read", name)
         results = [
             self._health_of(service)
@@ -391,11 +391,11 @@ class AgentServices(Handlers):
         )
         return status, document
 
-    def _health_response(self, request: Request, status: str, shown: Any) -> Response:
+    def _health_response(self, request: Request, status: str, payload: Any) -> Response:
         headers = {"X-Consul-Reason": status}
         if _wants_text(request):
             return Response(HTTP_STATUS_BY_HEALTH[status], status.encode(), "text/plain", headers)
-        return self._json(shown, request, status=HTTP_STATUS_BY_HEALTH[status], headers=headers)
+        return self._json(payload, request, status=HTTP_STATUS_BY_HEALTH[status], headers=headers)
 
     def _empty_list_response(
         self, entries: Iterable[Any], request: Request, keep: Callable[[Request, Any], object]
@@ -445,7 +445,7 @@ def _refuse_negative_failures(checks: Iterable[CheckType]) -> None:
 def _rejection_error(error: ValueError, defaults: Defaults) -> HTTPError:
     """Return the HTTP error for a definition that the registry rejected."""
     if isinstance(error, NoSidecarPort) and not defaults.presented.plain_sidecar_port_error:
-        return HTTPError(500, f"Invalid SidecarService: {error}", prefixed=True)
+        return HTTPError(500, f"Invalid SidecarService: {error}", add_prefix=True)
     text = str(error)
     return HTTPError(400 if text.startswith("Invalid check: ") else 500, text)
 

@@ -43,7 +43,7 @@ class Authorization:
 
     async def authorize(self, request: Request) -> Response:
         """Check whether the holder of an identity may connect to a service of this agent."""
-        body = decode_body(request, ConnectAuthorizeRequest, prefixed=True)
+        body = decode_body(request, ConnectAuthorizeRequest, add_prefix=True)
         if not body.target:
             raise bad_request("Target service must be specified")
         require_allowed(request.rights.service_write(body.target), "service:write", body.target)

@@ -135,16 +135,16 @@ class Catalog(CachingHandlers):
 
         An `Address` is accepted and ignored.
         """
-        body = self._decode_write_request(DeregisterRequest, request, ignored="address")
+        body = self._decode_write_request(DeregisterRequest, request, ignored_field="address")
         await self._caller.call(CATALOG_DEREGISTER, body)
         return self._json(True, request)
 
-    def _decode_write_request(self, form: type[BodyT], request: Request, *, ignored: str = "") -> BodyT:
+    def _decode_write_request(self, form: type[BodyT], request: Request, *, ignored_field: str = "") -> BodyT:
         refuse_namespaces(request)
         try:
             value = parse(request.body)
             if isinstance(value, dict):
-                value = {name: item for name, item in value.items() if name.lower() != ignored}
+                value = {name: item for name, item in value.items() if name.lower() != ignored_field}
             body = decode(form, value)
         except ValueError as error:
             enterprise = (
@@ -292,12 +292,12 @@ class Catalog(CachingHandlers):
         request: Request,
         value: object,
         meta: QueryMeta,
-        asked: QueryOptions,
+        options: QueryOptions,
         headers: Mapping[str, str] = NO_HEADERS,
-        each: Callable[[Any], object] | None = None,
+        render_row: Callable[[Any], object] | None = None,
     ) -> Response:
-        all_headers = {**meta_headers(meta, asked), **headers}
-        return json_response(value, request, headers=all_headers, pretty=self._defaults.pretty, each=each)
+        all_headers = {**meta_headers(meta, options), **headers}
+        return json_response(value, request, headers=all_headers, pretty=self._defaults.pretty, each=render_row)
 
 
 BodyT = TypeVar("BodyT", RegisterRequest, DeregisterRequest)

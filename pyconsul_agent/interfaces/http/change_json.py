@@ -56,38 +56,38 @@ def change_json(change: Change, style: RenderOptions) -> Ordered:
     return document
 
 
-def _add_key_fields(shown: Ordered, change: Change, values: bool) -> None:
-    shown.update(Key=_decode_key(change.key), Flags=change.flags, Session=change.session, HasValue=change.has_value)
+def _add_key_fields(document: Ordered, change: Change, values: bool) -> None:
+    document.update(Key=_decode_key(change.key), Flags=change.flags, Session=change.session, HasValue=change.has_value)
     if change.previous_session:
-        shown["PreviousSession"] = change.previous_session
+        document["PreviousSession"] = change.previous_session
     if values and change.has_value:
-        shown["Value"] = change.value or b""
+        document["Value"] = change.value or b""
     if change.previous_index:
-        shown["Previous"] = previous = Ordered(Index=change.previous_index, Flags=change.previous_flags)
+        document["Previous"] = previous = Ordered(Index=change.previous_index, Flags=change.previous_flags)
         if values:
             previous["Value"] = change.previous_value or b""
 
 
-def _add_catalog_fields(shown: Ordered, change: Change) -> None:
-    shown["Node"] = change.node
+def _add_catalog_fields(document: Ordered, change: Change) -> None:
+    document["Node"] = change.node
     if change.kind != "node":
-        shown.update(ServiceID=change.service_id, ServiceName=change.service_name)
+        document.update(ServiceID=change.service_id, ServiceName=change.service_name)
     if change.kind == "check":
-        shown.update(CheckID=change.check_id, Status=change.status, PreviousStatus=change.previous_status)
+        document.update(CheckID=change.check_id, Status=change.status, PreviousStatus=change.previous_status)
     if change.output:
-        shown["Output"] = change.output
+        document["Output"] = change.output
 
 
-def _add_config_entry(shown: Ordered, change: Change, style: RenderOptions) -> None:
+def _add_config_entry(document: Ordered, change: Change, style: RenderOptions) -> None:
     def entry(body: bytes) -> Any:
         decoded_entry = msgpack.decode(ConfigEntryResponse, body).entry
         return None if decoded_entry is None else entry_json(decoded_entry, style.presented)
 
-    shown.update(Type=change.type, Name=change.name, HasValue=change.has_value)
+    document.update(Type=change.type, Name=change.name, HasValue=change.has_value)
     if change.value:
-        shown["Entry"] = entry(change.value)
+        document["Entry"] = entry(change.value)
     if change.previous_index:
-        shown["Previous"] = previous = Ordered(Index=change.previous_index)
+        document["Previous"] = previous = Ordered(Index=change.previous_index)
         if change.previous_value:
             previous["Entry"] = entry(change.previous_value)
 

@@ -257,35 +257,35 @@ class Changes(ServerHandlers):
             **fields,
         )
 
-    async def _call(self, asked: ChangesRequest) -> IndexedChanges:
+    async def _call(self, rpc_request: ChangesRequest) -> IndexedChanges:
         """Read changes from a server. Raises ConsulError.
 
         If a follower cannot serve a stale read, ask the leader. The reader may have received its position from a server
         that is further ahead, so that this follower is merely behind.
         """
         try:
-            reply = await read(self._caller, HISTORY_CHANGES, asked, error_headers=False)
+            reply = await read(self._caller, HISTORY_CHANGES, rpc_request, error_headers=False)
         except UnknownMethod:
             reply = IndexedChanges(gone=NO_JOURNAL, disabled=True)
         is_earlier = not (reply.gone or reply.knows_actors)
-        is_too_old = is_earlier and _needs_actors(asked)
-        if (reply.gone or is_too_old or (is_earlier and asked.history)) and asked.allow_stale:
-            return await self._call(replace(asked, allow_stale=False, max_stale_duration=Duration(0)))
+        is_too_old = is_earlier and _needs_actors(rpc_request)
+        if (reply.gone or is_too_old or (is_earlier and rpc_request.history)) and rpc_request.allow_stale:
+            return await self._call(replace(rpc_request, allow_stale=False, max_stale_duration=Duration(0)))
         if is_too_old:
             raise RPCError(OLD_SERVER_ERROR)
         return reply
 
-    async def _read_next_part(self, asked: ChangesRequest, cut: IndexedChanges) -> IndexedChanges:
+    async def _read_next_part(self, rpc_request: ChangesRequest, cut: IndexedChanges) -> IndexedChanges:
         """Read the next part of a commit that deleted more keys than fit in one reply."""
         return await self._call(
-            replace(_request_after(asked, cut.index), history=cut.history, rest=cut.rest, limit=BUFFERED_ROWS_MAX)
+            replace(_request_after(rpc_request, cut.index), history=cut.history, rest=cut.rest, limit=BUFFERED_ROWS_MAX)
         )
 
-    async def _read_after(self, asked: ChangesRequest, index: int, mark: bytes) -> IndexedChanges:
+    async def _read_after(self, rpc_request: ChangesRequest, index: int, mark: bytes) -> IndexedChanges:
         """Read the changes that follow commit `index`, or that follow the change identified by `mark` within it."""
         if not mark:
-            return await self._call(_request_after(asked, index))
-        reply = await self._call(replace(_request_after(asked, index - 1), allow_stale=False))
+            return await self._call(_request_after(rpc_request, index))
+        reply = await self._call(replace(_request_after(rpc_request, index - 1), allow_stale=False))
         while not reply.gone:
             if reply.index < index:
                 raise RPCError(f"the leader has not applied index {index} yet")
@@ -296,11 +296,11 @@ class Changes(ServerHandlers):
                     return replace(reply, changes=changes[position + 1 :])
             if reply.index > index or not reply.rest:
                 return replace(reply, gone=NO_SUCH_EVENT)
-            reply = await self._read_next_part(asked, reply)
+            reply = await self._read_next_part(rpc_request, reply)
         return reply
 
     async def _stream_document(
-        self, asked: ChangesRequest, reply: IndexedChanges, style: RenderOptions
+        self, rpc_request: ChangesRequest, reply: IndexedChanges, style: RenderOptions
     ) -> AsyncIterator[bytes]:
         """Stream a large response, fetching each part when the client is ready for it.
 
@@ -315,15 +315,21 @@ class Changes(ServerHandlers):
                 comma = b","
             if not reply.rest:
                 break
-            reply = await self._read_next_part(asked, reply)
+            reply = await self._read_next_part(rpc_request, reply)
             if reply.gone:
                 raise RPCError(reply.gone)
         yield b"]}"
 
-    async def _stream(self, asked: ChangesRequest, reply: IndexedChanges, style: RenderOptions) -> AsyncIterator[bytes]:
+    async def _stream(
+        self, rpc_request: ChangesRequest, reply: IndexedChanges, style: RenderOptions
+    ) -> AsyncIterator[bytes]:
         """Yield one server-sent event for each change, with an ID from which the stream can be resumed."""
-        wait = min(asked.max_query_time, HEARTBEAT_INTERVAL) if asked.max_query_time > 0 else HEARTBEAT_INTERVAL
-        asked = replace(asked, follows=True, newest=False, max_query_time=wait)
+        wait = (
+            min(rpc_request.max_query_time, HEARTBEAT_INTERVAL)
+            if rpc_request.max_query_time > 0
+            else HEARTBEAT_INTERVAL
+        )
+        rpc_request = replace(rpc_request, follows=True, newest=False, max_query_time=wait)
         while not reply.gone:
             if _is_large(reply, SLICE_ROWS):
                 await self._pacer.wait_turn()
@@ -334,9 +340,11 @@ class Changes(ServerHandlers):
                 yield await self._render(_events, reply, style)
             try:
                 if reply.rest:
-                    reply = await self._read_next_part(asked, reply)
+                    reply = await self._read_next_part(rpc_request, reply)
                 else:
-                    position = replace(asked, after=reply.index, history=reply.history, min_query_index=reply.index)
+                    position = replace(
+                        rpc_request, after=reply.index, history=reply.history, min_query_index=reply.index
+                    )
                     reply = await self._call(position)
             except ConsulError as error:
                 yield _failure_event(error)
@@ -394,10 +402,10 @@ def _parse_newer_filters(request: Request, kinds: tuple[str, ...]) -> dict[str, 
     return {**texts, "since_ns": since_ns, "until_ns": until_ns, "node_checks": _is_flag_set(request, "node-checks")}
 
 
-def _needs_actors(asked: ChangesRequest) -> bool:
+def _needs_actors(rpc_request: ChangesRequest) -> bool:
     """Return whether an older server that ignores the newer filters would return wrong, not just partial, results."""
-    narrows = asked.op or asked.actor or asked.since_ns or asked.until_ns
-    return bool(narrows or {"config", "acl"} & {*(asked.kinds or ())})
+    narrows = rpc_request.op or rpc_request.actor or rpc_request.since_ns or rpc_request.until_ns
+    return bool(narrows or {"config", "acl"} & {*(rpc_request.kinds or ())})
 
 
 def _parse_time_ns(text: str, name: str) -> int:
@@ -419,12 +427,12 @@ def _is_flag_set(request: Request, name: str) -> bool:
     return name in request.query and request.query.get(name).lower() not in ("false", "0")
 
 
-def _non_blocking(asked: ChangesRequest) -> ChangesRequest:
-    return replace(asked, min_query_index=0, max_query_time=Duration(0))
+def _non_blocking(rpc_request: ChangesRequest) -> ChangesRequest:
+    return replace(rpc_request, min_query_index=0, max_query_time=Duration(0))
 
 
-def _request_after(asked: ChangesRequest, index: int) -> ChangesRequest:
-    return replace(_non_blocking(asked), follows=True, after=index, newest=False)
+def _request_after(rpc_request: ChangesRequest, index: int) -> ChangesRequest:
+    return replace(_non_blocking(rpc_request), follows=True, after=index, newest=False)
 
 
 def _gone_json(reply: IndexedChanges) -> Ordered:
@@ -433,8 +441,8 @@ def _gone_json(reply: IndexedChanges) -> Ordered:
     return Ordered(Index=reply.index, History=reply.history, Reason=reply.gone)
 
 
-def _json_line(shown: Ordered) -> bytes:
-    return gojson.encode(shown).rstrip()
+def _json_line(document: Ordered) -> bytes:
+    return gojson.encode(document).rstrip()
 
 
 def _is_large(reply: IndexedChanges, rows: int) -> bool:
@@ -470,15 +478,15 @@ def _event_pieces(reply: IndexedChanges, style: RenderOptions) -> Iterator[bytes
     next_indexes = chain((change.index for change in islice(changes, 1, None)), [reply.index if reply.rest else 0])
     for batch in batches(changes):
         yield b"".join(
-            _render_event(change, style, history, ends=next(next_indexes) != change.index) for change in batch
+            _render_event(change, style, history, is_last=next(next_indexes) != change.index) for change in batch
         )
     if not reply.rest and (not changes or changes[-1].index != reply.index):
         yield b"id: %d%s\n\n" % (reply.index, history)
 
 
-def _render_event(change: Change, style: RenderOptions, history: bytes, *, ends: bool) -> bytes:
-    """Render one event. `ends` says whether the change is the last of its commit."""
-    hash_suffix = b"" if ends else b"-" + _change_hash(change)
+def _render_event(change: Change, style: RenderOptions, history: bytes, *, is_last: bool) -> bytes:
+    """Render one event. `is_last` says whether the change is the last of its commit."""
+    hash_suffix = b"" if is_last else b"-" + _change_hash(change)
     return b"id: %d%s%s\ndata: %s\n\n" % (change.index, hash_suffix, history, _json_line(change_json(change, style)))
 
 

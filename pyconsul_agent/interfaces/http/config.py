@@ -56,21 +56,21 @@ UNSET_GATEWAY_KEYS: dict[str, Any] = {
 """The values that the current Go client sends for unset post-1.16 fields of API gateways and HTTP routes."""
 
 
-def _struct_for_kind(kind: str, presented: Presented) -> type[ConfigEntry] | None:
+def _struct_for_kind(kind: str, presented_version: Presented) -> type[ConfigEntry] | None:
     """Return the struct for a kind.
 
     Newer kinds are decoded under 1.16 too, so the error can name the version they need.
     """
-    return struct_for_kind(kind) if presented.later_entries or kind in REFERENCE_KINDS else None
+    return struct_for_kind(kind) if presented_version.later_entries or kind in REFERENCE_KINDS else None
 
 
-def _is_hidden_kind(kind: str, presented: Presented) -> bool:
+def _is_hidden_kind(kind: str, presented_version: Presented) -> bool:
     """Return True for a kind that we know, but the presented version of Consul does not."""
     required_flag = KINDS[kind].needs if kind in KINDS else ""
-    return bool(required_flag) and not getattr(presented, required_flag)
+    return bool(required_flag) and not getattr(presented_version, required_flag)
 
 
-def decode_entry(value: Any, presented: Presented = DEFAULT) -> ConfigEntry:
+def decode_entry(value: Any, presented_version: Presented = DEFAULT) -> ConfigEntry:
     """Decode a config entry from plain JSON values. Raises ValueError with Consul's messages."""
     if not isinstance(value, dict):
         mapstructure.decode(MeshConfigEntry, value)  # raises an error that names the expected type
@@ -79,7 +79,7 @@ def decode_entry(value: Any, presented: Presented = DEFAULT) -> ConfigEntry:
         raise ValueError("Payload does not contain a kind/Kind key at the top level")
     if not isinstance(kind, str):
         raise ValueError("Kind value in payload is not a string")
-    form = _struct_for_kind(kind, presented)
+    form = _struct_for_kind(kind, presented_version)
     if form is None:
         raise ValueError(f"invalid config entry kind: {kind}")
     derived_fields = ["hash"]
@@ -87,17 +87,17 @@ def decode_entry(value: Any, presented: Presented = DEFAULT) -> ConfigEntry:
         derived_fields.append("kind")
     if kind == MESH:
         derived_fields.append("name")
-    if form is ProxyConfigEntry and presented.ignores_proxy_protocol_key:
+    if form is ProxyConfigEntry and presented_version.ignores_proxy_protocol_key:
         derived_fields.append("protocol")
     value = {name: item for name, item in value.items() if name.lower() not in derived_fields}
-    if presented.unset_gateway_keys and kind in (API_GATEWAY, HTTP_ROUTE):
+    if presented_version.unset_gateway_keys and kind in (API_GATEWAY, HTTP_ROUTE):
         value = _without_unset(value)
-    entry, unused_keys = mapstructure.decode(form, value, newer_fields=presented.later_entries)
+    entry, unused_keys = mapstructure.decode(form, value, newer_fields=presented_version.later_entries)
     foreign = sorted(name for name in unused_keys if name.replace("_", "").lower() not in INDEX_FIELDS)
     if isinstance(entry, ProxyConfigEntry) and entry.logged_protocol is not None:
         foreign += [name for name in value if name.lower() == "protocol"]  # it belongs in `Config`
     if foreign:
-        raise ValueError(multi_error([_invalid_key_message(name, presented) for name in foreign]))
+        raise ValueError(multi_error([_invalid_key_message(name, presented_version) for name in foreign]))
     # compat: a null in `Config` crashes every Consul 1.10 server in the cluster, and again on each restart.
     if isinstance(entry, ProxyConfigEntry) and _has_null(entry.config or {}):
         raise ValueError("Config may not contain null")
@@ -113,8 +113,8 @@ def _without_unset(value: Any, depth: int = 0) -> Any:
     return [_without_unset(item, depth + 1) for item in value] if isinstance(value, list) else value
 
 
-def _invalid_key_message(key: str, presented: Presented) -> str:
-    is_namespace = presented.reworded_entry_errors and key.lower().endswith("namespace")
+def _invalid_key_message(key: str, presented_version: Presented) -> str:
+    is_namespace = presented_version.reworded_entry_errors and key.lower().endswith("namespace")
     return f"invalid config key {quote(key)}" + (", namespaces are a consul enterprise feature" if is_namespace else "")
 
 
@@ -124,11 +124,11 @@ def _has_null(value: Any) -> bool:
     return any(map(_has_null, value)) if isinstance(value, list) else value is None
 
 
-def entry_json(entry: ConfigEntry, presented: Presented = DEFAULT) -> Any:
+def entry_json(entry: ConfigEntry, presented_version: Presented = DEFAULT) -> Any:
     """Return the JSON form of an entry. Consul 1.16 shows two of its newer fields even when they are empty."""
     if entry_kind(entry) in WITHOUT_KIND:
         return Ordered({"Kind": entry_kind(entry), **_preserve_order(render(entry))})
-    if not presented.empty_entry_fields or not isinstance(entry, ProxyConfigEntry | ServiceConfigEntry):
+    if not presented_version.empty_entry_fields or not isinstance(entry, ProxyConfigEntry | ServiceConfigEntry):
         return entry
     document = _preserve_order(render(entry))
     if isinstance(entry, ProxyConfigEntry):
@@ -143,17 +143,17 @@ def entry_json(entry: ConfigEntry, presented: Presented = DEFAULT) -> Any:
     return document
 
 
-def _preserve_order(rendered: Any) -> Any:
+def _preserve_order(value: Any) -> Any:
     """Wrap a rendered value so that its members keep their order when it is rendered again."""
-    if isinstance(rendered, dict):
-        return Ordered({name: _preserve_order(item) for name, item in rendered.items()})
-    return [_preserve_order(item) for item in rendered] if isinstance(rendered, list) else rendered
+    if isinstance(value, dict):
+        return Ordered({name: _preserve_order(item) for name, item in value.items()})
+    return [_preserve_order(item) for item in value] if isinstance(value, list) else value
 
 
-def _with_json_field(shown: Ordered, name: str, empty: Any, *, after: str) -> Ordered:
-    members = list(shown.items())
-    if name not in shown:
-        members.insert(list(shown).index(after) + 1 if after in shown else 0, (name, empty))
+def _with_json_field(document: Ordered, name: str, empty: Any, *, after: str) -> Ordered:
+    members = list(document.items())
+    if name not in document:
+        members.insert(list(document).index(after) + 1 if after in document else 0, (name, empty))
     return Ordered(members)
 
 
@@ -209,18 +209,18 @@ class ConfigEntries(ServerHandlers):
             return text_response(words, status=404, headers=meta_headers(reply))
         return self._json(entry_json(reply.entry, presented), request, meta_headers(reply))
 
-    async def _list(self, asked: ConfigEntryQuery) -> IndexedConfigEntries | IndexedGenericConfigEntries:
+    async def _list(self, query: ConfigEntryQuery) -> IndexedConfigEntries | IndexedGenericConfigEntries:
         """List config entries.
 
         Listing all kinds uses a different RPC, because a `ConfigEntry.List` reply holds only one kind.
         """
-        if asked.filter and self._defaults.presented.entry_filter:
+        if query.filter and self._defaults.presented.entry_filter:
             require_of_servers("entry_filter", "filter", self._defaults)
-        if asked.kind or (asked.filter and self._defaults.presented.entry_filter):
-            return await read(self._caller, CONFIG_ENTRY_LIST, asked, error_headers=False)
+        if query.kind or (query.filter and self._defaults.presented.entry_filter):
+            return await read(self._caller, CONFIG_ENTRY_LIST, query, error_headers=False)
         gate = self._defaults.gate
         kinds = tuple(kind for kind, row in KINDS.items() if not (row.needs and gate.refusal(row.needs, "")))
-        of_all = convert_struct(asked, ConfigEntryListAllRequest, kinds=kinds, knows_header_fields=True)
+        of_all = convert_struct(query, ConfigEntryListAllRequest, kinds=kinds, knows_header_fields=True)
         return await read(self._caller, CONFIG_ENTRY_LIST_ALL, of_all, error_headers=False)
 
     async def delete(self, request: Request) -> Response:

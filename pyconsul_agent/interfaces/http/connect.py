@@ -53,7 +53,7 @@ class Connect(ServerHandlers):
     async def chain(self, request: Request) -> Response:
         """Return the compiled discovery chain of a service, with overrides in the body of a POST."""
         fields = self._read_fields(request)
-        name = name_in_path(request, CHAIN_PATH, "Missing chain name", prefixed=True)
+        name = name_in_path(request, CHAIN_PATH, "Missing chain name", add_prefix=True)
         rpc_request = DiscoveryChainRequest(
             name=name,
             evaluate_in_datacenter=request.query.get("compile-dc"),
@@ -83,7 +83,7 @@ class Connect(ServerHandlers):
     async def federation_state(self, request: Request) -> Response:
         """Read the federation state of one datacenter."""
         fields: ReadFields = read_fields(request, self._defaults)
-        name = name_in_path(request, FEDERATION_PATH, "Missing datacenter name", prefixed=True)
+        name = name_in_path(request, FEDERATION_PATH, "Missing datacenter name", add_prefix=True)
         rpc_request = FederationStateQuery(target_datacenter=name, **fields)
         reply = await read(self._caller, FEDERATION_STATE_GET, rpc_request)
         if reply.state is None:
@@ -105,7 +105,7 @@ def _chain_json(chain: CompiledDiscoveryChain | None) -> object:
     return Ordered(document, AutoVirtualIPs=chain.auto_virtual_ips, ManualVirtualIPs=chain.manual_virtual_ips)
 
 
-def _with_overrides(asked: DiscoveryChainRequest, body: bytes) -> DiscoveryChainRequest:
+def _with_overrides(rpc_request: DiscoveryChainRequest, body: bytes) -> DiscoveryChainRequest:
     try:
         overrides, _ = mapstructure.decode(DiscoveryChainRequest, parse(body))
     except ValueError as error:
@@ -113,7 +113,7 @@ def _with_overrides(asked: DiscoveryChainRequest, body: bytes) -> DiscoveryChain
     if overrides.override_mesh_gateway.mode not in GATEWAY_MODES:
         raise HTTPError(400, "Invalid OverrideMeshGateway.Mode parameter")
     return replace(
-        asked,
+        rpc_request,
         override_protocol=overrides.override_protocol,
         override_connect_timeout=overrides.override_connect_timeout,
         override_mesh_gateway=overrides.override_mesh_gateway,

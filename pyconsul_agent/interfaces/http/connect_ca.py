@@ -34,7 +34,7 @@ class LeafSource(Protocol):
     """A callable that returns a service's leaf certificate."""
 
     def __call__(
-        self, service: str, asked: DCSpecificRequest, dns_names: tuple[str, ...] = ()
+        self, service: str, request: DCSpecificRequest, dns_names: tuple[str, ...] = ()
     ) -> Awaitable[CacheResult[IssuedCert]]: ...
 
 
@@ -87,7 +87,7 @@ class CAEndpoints(CachingHandlers):
 
     async def set_configuration(self, request: Request) -> Response:
         """Replace the configuration of the CA; a new key rotates the root."""
-        config = decode_body(request, CAConfiguration, prefixed=True)
+        config = decode_body(request, CAConfiguration, add_prefix=True)
         datacenter, token = request_datacenter(request, self._defaults), request_token(request, self._defaults)
         await self._caller.call(
             CONNECT_CA_CONFIGURATION_SET, CARequest(datacenter=datacenter, token=token, config=config)

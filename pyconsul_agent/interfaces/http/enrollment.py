@@ -107,10 +107,12 @@ class EnrollmentEndpoints:
         return rpc_request
 
     async def _call_and_respond(
-        self, request: Request, method: Method[OperatorRequest, Any], asked: OperatorRequest
+        self, request: Request, method: Method[OperatorRequest, Any], rpc_request: OperatorRequest
     ) -> Response:
         try:
-            reply = await self._delegate.call(method, replace(asked, token=request_token(request, self._defaults)))
+            reply = await self._delegate.call(
+                method, replace(rpc_request, token=request_token(request, self._defaults))
+            )
         except UnknownMethod:
             problem = "a server runs an older release that lacks this operation: upgrade all servers"
             raise bad_request(problem, ErrorCode.UNSUPPORTED) from None
@@ -118,4 +120,4 @@ class EnrollmentEndpoints:
 
 
 def _decode_request(request: Request) -> OperatorRequest:
-    return decode_body(request, OperatorRequest, prefixed=True)
+    return decode_body(request, OperatorRequest, add_prefix=True)

@@ -64,24 +64,28 @@ class CachingHandlers(ServerHandlers):
         self._cache = cache
 
 
-def name_in_path(request: Request, prefix: str, missing: str, status: int = 400, *, prefixed: bool = False) -> str:
+def name_in_path(request: Request, prefix: str, missing: str, status: int = 400, *, add_prefix: bool = False) -> str:
     """Return the part of the path after `prefix`. Raises HTTPError with the message `missing` if it is empty."""
     if name := request.path.removeprefix(prefix):
         return name
-    raise HTTPError(status, missing, prefixed=prefixed)
+    raise HTTPError(status, missing, add_prefix=add_prefix)
 
 
-def decode_body(request: Request, form: type[T], failed: str = DECODE_ERROR_PREFIX, *, prefixed: bool = False) -> T:
-    """Decode the JSON body into a struct. Raises HTTPError 400, with `failed` before the reason."""
+def decode_body(
+    request: Request, form: type[T], error_prefix: str = DECODE_ERROR_PREFIX, *, add_prefix: bool = False
+) -> T:
+    """Decode the JSON body into a struct. Raises HTTPError 400, with `error_prefix` before the reason."""
     try:
         return decode(form, parse(request.body))
     except ValueError as error:
-        raise HTTPError(400, f"{failed}: {error}", prefixed=prefixed) from None
+        raise HTTPError(400, f"{error_prefix}: {error}", add_prefix=add_prefix) from None
 
 
-def parse_parameter(read: Callable[[str], T], text: str, status: int, failed: str = "", *, prefixed: bool = False) -> T:
-    """Parse a parameter's value with `read`. Raises HTTPError, with `failed` before the reason."""
+def parse_parameter(
+    read: Callable[[str], T], text: str, status: int, error_prefix: str = "", *, add_prefix: bool = False
+) -> T:
+    """Parse a parameter's value with `read`. Raises HTTPError, with `error_prefix` before the reason."""
     try:
         return read(text)
     except ValueError as error:
-        raise HTTPError(status, f"{failed}{error}", prefixed=prefixed) from None
+        raise HTTPError(status, f"{error_prefix}{error}", add_prefix=add_prefix) from None

@@ -113,25 +113,25 @@ class Health(CachingHandlers):
         rpc_request = service_request(request, self._defaults, "/v1/health/ingress/")
         return await self._instances(request, replace(rpc_request, ingress=True))
 
-    async def _instances(self, request: Request, asked: ServiceSpecificRequest) -> Response:
-        is_streamed = self._is_streamed(asked)
+    async def _instances(self, request: Request, rpc_request: ServiceSpecificRequest) -> Response:
+        is_streamed = self._is_streamed(rpc_request)
         # Consistent reads go to the leader, although Consul 1.10 serves them from the subscription.
-        if asked.use_cache or (is_streamed and self._cache.streams and not asked.require_consistent):
-            cache_result = await self._cache.get(cache.HEALTH_NODES, asked)
+        if rpc_request.use_cache or (is_streamed and self._cache.streams and not rpc_request.require_consistent):
+            cache_result = await self._cache.get(cache.HEALTH_NODES, rpc_request)
             reply, rendering, cache_headers = (
                 cache_result.value,
                 cache_result.rendering,
-                cache_result.headers if asked.use_cache else {},
+                cache_result.headers if rpc_request.use_cache else {},
             )
             is_current = cache_result.is_current
         else:
-            reply = await read(self._caller, HEALTH_SERVICE_NODES, asked, error_headers=False)
+            reply = await read(self._caller, HEALTH_SERVICE_NODES, rpc_request, error_headers=False)
             rendering, cache_headers, is_current = None, {}, None
-        reply = translate_addresses(reply, translation_datacenter(asked), self._defaults)
+        reply = translate_addresses(reply, translation_datacenter(rpc_request), self._defaults)
         if is_streamed and not self._cache.streams:
             reply = replace(reply, known_leader=False, last_contact=Duration(0), backend=STREAMING_BACKEND)
-        headers = {**meta_headers(reply, asked), **cache_headers}
-        nodes = rows_of_peer(reply.nodes or (), asked.peer_name)
+        headers = {**meta_headers(reply, rpc_request), **cache_headers}
+        nodes = rows_of_peer(reply.nodes or (), rpc_request.peer_name)
         passing, pretty = _parse_passing(request, headers), self._defaults.pretty or "pretty" in request.query
         render_row = _newer_instance_json if self._defaults.presented.empty_peer_fields else _instance_json
         if len(nodes) > LARGE_ROW_COUNT or rendering is None:
@@ -141,23 +141,23 @@ class Health(CachingHandlers):
         body = rendering.get((bool(nodes), passing, pretty), render)
         return Response(200, body, JSON, headers, is_current=is_current)
 
-    def _is_streamed(self, asked: ServiceSpecificRequest) -> bool:
+    def _is_streamed(self, rpc_request: ServiceSpecificRequest) -> bool:
         """Return True if Consul would serve this read from a subscription, which has no leader information.
 
         compat: a client agent does the same. A server uses a blocking query, with an identical response.
         """
-        can_wait = asked.use_cache or asked.min_query_index > 0
-        return self._defaults.use_streaming and can_wait and cache.can_be_followed(asked)
+        can_wait = rpc_request.use_cache or rpc_request.min_query_index > 0
+        return self._defaults.use_streaming and can_wait and cache.can_be_followed(rpc_request)
 
-    def _checks_response(self, request: Request, reply: IndexedHealthChecks, asked: QueryOptions) -> Response:
-        checks, headers = reply.health_checks or (), meta_headers(reply, asked)
+    def _checks_response(self, request: Request, reply: IndexedHealthChecks, options: QueryOptions) -> Response:
+        checks, headers = reply.health_checks or (), meta_headers(reply, options)
         return json_response(checks, request, headers=headers, pretty=self._defaults.pretty, each=check_json)
 
 
 def _instances_json(
-    nodes: Sequence[CheckServiceNode], passing: bool, pretty: bool, each: Callable[[CheckServiceNode], object]
+    nodes: Sequence[CheckServiceNode], passing: bool, pretty: bool, render_row: Callable[[CheckServiceNode], object]
 ) -> bytes:
-    return gojson.encode(list(map(each, run_steps(only_passing(nodes)) if passing else nodes)), pretty=pretty)
+    return gojson.encode(list(map(render_row, run_steps(only_passing(nodes)) if passing else nodes)), pretty=pretty)
 
 
 def _instance_json(node: CheckServiceNode) -> CheckServiceNode:

@@ -128,9 +128,9 @@ class Intentions(ServerHandlers):
             request, await self._get(rpc_request, whole_text=self._defaults.presented.forwarded_unknown_intention_500)
         )
 
-    async def _get(self, asked: IntentionQueryRequest, *, whole_text: bool = False) -> IndexedIntentions:
+    async def _get(self, rpc_request: IntentionQueryRequest, *, whole_text: bool = False) -> IndexedIntentions:
         try:
-            return await read(self._caller, INTENTION_GET, asked, error_headers=False)
+            return await read(self._caller, INTENTION_GET, rpc_request, error_headers=False)
         except ConsulError as error:
             text = str(error)
             if text == NOT_FOUND or (NOT_FOUND in text and not whole_text):

@@ -59,7 +59,7 @@ class Keyring:
         return Response()
 
     async def _run_key_operation(self, request: Request, operation: str) -> Sequence[KeyringResponse]:
-        key = "" if operation == "list" else decode_body(request, _KeyRequestBody, prefixed=True).key
+        key = "" if operation == "list" else decode_body(request, _KeyRequestBody, add_prefix=True).key
         rpc_request = KeyringRequest(
             operation=operation,
             key=key,

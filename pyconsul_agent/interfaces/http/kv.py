@@ -136,27 +136,27 @@ class KV:
             return Response(200, reply.entries[0].value or b"", "text/plain", {**headers, **RAW_HEADERS})
         return json_response(reply.entries, request, headers=headers, pretty=self._defaults.pretty, each=_entry_json)
 
-    async def _list_keys(self, request: Request, prefix: bytes, asked: KeyListRequest) -> Response:
-        asked = replace(asked, seperator=_separator(request))
-        reply = await read(self._caller, KVS_LIST_KEYS, asked, error_headers=False)
+    async def _list_keys(self, request: Request, prefix: bytes, rpc_request: KeyListRequest) -> Response:
+        rpc_request = replace(rpc_request, seperator=_separator(request))
+        reply = await read(self._caller, KVS_LIST_KEYS, rpc_request, error_headers=False)
         headers = meta_headers(reply)
         if not reply.keys and prefix:
             return Response(404, headers=headers)
         return json_response(reply.keys or (), request, headers=headers, pretty=self._defaults.pretty)
 
-    async def _page_response(self, request: Request, asked: KeyPageRequest) -> Response:
-        asked = replace(
-            asked,
+    async def _page_response(self, request: Request, page_request: KeyPageRequest) -> Response:
+        page_request = replace(
+            page_request,
             names_only="keys" in request.query,
             seperator=_separator(request),
             limit=parse_limit(request, PAGE_MAX),
             after=request.query.get("after").encode("utf-8", "surrogateescape"),
         )
-        reply = await read_page(self._caller, asked)
+        reply = await read_page(self._caller, page_request)
         headers, pretty = meta_headers(reply), self._defaults.pretty
         if reply.entries:
             return json_response(reply.entries, request, headers=headers, pretty=pretty, each=_entry_json)
-        if reply.keys or (asked.names_only and not asked.prefix):
+        if reply.keys or (page_request.names_only and not page_request.prefix):
             return json_response(reply.keys or (), request, headers=headers, pretty=pretty)
         return Response(404, headers=headers)
 
@@ -291,22 +291,24 @@ def _reject_conflicting_params(request: Request, *names: str) -> None:
         raise HTTPError(400, f"Conflicting flags: {request.query.encode()}")
 
 
-async def read_page(caller: Caller, asked: KeyPageRequest) -> KeyPage:
+async def read_page(caller: Caller, page_request: KeyPageRequest) -> KeyPage:
     """Read one page of a listing. Raises ConsulError.
 
     Servers without paging support send the whole tree, and the page is extracted here.
     """
     with suppress(UnknownMethod):
-        return await read(caller, KVS_PAGE, asked, error_headers=False)
-    if asked.names_only:
-        names = await read(caller, KVS_LIST_KEYS, convert_struct(asked, KeyListRequest), error_headers=False)
-        keys = _paginate(names.keys, asked, lambda name: name.encode("utf-8", "surrogateescape"))
+        return await read(caller, KVS_PAGE, page_request, error_headers=False)
+    if page_request.names_only:
+        names = await read(caller, KVS_LIST_KEYS, convert_struct(page_request, KeyListRequest), error_headers=False)
+        keys = _paginate(names.keys, page_request, lambda name: name.encode("utf-8", "surrogateescape"))
         return convert_struct(names, KeyPage, keys=keys)
-    list_request = convert_struct(asked, KeyRequest, key=asked.prefix)
+    list_request = convert_struct(page_request, KeyRequest, key=page_request.prefix)
     tree = await read(caller, KVS_LIST, list_request, error_headers=False)
-    return convert_struct(tree, KeyPage, entries=_paginate(tree.entries, asked, lambda entry: entry.key))
+    return convert_struct(tree, KeyPage, entries=_paginate(tree.entries, page_request, lambda entry: entry.key))
 
 
-def _paginate(rows: tuple[RowT, ...] | None, asked: KeyPageRequest, key: Callable[[RowT], bytes]) -> tuple[RowT, ...]:
-    start = bisect_right(rows or (), asked.after, key=key)
-    return (rows or ())[start : start + asked.limit if asked.limit else None]
+def _paginate(
+    rows: tuple[RowT, ...] | None, page_request: KeyPageRequest, key: Callable[[RowT], bytes]
+) -> tuple[RowT, ...]:
+    start = bisect_right(rows or (), page_request.after, key=key)
+    return (rows or ())[start : start + page_request.limit if page_request.limit else None]

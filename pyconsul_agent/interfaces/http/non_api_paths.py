@@ -37,10 +37,10 @@ class NonAPIPaths:
         profiles: Profiles | None = None,
         gate: ACLGate | None = None,
         *,
-        presented: Presented = REFERENCE,
+        presented_version: Presented = REFERENCE,
     ) -> None:
         """Set up the paths. If `gate` is None, ACLs are disabled and any client may fetch the profiles, if enabled."""
-        self._presented_version = presented
+        self._presented_version = presented_version
         self._ui = ui
         self._profiles = profiles
         self._acl_gate = gate
@@ -90,9 +90,9 @@ class NonAPIPaths:
         return response
 
 
-def _redirect(to: str, method: str) -> Response:
-    response = Response(301, headers={"Location": quote(to, safe="/")})
+def _redirect(location: str, method: str) -> Response:
+    response = Response(301, headers={"Location": quote(location, safe="/")})
     if method in ("GET", "HEAD"):
-        response.body = f'<a href="{quote(to, safe="/")}">Moved Permanently</a>.\n\n'.encode()
+        response.body = f'<a href="{quote(location, safe="/")}">Moved Permanently</a>.\n\n'.encode()
         response.content_type = HTML
     return response

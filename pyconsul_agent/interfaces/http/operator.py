@@ -113,7 +113,7 @@ class Operator(ServerHandlers):
         """Replace autopilot's configuration; with `cas`, only if it is unchanged."""
         conditional, error_prefix = "cas" in request.query, "Error parsing cas value: "
         index = (
-            parse_parameter(parse_uint, request.query.get("cas"), 400, error_prefix, prefixed=True)
+            parse_parameter(parse_uint, request.query.get("cas"), 400, error_prefix, add_prefix=True)
             if conditional
             else 0
         )

@@ -118,9 +118,9 @@ def refuse_bad_expectations(checks: Iterable[HealthCheck | None], datacenter: st
             raise HTTPError(400, f"Expect cannot be forwarded to another datacenter: use an agent in {datacenter}")
 
 
-def require_of_servers(row: str, what: str, defaults: Defaults) -> None:
-    """Raise HTTPError if a server in this datacenter would ignore the parameter `what`."""
-    if problem := defaults.gate.refusal(row, what):
+def require_of_servers(row: str, feature: str, defaults: Defaults) -> None:
+    """Raise HTTPError if a server in this datacenter would ignore the parameter `feature`."""
+    if problem := defaults.gate.refusal(row, feature):
         raise bad_request(problem)
 
 
@@ -231,13 +231,13 @@ def _parse_blocking_options(request: Request, defaults: Defaults, fields: ReadFi
             fields["max_query_time"] = capped_wait
 
 
-def parse_limit(request: Request, most: int) -> int:
+def parse_limit(request: Request, maximum: int) -> int:
     """Return the page size from `?limit=`, or 0 if it is absent. Raises HTTPError."""
     if "limit" not in request.query:
         return 0
     text = request.query.get("limit")
-    if not (text.isascii() and text.isdigit() and len(text) < 20 and 1 <= int(text) <= most):
-        raise bad_request(f"limit must be a number from 1 to {most}")
+    if not (text.isascii() and text.isdigit() and len(text) < 20 and 1 <= int(text) <= maximum):
+        raise bad_request(f"limit must be a number from 1 to {maximum}")
     return int(text)
 
 
@@ -272,10 +272,10 @@ def meta_headers(meta: QueryMeta, options: QueryOptions | None = None) -> dict[s
     return headers
 
 
-def filtered_headers(request: Request, defaults: Defaults, shown: int, total: int) -> dict[str, str]:
+def filtered_headers(request: Request, defaults: Defaults, visible_count: int, total: int) -> dict[str, str]:
     """Return the header that reports rows hidden by ACLs, if it applies, for lists that the agent filters itself."""
     if (
-        shown == total
+        visible_count == total
         or not defaults.presented.filtered_header
         or request.caller is None
         or request.caller.is_anonymous

@@ -166,9 +166,9 @@ class PreparedQueries(CachingHandlers):
             **fields,
         )
 
-    async def _read_or_404(self, method: Method[RequestT, ReplyT], asked: RequestT) -> ReplyT:
+    async def _read_or_404(self, method: Method[RequestT, ReplyT], rpc_request: RequestT) -> ReplyT:
         try:
-            return await read(self._caller, method, asked)
+            return await read(self._caller, method, rpc_request)
         except HTTPError as error:
             raise self._as_not_found(error) from None
 
@@ -184,8 +184,8 @@ class PreparedQueries(CachingHandlers):
         rpc_request = PreparedQueryRequest(op=operation, query=query, **self._write_fields(request))
         return await self._caller.call(PREPARED_QUERY_APPLY, rpc_request)
 
-    def _respond(self, request: Request, value: object, reply: QueryMeta, asked: QueryOptions) -> Response:
-        return self._json(value, request, meta_headers(reply, asked))
+    def _respond(self, request: Request, value: object, reply: QueryMeta, options: QueryOptions) -> Response:
+        return self._json(value, request, meta_headers(reply, options))
 
 
 def client_address(request: Request) -> str:
@@ -203,13 +203,13 @@ def _query_id(request: Request) -> str:
     return request.path.removeprefix(PREFIX)
 
 
-def _query_meta_json(reply: QueryMeta, asked: QueryOptions, defaults: Defaults) -> dict[str, object]:
+def _query_meta_json(reply: QueryMeta, options: QueryOptions, defaults: Defaults) -> dict[str, object]:
     """Return the query metadata that these responses, unlike others, also include in their body."""
     return {
         "Index": reply.index,
         "LastContact": reply.last_contact,
         "KnownLeader": reply.known_leader,
-        "ConsistencyLevel": effective_consistency(asked),
+        "ConsistencyLevel": effective_consistency(options),
         "NotModified": reply.not_modified,
         "Backend": reply.backend,
         **(

@@ -26,7 +26,7 @@ ReplyT = TypeVar("ReplyT", bound=QueryMeta)
 
 
 async def read(
-    caller: Caller, method: Method[RequestT, ReplyT], asked: RequestT, *, error_headers: bool = True
+    caller: Caller, method: Method[RequestT, ReplyT], rpc_request: RequestT, *, error_headers: bool = True
 ) -> ReplyT:
     """Perform a read RPC. An error becomes an HTTPError with zeroed meta headers, unless `error_headers` is False.
 
@@ -34,9 +34,9 @@ async def read(
     leader.
     """
     try:
-        reply = await caller.call(method, asked)
-        if asked.allow_stale and 0 < asked.max_stale_duration < reply.last_contact:
-            reply = await caller.call(method, replace(asked, allow_stale=False, max_stale_duration=Duration(0)))
+        reply = await caller.call(method, rpc_request)
+        if rpc_request.allow_stale and 0 < rpc_request.max_stale_duration < reply.last_contact:
+            reply = await caller.call(method, replace(rpc_request, allow_stale=False, max_stale_duration=Duration(0)))
         return reply
     except ConsulError as error:
         if not error_headers:
@@ -45,16 +45,16 @@ async def read(
 
 
 async def read_cached(
-    caller: Caller, agent_cache: cache.Cache, kind: cache.CacheType[RequestT, ReplyT], asked: RequestT
+    caller: Caller, agent_cache: cache.Cache, kind: cache.CacheType[RequestT, ReplyT], rpc_request: RequestT
 ) -> tuple[ReplyT, dict[str, str], Callable[[], bool] | None]:
     """Read as `read` does, or from the agent's cache if the request asks for that.
 
     Also returns the headers that report the age of the result, and `Cached.is_current`.
     """
-    if not asked.use_cache:
-        return await read(caller, kind.method, asked), {}, None
+    if not rpc_request.use_cache:
+        return await read(caller, kind.method, rpc_request), {}, None
     try:
-        cache_result = await agent_cache.get(kind, asked)
+        cache_result = await agent_cache.get(kind, rpc_request)
     except ConsulError as error:
         raise _to_http_error(error) from error
     return cache_result.value, cache_result.headers, cache_result.is_current
@@ -65,12 +65,12 @@ def translate_addresses(reply: ReplyT, datacenter: str, defaults: Defaults) -> R
     return with_wan_addresses(reply) if defaults.translates_addresses and datacenter != defaults.datacenter else reply
 
 
-def translation_datacenter(asked: Any) -> str:
+def translation_datacenter(rpc_request: Any) -> str:
     """Return the datacenter to pass to `translate_addresses`.
 
     A cluster peer always counts as remote, whatever its name.
     """
-    return f"{asked.peer_name}.peer" if asked.peer_name else str(asked.datacenter)
+    return f"{rpc_request.peer_name}.peer" if rpc_request.peer_name else str(rpc_request.datacenter)
 
 
 def _to_http_error(error: ConsulError) -> HTTPError:

@@ -149,15 +149,15 @@ def _decode_session(value: Any, default: Session) -> Session:
     )
 
 
-def _string_field(given: dict[str, Any], name: str, default: str) -> str:
-    value = given.get(name.lower(), default)
+def _string_field(fields: dict[str, Any], name: str, default: str) -> str:
+    value = fields.get(name.lower(), default)
     if not isinstance(value, str):
         raise type_mismatch_error(value, name, "string")
     return value
 
 
-def _string_list_field(given: dict[str, Any], name: str) -> tuple[str, ...] | None:
-    value = given.get(name.lower())
+def _string_list_field(fields: dict[str, Any], name: str) -> tuple[str, ...] | None:
+    value = fields.get(name.lower())
     if value is None:
         return None
     if not isinstance(value, list):

@@ -126,9 +126,9 @@ class Transactions:
         render_result = partial(_result_json, self._defaults.presented.empty_peer_fields)
         return None if reply.errors else await run_paced(map_in_slices(reply.results or (), render_result))
 
-    def _respond(self, request: Request, shown: Ordered, headers: dict[str, str]) -> Response:
-        status = 409 if shown["Errors"] else 200
-        return json_response(shown, request, status=status, headers=headers, pretty=self._defaults.pretty)
+    def _respond(self, request: Request, payload: Ordered, headers: dict[str, str]) -> Response:
+        status = 409 if payload["Errors"] else 200
+        return json_response(payload, request, status=status, headers=headers, pretty=self._defaults.pretty)
 
     def _parse_operations(self, request: Request) -> tuple[tuple[TxnOp, ...], bool]:
         """Parse the operations, and return them with whether any of them writes. Raises HTTPError."""
@@ -155,13 +155,13 @@ class Transactions:
         return tuple(ops), writes
 
 
-def _decode_op_bodies(value: Any, most: int) -> list[OpBody]:
+def _decode_op_bodies(value: Any, max_operations: int) -> list[OpBody]:
     if value is None:
         return []
     if not isinstance(value, list):
         raise type_mismatch_error(value, "", "api.TxnOps")
-    if len(value) > most:
-        raise HTTPError(413, f"Transaction contains too many operations ({len(value)} > {most})")
+    if len(value) > max_operations:
+        raise HTTPError(413, f"Transaction contains too many operations ({len(value)} > {max_operations})")
     if None in value:
         # compat: Consul crashes on this.
         raise ValueError("an operation is null")

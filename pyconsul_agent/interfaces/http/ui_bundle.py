@@ -51,12 +51,12 @@ def bundle_script(entry: str, read: FileReader) -> str:
     return "".join(parts)
 
 
-def _add(path: str, read: FileReader, names: dict[str, str], parts: list[str], above: tuple[str, ...]) -> str:
+def _add(path: str, read: FileReader, names: dict[str, str], parts: list[str], importers: tuple[str, ...]) -> str:
     """Add the module at `path` to `parts` if it is new, and return the name of the variable with its exports."""
     if path in names:
         return names[path]
-    if path in above:
-        raise ValueError(f"circular import between modules: {' -> '.join((*above, path))}")
+    if path in importers:
+        raise ValueError(f"circular import between modules: {' -> '.join((*importers, path))}")
 
     def imported(found: re.Match[str]) -> str:
         other = _add(
@@ -64,7 +64,7 @@ def _add(path: str, read: FileReader, names: dict[str, str], parts: list[str], a
         )
         return f"const {{{_to_destructuring(found[1])}}}={other};" if found[1] else ""
 
-    import_chain = (*above, path)
+    import_chain = (*importers, path)
     text = _IMPORT_PATTERN.sub(imported, _without_comments(read(path)))
     exports = _EXPORT_PATTERN.findall(text)
     text = _EMPTY_EXPORT.sub("", _EXPORT_PATTERN.sub("", text)).strip()

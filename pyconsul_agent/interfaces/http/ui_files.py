@@ -114,12 +114,12 @@ class UIFiles:
             _PLACEHOLDER_PATTERN.sub(address, page).replace("{{settings}}", settings).encode("utf-8", "surrogateescape")
         )
 
-    def _response(self, body: bytes, content_type: str, kept: str) -> Response:
+    def _response(self, body: bytes, content_type: str, cache_control: str) -> Response:
         headers = {"Accept-Ranges": "bytes", **self.date_headers}
         if (
-            self.date_headers or kept == CACHE_FOREVER
+            self.date_headers or cache_control == CACHE_FOREVER
         ):  # browsers only cache heuristically if there is a Last-Modified date
-            headers["Cache-Control"] = kept
+            headers["Cache-Control"] = cache_control
         return Response(200, body, content_type, headers)
 
 

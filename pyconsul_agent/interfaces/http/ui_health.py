@@ -116,9 +116,9 @@ def rights_json(rights: Authorizer, intention_policy: str) -> Ordered:
     )
 
 
-def rights_hash(shown: Ordered) -> str:
+def rights_hash(rights: Ordered) -> str:
     """Return a short hash that changes when the result of `rights_json` does."""
-    return f"{zlib.crc32(repr(list(shown.values())).encode()):08x}"
+    return f"{zlib.crc32(repr(list(rights.values())).encode()):08x}"
 
 
 def _writable_resources(rights: Authorizer) -> list[str]:

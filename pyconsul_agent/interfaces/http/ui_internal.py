@@ -116,7 +116,7 @@ class InternalUI(ServerHandlers):
     def _service_summaries(
         self, instances: Sequence[CheckServiceNode], links: Sequence[GatewayService]
     ) -> Steps[list[Ordered]]:
-        summaries = yield from summarize_services(instances, presented=self._defaults.presented)
+        summaries = yield from summarize_services(instances, presented_version=self._defaults.presented)
         yield from _add_gateway_info(summaries, links)
         return summaries
 
@@ -165,7 +165,9 @@ class InternalUI(ServerHandlers):
         ]
         datacenter = request_datacenter(request, self._defaults)
         linked_names = [row.gateway_service.service.name for row in reply.dump or () if row.gateway_service is not None]
-        summaries = await run_paced(summarize_services(rows, presented=self._defaults.presented, also=linked_names))
+        summaries = await run_paced(
+            summarize_services(rows, presented_version=self._defaults.presented, also=linked_names)
+        )
         addresses = _gateway_addresses(reply.dump or (), datacenter, self._domains)
         for summary in summaries:
             del summary["ConnectedWithProxy"], summary["ConnectedWithGateway"]
@@ -224,32 +226,32 @@ class InternalUI(ServerHandlers):
         refuse_namespaces(request)
         return read_fields(request, self._defaults)
 
-    async def _read_with_fallback(self, method: Method[RequestT, ReplyT], asked: RequestT) -> ReplyT:
+    async def _read_with_fallback(self, method: Method[RequestT, ReplyT], rpc_request: RequestT) -> ReplyT:
         """Perform a read, falling back to a stale read if there is no leader and consistency is not required.
 
         Errors carry the headers of an empty reply. A server that knows of no leader falls back immediately, because a
         user of the web interface wants to see the cluster rather than wait for an election. If it cannot serve the
         read, the error gives the reason.
         """
-        if asked.require_consistent:
-            return await read(self._delegate, method, asked)
-        stale = replace(asked, allow_stale=True)
-        if not asked.allow_stale and getattr(asked, "datacenter", "") == self._defaults.datacenter:
+        if rpc_request.require_consistent:
+            return await read(self._delegate, method, rpc_request)
+        stale = replace(rpc_request, allow_stale=True)
+        if not rpc_request.allow_stale and getattr(rpc_request, "datacenter", "") == self._defaults.datacenter:
             diagnosis = self._delegate.diagnosis(brief=True)
             if not diagnosis.leader and diagnosis.role != "Client":  # clients never track the leader
                 return await self._read_stale(method, stale, diagnosis.reason)
         try:
-            return await read(self._delegate, method, asked)
+            return await read(self._delegate, method, rpc_request)
         except HTTPError as error:
-            if asked.allow_stale or not isinstance(error.__cause__, NoLeader):
+            if rpc_request.allow_stale or not isinstance(error.__cause__, NoLeader):
                 raise
             return await read(self._delegate, method, stale)
 
-    async def _read_stale(self, method: Method[RequestT, ReplyT], asked: RequestT, reason: str) -> ReplyT:
+    async def _read_stale(self, method: Method[RequestT, ReplyT], rpc_request: RequestT, reason: str) -> ReplyT:
         try:
             # A blocking query waits for a change, but a client's first request must not wait.
-            async with timeout(None if asked.min_query_index else LEADERLESS_TIMEOUT_S):
-                return await read(self._delegate, method, asked)
+            async with timeout(None if rpc_request.min_query_index else LEADERLESS_TIMEOUT_S):
+                return await read(self._delegate, method, rpc_request)
         except TimeoutError:
             text = f"{NoLeader()}: {reason}" if reason else str(NoLeader())
             raise HTTPError(500, text, headers=meta_headers(QueryMeta())) from None
@@ -271,7 +273,7 @@ def node_json(row: NodeInfo) -> NodeInfo:
 
 
 def summarize_services(
-    rows: Sequence[CheckServiceNode], *, presented: Presented = REFERENCE, also: Iterable[str] = ()
+    rows: Sequence[CheckServiceNode], *, presented_version: Presented = REFERENCE, also: Iterable[str] = ()
 ) -> Steps[list[Ordered]]:
     """Summarize instances by service, sorted by name.
 
@@ -290,7 +292,7 @@ def summarize_services(
     yield from map_in_slices(rows, note)
     summaries, count = [], 0
     for name in sorted(by_name):
-        summaries.append(_service_summary(name, by_name[name], proxies.get(name, ()), presented))
+        summaries.append(_service_summary(name, by_name[name], proxies.get(name, ()), presented_version))
         count += len(by_name.pop(name)) + len(proxies.pop(name, ()))
         if count > LARGE_ROW_COUNT:
             count = 0
@@ -298,9 +300,9 @@ def summarize_services(
     return summaries
 
 
-def _add_gateway_info(found: Sequence[Ordered], links: Sequence[GatewayService]) -> Steps[list[None]]:
+def _add_gateway_info(summaries: Sequence[Ordered], links: Sequence[GatewayService]) -> Steps[list[None]]:
     """Count the services of each gateway, and mark those that have an instance and a listed gateway."""
-    by_name = {summary["Name"]: summary for summary in found}
+    by_name = {summary["Name"]: summary for summary in summaries}
 
     def note(link: GatewayService) -> None:
         if (gateway := by_name.get(link.gateway.name)) is not None:
@@ -331,7 +333,7 @@ def _topology_neighbors(
     rows: Sequence[CheckServiceNode] | None,
     sources: Mapping[str, str] | None,
     decisions: Mapping[str, IntentionDecisionSummary] | None,
-    presented: Presented,
+    presented_version: Presented,
 ) -> list[Ordered]:
     """Return one side of a topology: each service, why it is listed, and the intention decision.
 
@@ -339,7 +341,7 @@ def _topology_neighbors(
     """
     summaries = [
         summary
-        for summary in run_steps(summarize_services(rows or (), presented=presented))
+        for summary in run_steps(summarize_services(rows or (), presented_version=presented_version))
         if summary.get("Kind") != "connect-proxy"
     ]
     for summary in summaries:
@@ -350,7 +352,7 @@ def _topology_neighbors(
 
 
 def _service_summary(
-    name: str, rows: Sequence[CheckServiceNode], proxies: Sequence[CheckServiceNode], presented: Presented
+    name: str, rows: Sequence[CheckServiceNode], proxies: Sequence[CheckServiceNode], presented_version: Presented
 ) -> Ordered:
     """Summarize one service. The checks of its proxies count toward it, and each node check counts only once."""
     services = [row.service for row in rows if row.service is not None]
@@ -366,7 +368,7 @@ def _service_summary(
         Datacenter=nodes[-1].datacenter if nodes else "",
         Tags=sorted({tag for service in services for tag in service.tags or ()}) or None,
         # compat: Consul 1.10 repeats the node name for each instance.
-        Nodes=sorted(set(names) if presented.is_later else names) or None,
+        Nodes=sorted(set(names) if presented_version.is_later else names) or None,
         ExternalSources=sorted({(service.meta or {}).get(EXTERNAL_SOURCE, "") for service in services} - {""}) or None,
         InstanceCount=len(rows),
         ChecksPassing=counts["passing"],
@@ -376,7 +378,7 @@ def _service_summary(
         TransparentProxy={row.service.proxy.mode for row in proxies if row.service is not None} == {"transparent"},
         **(
             {"ConnectNative": any(service.connect.native for service in services)}
-            if presented.summary_has_connect_native
+            if presented_version.summary_has_connect_native
             else {}
         ),
         ConnectedWithProxy=bool(proxies),

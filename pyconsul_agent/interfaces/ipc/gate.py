@@ -27,12 +27,15 @@ class CommandGate:
     """Authorizes commands with the token in the request header, or else with the agent's default token."""
 
     def __init__(
-        self, tokens: TokenResolver, own: OwnTokens, refused: Callable[[str, str], None], *, node: str
+        self, tokens: TokenResolver, agent_tokens: OwnTokens, on_denied: Callable[[str, str], None], *, node: str
     ) -> None:
-        """Set up the gate. `refused` is called with the command and the token's accessor ID for each denied request."""
+        """Set up the gate.
+
+        `on_denied` is called with the command and the token's accessor ID for each denied request.
+        """
         self._tokens = tokens
-        self._agent_tokens = own
-        self._on_denied = refused
+        self._agent_tokens = agent_tokens
+        self._on_denied = on_denied
         self._node_name = node
 
     async def admit(self, command: str, access: Access, secret: str) -> Peer:

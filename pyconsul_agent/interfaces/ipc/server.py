@@ -344,10 +344,10 @@ class Session:
             return False
         return True
 
-    def _report_dropped_lines(self, monitor: LogMonitor, reported: int) -> int:
+    def _report_dropped_lines(self, monitor: LogMonitor, reported_count: int) -> int:
         dropped_count = monitor.dropped
-        if dropped_count > reported:
-            self._server_state.log.warn("Dropping logs", client=self.peer, lines=dropped_count - reported)
+        if dropped_count > reported_count:
+            self._server_state.log.warn("Dropping logs", client=self.peer, lines=dropped_count - reported_count)
         return monitor.dropped
 
     async def _stop_monitor(self, body: Stop) -> None:

@@ -114,9 +114,9 @@ def _compile(tree: Expression, known: Mapping[str, Field], meter: _RegexBudget) 
 # --- one comparison -------------------------------------------------------------------------------------------------
 
 
-def _compile_comparison(match: Match, known: Mapping[str, Field], meter: _RegexBudget) -> Predicate:
+def _compile_comparison(match: Match, fields: Mapping[str, Field], meter: _RegexBudget) -> Predicate:
     """Validate the selector, the operator and the value, in this order, and compile them into a predicate."""
-    path = _selector_fields(match.selector, known)
+    path = _selector_fields(match.selector, fields)
     last, selector_text = path[-1], quote(".".join(match.selector))
     if match.operator not in last.operators:
         raise FilterError(f"Invalid match operator {quote(match.operator)} for selector {selector_text}")
@@ -136,15 +136,15 @@ def _compile_comparison(match: Match, known: Mapping[str, Field], meter: _RegexB
     return test
 
 
-def _selector_fields(selector: tuple[str, ...], known: Mapping[str, Field]) -> list[Field]:
+def _selector_fields(selector: tuple[str, ...], known_fields: Mapping[str, Field]) -> list[Field]:
     """Return the fields along a selector's path."""
     path: list[Field] = []
     for name in selector:
-        field = known.get(name) or known.get("")
+        field = known_fields.get(name) or known_fields.get("")
         if field is None:
             raise FilterError(f"Selector {quote('.'.join(selector[: len(path) + 1]))} is not valid")
         path.append(field)
-        known = field.inner
+        known_fields = field.inner
     return path
 
 
@@ -168,37 +168,37 @@ def _parse_integer(text: str) -> int:
     raise ValueError(f"strconv.ParseInt: parsing {quote(text)}: {problem}")
 
 
-def _coerce(field: Field, text: str, shown: str) -> object:
+def _coerce(field: Field, text: str, selector_text: str) -> object:
     try:
         return (
             _parse_integer(text) if field.value == "integer" else parse_bool(text) if field.value == "boolean" else text
         )
     except ValueError as error:
-        raise FilterError(f"Failed to coerce value {quote(text)} for selector {shown}: {error}") from None
+        raise FilterError(f"Failed to coerce value {quote(text)} for selector {selector_text}: {error}") from None
 
 
-def _value_predicate(operator: str, wanted: Any, meter: _RegexBudget) -> Predicate:
+def _value_predicate(operator: str, operand: Any, meter: _RegexBudget) -> Predicate:
     """Return the predicate for the selected value. A list or map may be None, which counts as empty."""
     if operator == "Equal":
-        return lambda value: bool(value == wanted)
+        return lambda value: bool(value == operand)
     if operator == "Not Equal":
-        return lambda value: bool(value != wanted)
+        return lambda value: bool(value != operand)
     if operator == "Is Empty":
         return lambda value: not value
     if operator == "Is Not Empty":
         return bool
     if operator == "In":
-        return lambda value: value is not None and wanted in value
+        return lambda value: value is not None and operand in value
     if operator == "Not In":
-        return lambda value: value is None or wanted not in value
-    return _regex_predicate(operator, wanted, meter)
+        return lambda value: value is None or operand not in value
+    return _regex_predicate(operator, operand, meter)
 
 
-def _regex_predicate(operator: str, wanted: str, meter: _RegexBudget) -> Predicate:
+def _regex_predicate(operator: str, pattern: str, meter: _RegexBudget) -> Predicate:
     try:
-        expression = compile_regexp(wanted)
+        expression = compile_regexp(pattern)
     except ValueError as error:
-        raise FilterError(f"Failed to compile regular expression {quote(wanted)}: {error}") from None
+        raise FilterError(f"Failed to compile regular expression {quote(pattern)}: {error}") from None
     meter.size += expression.size
     if meter.size > SIZE_MAX:
         raise FilterError(f"The regular expressions are too large: over {SIZE_MAX} characters in total when expanded")

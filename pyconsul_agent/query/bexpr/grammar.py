@@ -74,7 +74,7 @@ Expression = Match | Not | And | Or
 
 # --- words ----------------------------------------------------------------------------------------------------------
 
-_ = rule("_", "whitespace", many(one_of(r"[ \t\r\n]", " \t\r\n"), least=1))
+_ = rule("_", "whitespace", many(one_of(r"[ \t\r\n]", " \t\r\n"), min_count=1))
 _space = maybe(_)
 _end = rule("EOF", "", not_followed_by(any_character))
 
@@ -101,7 +101,7 @@ _integer_or_float = rule(
     "",
     sequence(
         choice(literal("0"), sequence(one_of("[1-9]", "123456789"), _digits)),
-        maybe(sequence(literal("."), many(one_of("[0-9]", string.digits), least=1))),
+        maybe(sequence(literal("."), many(one_of("[0-9]", string.digits), min_count=1))),
     ),
 )
 _after_number = rule("AfterNumbers", "", followed_by(choice(_, _end, literal(")"))))
@@ -159,8 +159,8 @@ _value = rule("Value", "value", choice(sequence(_selector, build=_join_selector)
 # --- comparisons ----------------------------------------------------------------------------------------------------
 
 
-def _operator(name: str, shown: str, *parts: Matcher) -> Rule:
-    return rule(name, "", sequence(*parts, build=lambda *_values: shown))
+def _operator(name: str, label: str, *parts: Matcher) -> Rule:
+    return rule(name, "", sequence(*parts, build=lambda *_values: label))
 
 
 _equal = _operator("MatchEqual", "Equal", _space, literal("=="), _space)
@@ -208,8 +208,8 @@ _match = rule("MatchExpression", "match", choice(_selector_first, _selector_alon
 
 _or = Rule("OrExpression")
 _and = Rule("AndExpression")
-_not = Rule("NotExpression", nested=True)
-_group = Rule("ParenthesizedExpression", "grouping", nested=True)
+_not = Rule("NotExpression", is_nested=True)
+_group = Rule("ParenthesizedExpression", "grouping", is_nested=True)
 
 
 def _build_not(_word: str, _between: Any, part: Expression) -> Expression:

@@ -34,7 +34,7 @@ class ParseState:
     def __init__(self, text: str, depth_max: int) -> None:
         self.text = text
         self.depth_left = depth_max
-        self.inverted = False
+        self.is_inverted = False
         self.rules: list[str] = []
         self.memo: dict[tuple[str, int, bool], Matched] = {}
         self.wanted_at = 0
@@ -43,14 +43,14 @@ class ParseState:
         if text and _is_invalid_utf8(text[0]):
             self.report("invalid encoding", 0)
 
-    def record_expected(self, failed: bool, at: int, what: str) -> None:
-        """Record that `what` was expected at `at` if the match failed or, inside a negation, if it succeeded."""
-        if failed == self.inverted or at < self.wanted_at:
+    def record_expected(self, failed: bool, position: int, expected: str) -> None:
+        """Record `expected` at `position` if the match failed or, inside a negation, if it succeeded."""
+        if failed == self.is_inverted or position < self.wanted_at:
             return
-        if at > self.wanted_at:
-            self.wanted_at = at
+        if position > self.wanted_at:
+            self.wanted_at = position
             self.wanted = set()
-        self.wanted.add("!" + what if self.inverted else what)
+        self.wanted.add("!" + expected if self.is_inverted else expected)
 
     def step(self, at: int) -> int:
         """Return the position after the character at `at`, and report an error if the next one is invalid UTF-8."""
@@ -64,24 +64,24 @@ class ParseState:
         rule = f": rule {self.rules[-1]}" if self.rules else ""
         self._errors[f"{self.format_position(at)}{rule}: {problem}"] = None
 
-    def format_position(self, at: int) -> str:
+    def format_position(self, position: int) -> str:
         """Format a position as `line:column (offset)`. As in pigeon, a newline is column 0 of the next line."""
-        prefix = self.text[: at + 1]
+        prefix = self.text[: position + 1]
         line = prefix.count("\n") + 1
-        column = at - prefix.rfind("\n") if "\n" in prefix else at + 1
-        return f"{line}:{column} ({len(self.text[:at].encode('utf-8', 'surrogateescape'))})"
+        column = position - prefix.rfind("\n") if "\n" in prefix else position + 1
+        return f"{line}:{column} ({len(self.text[:position].encode('utf-8', 'surrogateescape'))})"
 
-    def finish(self, matched: Matched) -> Any:
+    def finish(self, match: Matched) -> Any:
         """Return the value of the whole parse. Raises ParseError."""
         if self._errors:
             raise ParseError("\n".join(self._errors))
-        if matched is None:
+        if match is None:
             names = sorted(self.wanted - {"!."}, key=lambda name: name.encode("utf-8", "surrogateescape"))
             if "!." in self.wanted:
                 names.append("EOF")
             expected_text = names[0] if len(names) == 1 else f"{', '.join(names[:-1])} or {names[-1]}" if names else ""
             raise ParseError(f"{self.format_position(self.wanted_at)}: no match found, expected: {expected_text}")
-        return matched[1]
+        return match[1]
 
 
 def _is_invalid_utf8(character: str) -> bool:
@@ -109,12 +109,12 @@ def literal(text: str) -> Matcher:
     return match
 
 
-def _skip_matching_prefix(run: ParseState, at: int, text: str) -> None:
+def _skip_matching_prefix(run: ParseState, position: int, text: str) -> None:
     """Step over the matching prefix of `text`, so that invalid UTF-8 right after it is still reported."""
     for character in text:
-        if not run.text.startswith(character, at):
+        if not run.text.startswith(character, position):
             return
-        at = run.step(at)
+        position = run.step(position)
 
 
 def one_of(name: str, characters: str) -> Matcher:
@@ -178,15 +178,15 @@ def maybe(part: Matcher) -> Matcher:
     return lambda run, at: part(run, at) or (at, None)
 
 
-def many(part: Matcher, *, least: int = 0) -> Matcher:
-    """Match `part` as often as possible, and at least `least` times. The value is a list."""
+def many(part: Matcher, *, min_count: int = 0) -> Matcher:
+    """Match `part` as often as possible, and at least `min_count` times. The value is a list."""
 
     def match(run: ParseState, at: int) -> Matched:
         values = []
         while (result := part(run, at)) is not None:
             at, value = result
             values.append(value)
-        return (at, values) if len(values) >= least else None
+        return (at, values) if len(values) >= min_count else None
 
     return match
 
@@ -216,9 +216,9 @@ def not_followed_by(part: Matcher) -> Matcher:
     """Succeed without consuming input if `part` does not match next."""
 
     def match(run: ParseState, at: int) -> Matched:
-        run.inverted = not run.inverted
+        run.is_inverted = not run.is_inverted
         result = part(run, at)
-        run.inverted = not run.inverted
+        run.is_inverted = not run.is_inverted
         return (at, None) if result is None else None
 
     return match
@@ -251,33 +251,33 @@ def capture_text(part: Matcher, build: Callable[[str], Any] = str) -> Matcher:
 
 
 class Rule:
-    """A named, memoized matcher, which errors call `shown`. Its body may be set after it is referenced."""
+    """A named, memoized matcher, which errors call `display_name`. Its body may be set after it is referenced."""
 
-    def __init__(self, name: str, shown: str = "", *, nested: bool = False) -> None:
+    def __init__(self, name: str, display_name: str = "", *, is_nested: bool = False) -> None:
         self._name = name
-        self._display_name = quote(shown) if shown else name
-        self._nested = nested
+        self._display_name = quote(display_name) if display_name else name
+        self._is_nested = is_nested
         self.body: Matcher = any_character
 
     def __call__(self, run: ParseState, at: int) -> Matched:
-        key = (self._name, at, run.inverted)
+        key = (self._name, at, run.is_inverted)
         if key in run.memo:
             return run.memo[key]
-        if self._nested:
+        if self._is_nested:
             run.depth_left -= 1
             if run.depth_left < 0:
                 raise TooDeep("the expression is nested too deeply")
         run.rules.append(self._display_name)
         result = run.memo[key] = self.body(run, at)
         run.rules.pop()
-        if self._nested:
+        if self._is_nested:
             run.depth_left += 1
         return result
 
 
-def rule(name: str, shown: str, body: Matcher) -> Rule:
+def rule(name: str, display_name: str, body: Matcher) -> Rule:
     """Create a rule together with its body."""
-    new_rule = Rule(name, shown)
+    new_rule = Rule(name, display_name)
     new_rule.body = body
     return new_rule
 

@@ -14,10 +14,10 @@ _TOKEN_PATTERN = patterns.pattern(
 CODE_POINT_MAX = 0x10FFFF
 
 
-def unquote(quoted: str) -> str:
+def unquote(literal: str) -> str:
     """Unquote a string, resolving escapes in double quotes but not in backticks. Raises ValueError with Go's text."""
-    body = quoted[1:-1]
-    if quoted.startswith("`"):
+    body = literal[1:-1]
+    if literal.startswith("`"):
         return body.replace("\r", "")
     buffer = bytearray()
     offset = 0
@@ -30,8 +30,8 @@ def unquote(quoted: str) -> str:
     return buffer.decode("utf-8", "surrogateescape")
 
 
-def _unescape(piece: re.Match[str]) -> bytes:
-    kind, text = piece.lastgroup, piece[piece.lastgroup or 0]
+def _unescape(match: re.Match[str]) -> bytes:
+    kind, text = match.lastgroup, match[match.lastgroup or 0]
     if kind == "plain":
         return text.encode("utf-8", "surrogateescape")
     if kind == "simple":

@@ -43,19 +43,19 @@ def valid_from(certificate: str) -> int:
     return int(issuing.load_certificate(certificate).not_valid_before_utc.timestamp())
 
 
-def make_authority(begins: int, now: int, key: issuing.Key | None = None) -> Authority:
+def make_authority(not_before: int, now: int, key: issuing.Key | None = None) -> Authority:
     """Create a CA that is valid for AUTHORITY_LIFE_S from now. Given another CA's `key`, it can replace that CA.
 
-    It is valid immediately, even if `begins` comes from a founding server whose clock was ahead.
+    It is valid immediately, even if `not_before` comes from a founding server whose clock was ahead.
     """
-    if begins > now:
-        begins = now - BACKDATED_S
+    if not_before > now:
+        not_before = now - BACKDATED_S
     key = key or issuing.make_key()
     template = issuing.CertificateTemplate(
         serial=x509.random_serial_number(),
         subject=issuing.common_name(f"pyconsul agent CA {fingerprint(key.public_key())[:16]}"),
         public_key=key.public_key(),
-        validity=_validity_period(begins, now + AUTHORITY_LIFE_S),
+        validity=_validity_period(not_before, now + AUTHORITY_LIFE_S),
         ca=True,
     )
     return Authority(certificate=issuing.issue(template, key), key=issuing.key_pem(key))
@@ -93,15 +93,15 @@ def read_peer_identity(der: bytes) -> tuple[str, list[str]]:
         raise ValueError("the certificate is malformed") from None
 
 
-def is_signed_by_known_ca(der: bytes, succession: Sequence[str], known: Collection[str]) -> bool:
-    """Return whether a certificate was signed by a `known` CA or one of its successors, ignoring dates."""
+def is_signed_by_known_ca(der: bytes, succession: Sequence[str], known_fingerprints: Collection[str]) -> bool:
+    """Return whether a certificate was signed by a `known_fingerprints` CA or one of its successors, ignoring dates."""
     trusted_cas: list[x509.Certificate] = []
     for certificate in map(issuing.load_certificate, succession[-CA_SUCCESSION_MAX:]):
         constraints = issuing.find_extension(certificate, x509.BasicConstraints)
         if (
             constraints
             and constraints.ca
-            and (fingerprint(certificate.public_key()) in known or _is_signed_by(certificate, trusted_cas))
+            and (fingerprint(certificate.public_key()) in known_fingerprints or _is_signed_by(certificate, trusted_cas))
         ):
             trusted_cas.append(certificate)
     return _is_signed_by(x509.load_der_x509_certificate(der), trusted_cas)
@@ -155,5 +155,5 @@ def _is_signed_by(certificate: x509.Certificate, authorities: Sequence[x509.Cert
     return False
 
 
-def _validity_period(begins: int, ends: int) -> tuple[datetime, datetime]:
-    return datetime.fromtimestamp(begins, UTC), datetime.fromtimestamp(max(begins, ends), UTC)
+def _validity_period(not_before: int, not_after: int) -> tuple[datetime, datetime]:
+    return datetime.fromtimestamp(not_before, UTC), datetime.fromtimestamp(max(not_before, not_after), UTC)

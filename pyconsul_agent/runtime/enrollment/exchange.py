@@ -145,7 +145,7 @@ class EnrollmentClient:
 
     @asynccontextmanager
     async def _connect_and_greet(
-        self, host: str, port: int, authorities: Collection[str], pinned: Collection[str]
+        self, host: str, port: int, authorities: Collection[str], pinned_fingerprints: Collection[str]
     ) -> AsyncIterator[tuple[tuple[asyncio.StreamReader, asyncio.StreamWriter], ServerGreeting]]:
         """Connect to a server, read its greeting and verify it. I/O errors are raised as NetError."""
         reader, writer = await open_stream(self._net, host, port, timeout_s=GREETING_TIMEOUT_S)
@@ -154,7 +154,7 @@ class EnrollmentClient:
                 writer.write(bytes([FirstByte.TLS_INSECURE]))
                 reader, writer = await upgrade_to_tls((reader, writer), self._context, server_name=self._server_name)
                 greeting = await _call(reader, writer, GREET, Empty())
-            yield (reader, writer), self._verify(writer, greeting, authorities, pinned)
+            yield (reader, writer), self._verify(writer, greeting, authorities, pinned_fingerprints)
         except TimeoutError:
             raise NetError("i/o timeout") from None
         except OSError as error:
@@ -163,16 +163,20 @@ class EnrollmentClient:
             writer.transport.abort()
 
     def _verify(
-        self, writer: asyncio.StreamWriter, greeting: Greeting, known: Collection[str], pinned: Collection[str]
+        self,
+        writer: asyncio.StreamWriter,
+        greeting: Greeting,
+        authorities: Collection[str],
+        pinned_fingerprints: Collection[str],
     ) -> ServerGreeting:
         """Verify the server's certificate. Raises Unfit."""
         der = writer.get_extra_info("ssl_object").getpeercert(binary_form=True) or b""
         try:
             server, names = certificates.read_peer_identity(der)
-            is_vouched = certificates.is_signed_by_known_ca(der, greeting.succession, known)
+            is_vouched = certificates.is_signed_by_known_ca(der, greeting.succession, authorities)
         except ValueError as error:
             raise Unfit(str(error)) from None
-        is_trusted = is_vouched or server in pinned
+        is_trusted = is_vouched or server in pinned_fingerprints
         if not is_trusted:
             raise Foreign(
                 "the server belongs to another cluster: check -retry-join, and which cluster issued the join token"

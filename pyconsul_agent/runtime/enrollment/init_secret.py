@@ -57,18 +57,18 @@ def parse_init_secret(data: bytes) -> InitSecret:
     raise DecodeError("is damaged, or is not an init.secret from `cluster prepare`")
 
 
-def with_prepared_ca(trust: Trust, prepared: InitSecret) -> Trust:
+def with_prepared_ca(trust: Trust, init_secret: InitSecret) -> Trust:
     """Return the initial trust record with its CA cross-signed by the CA that the prepared join tokens pin."""
-    voucher = prepared.authority
+    voucher = init_secret.authority
     return replace(
         trust, succession=(voucher.certificate, certificates.cross_sign_successor(trust.authorities[0], voucher))
     )
 
 
-def token_rows(prepared: InitSecret) -> tuple[StoredJoinToken, ...]:
+def token_rows(init_secret: InitSecret) -> tuple[StoredJoinToken, ...]:
     """Return the rows that servers store for the prepared tokens."""
-    digests = {token.role: secret_digest(token.secret) for token in map(parse_join_token, prepared.tokens)}
+    digests = {token.role: secret_digest(token.secret) for token in map(parse_join_token, init_secret.tokens)}
     return tuple(
-        StoredJoinToken(id=digest[:ID_CHARACTERS], role=role, digest=digest, ends=prepared.ends)
+        StoredJoinToken(id=digest[:ID_CHARACTERS], role=role, digest=digest, ends=init_secret.ends)
         for role, digest in digests.items()
     )

@@ -49,12 +49,12 @@ class PeerAuthorizer:
         """
         return self._admit(transport, self._accepts_user)
 
-    def _admit(self, transport: asyncio.WriteTransport, accepts: Callable[[str, list[str]], bool]) -> bool:
+    def _admit(self, transport: asyncio.WriteTransport, accepts_identity: Callable[[str, list[str]], bool]) -> bool:
         connection = transport.get_extra_info("ssl_object")
         if connection is None or not (der := connection.getpeercert(binary_form=True)):
             return True
         try:
-            is_accepted = partial(accepts, *read_peer_identity(der))
+            is_accepted = partial(accepts_identity, *read_peer_identity(der))
         except ValueError:
             return False
         if not is_accepted():

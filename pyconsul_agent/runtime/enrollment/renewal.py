@@ -105,7 +105,7 @@ class Seeds:
 
 
 class Renewal:
-    """Renews the credentials. `take` receives each grant, and `removed` the error if this machine was removed."""
+    """Renews the credentials. `take` receives each grant, and `on_removed` the error if this machine was removed."""
 
     def __init__(
         self,
@@ -116,7 +116,7 @@ class Renewal:
         env: Env,
         log: Log,
         take: Callable[[Grant], None],
-        removed: Callable[[ConsulError], None],
+        on_removed: Callable[[ConsulError], None],
     ) -> None:
         self._identity_store = identity_store
         self._enrollment_client = exchange
@@ -126,7 +126,7 @@ class Renewal:
         self._now = env.clock.monotonic
         self._log = log
         self._throttled_log = ThrottledLog(env.clock.monotonic)
-        self._removed = removed
+        self._removed = on_removed
         self._on_grant = take
         self._errors_by_server: dict[str, ConsulError] = {}
         """Each server's error in the latest round of requests."""

@@ -40,16 +40,17 @@ class ServerProber:
     async def probe_servers(
         self,
         authorities: Collection[str],
-        known: Collection[str] = (),
+        known_addresses: Collection[str] = (),
         *,
-        pinned: Collection[str] = (),
+        pinned_fingerprints: Collection[str] = (),
         with_seeds: bool = False,
     ) -> ProbeResult:
-        """Contact the `known` servers concurrently, and classify them.
+        """Contact the `known_addresses` servers concurrently, and classify them.
 
-        A server counts as foreign unless one of `authorities` signed its certificate or its key is `pinned`.
+        A server counts as foreign unless one of `authorities` signed its certificate or its key is
+        `pinned_fingerprints`.
         """
-        addresses = {parse_address(text) for text in known}
+        addresses = {parse_address(text) for text in known_addresses}
         if with_seeds:
             with suppress(TimeoutError):  # skip seed names that do not resolve in time
                 async with timeout(LOOKUP_S_MAX), aclosing(self._seeds.addresses(lambda name, error: None)) as seeds:
@@ -58,7 +59,9 @@ class ServerProber:
 
         async def greet(address: Address) -> tuple[str, ServerGreeting | ConsulError]:
             try:
-                return endpoint(*address), await self._enrollment_client.greet(*address, authorities, pinned)
+                return endpoint(*address), await self._enrollment_client.greet(
+                    *address, authorities, pinned_fingerprints
+                )
             except ConsulError as error:
                 return endpoint(*address), error
 

@@ -25,12 +25,12 @@ class AESCipher:
         """Encrypt `plain`, and return the ciphertext followed by its tag."""
         return self._aes.encrypt(nonce, plain, aad)
 
-    def open(self, nonce: bytes, sealed: bytes, aad: bytes) -> bytes | None:
+    def open(self, nonce: bytes, ciphertext: bytes, aad: bytes) -> bytes | None:
         """Return the plaintext, or None if authentication fails."""
         from cryptography.exceptions import InvalidTag
 
         try:
-            return self._aes.decrypt(nonce, sealed, aad)
+            return self._aes.decrypt(nonce, ciphertext, aad)
         except InvalidTag:
             return None
 

@@ -76,7 +76,7 @@ class GossipDriver:
         *,
         seal: GossipEncryption,
         snapshot_file: SnapshotFile,
-        waiting: PoolFutures,
+        futures: PoolFutures,
         meter: GossipMeter,
         spawn: Spawn,
         reconnect: Callable[[Reconnect], None],
@@ -111,7 +111,7 @@ class GossipDriver:
         self._options = options
         self._encryption = seal
         self._snapshot_file = snapshot_file
-        self._futures = waiting
+        self._futures = futures
         self._meter = meter
         self._spawn = spawn
         self._reconnect = reconnect
@@ -122,11 +122,11 @@ class GossipDriver:
         self._lag_reported = 0.0  # the lag already reported for the current timer
         self._timer_due = 0.0  # tracked here because uvloop's handle lacks `when()` if the time has passed
         self._is_performing_effects = False
-        self._ended = False  # once set, no more input is read and no timer is started
+        self._is_stopped = False  # once set, no more input is read and no timer is started
 
     def halt(self) -> None:
         """Stop all input and timers, and release every waiter."""
-        self._ended = True
+        self._is_stopped = True
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -151,7 +151,7 @@ class GossipDriver:
     def _flush_packets(self) -> None:
         """Handle a whole burst of datagrams at once, so that Swim can process the newest first."""
         packets, self._packets = self._packets, []
-        if not packets or self._ended:
+        if not packets or self._is_stopped:
             return
         unpacked_packets = []
         for data, source in packets:
@@ -221,9 +221,9 @@ class GossipDriver:
             return ()
         return answer.states if isinstance(answer, PushPull) else ()
 
-    def _on_timer(self, due: float) -> None:
+    def _on_timer(self, due_at: float) -> None:
         now = self._env.clock.monotonic()
-        self._report_lag(now, due)
+        self._report_lag(now, due_at)
         self._timer = None
         self._flush_packets()  # handle packets that arrived before the timer, before checking deadlines
         try:
@@ -235,11 +235,11 @@ class GossipDriver:
             self._log.error("gossip: error while handling a timer", error=repr(error))
             self._arm(now + AFTER_ERROR_S)
 
-    def _report_lag(self, now: float, due: float) -> None:
+    def _report_lag(self, now: float, due_at: float) -> None:
         """Report an event loop stall to Swim, before it suspects members whose packets are still unread."""
         if self._timer is None:
             return
-        new_lag_s = self._env.clock.lag(due) - self._lag_reported
+        new_lag_s = self._env.clock.lag(due_at) - self._lag_reported
         if new_lag_s > 0 and self.swim.note_lag(new_lag_s, now):
             self._lag_reported += new_lag_s
             self._log.debug("gossip: the event loop stalled", seconds=round(new_lag_s, 3))
@@ -315,7 +315,7 @@ class GossipDriver:
             case NameLost(answers, agreed):
                 text = "minority in name conflict resolution, quitting"
                 self._log.error(text, answers=answers, agreed=agreed)
-                self._ended = True
+                self._is_stopped = True
                 self._quit()
             case IntentSent(ticket, timed_out):
                 self._futures.complete_intent(ticket, timed_out)
@@ -344,7 +344,7 @@ class GossipDriver:
             getattr(self._log, line.level.value)(line.message, **pairs)
 
     def _set_timer(self) -> None:
-        if self._ended:
+        if self._is_stopped:
             return
         deadlines = [
             deadline for deadline in (self.swim.next_deadline(), self.serf.next_deadline()) if deadline is not None
@@ -353,11 +353,11 @@ class GossipDriver:
             return
         self._arm(min(deadlines))
 
-    def _arm(self, due: float) -> None:
+    def _arm(self, due_at: float) -> None:
         if self._timer is not None:
-            if self._timer_due == due:
+            if self._timer_due == due_at:
                 return
             self._timer.cancel()
-        self._timer_due = due
+        self._timer_due = due_at
         self._lag_reported = 0.0
-        self._timer = asyncio.get_running_loop().call_at(due, self._on_timer, due)
+        self._timer = asyncio.get_running_loop().call_at(due_at, self._on_timer, due_at)

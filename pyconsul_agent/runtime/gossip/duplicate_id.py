@@ -47,15 +47,15 @@ class DuplicateWatch:
         self._own_endpoint = own_endpoint
         self._fetch_members = members_at
         self._answers = answers
-        self._established = not node_id
+        self._is_established = not node_id
         self._suspected_duplicates: asyncio.Queue[Duplicate] = asyncio.Queue(1)
-        self._cleared = asyncio.Event()
-        self._cleared.set()
+        self._cleared_event = asyncio.Event()
+        self._cleared_event.set()
 
     @property
     def is_contested(self) -> bool:
         """Whether another member is suspected or known to have this node's ID."""
-        return not self._cleared.is_set()
+        return not self._cleared_event.is_set()
 
     async def wait_uncontested(self) -> None:
         """Wait until no duplicate node ID is suspected. Never returns if a duplicate is confirmed.
@@ -64,18 +64,18 @@ class DuplicateWatch:
         first. So a copy that waits here before each write never changes the original's rows in the catalog.
         """
         while self.is_contested:
-            await self._cleared.wait()
+            await self._cleared_event.wait()
 
     def inspect(self, members: Sequence[PushNodeState], *, we_asked: bool) -> None:
         """Check a peer's push/pull member list for another member with this node's ID."""
-        if self._established:
+        if self._is_established:
             return
         duplicate = self._find_duplicate(members)
         if duplicate is None:
-            self._established = not all(map(self._has_our_id, members))
+            self._is_established = not all(map(self._has_our_id, members))
         elif we_asked and not self._suspected_duplicates.full():
             self._suspected_duplicates.put_nowait(duplicate)
-            self._cleared.clear()
+            self._cleared_event.clear()
 
     async def wait(self) -> Duplicate:
         """Wait until another member is confirmed to have this node's ID, and return that member."""
@@ -88,16 +88,16 @@ class DuplicateWatch:
             else:
                 return duplicate
             if self._suspected_duplicates.empty():
-                self._cleared.set()
+                self._cleared_event.set()
 
-    async def _confirm_duplicate(self, twin: Duplicate) -> bool:
+    async def _confirm_duplicate(self, duplicate: Duplicate) -> bool:
         """Return whether the duplicate really exists.
 
         A ping is not enough, as our old address may still route to us.
         """
-        if not await self._answers(twin.name, twin.endpoint):
+        if not await self._answers(duplicate.name, duplicate.endpoint):
             return False
-        return self._find_duplicate(await self._fetch_members(twin.endpoint)) == twin
+        return self._find_duplicate(await self._fetch_members(duplicate.endpoint)) == duplicate
 
     def _has_our_id(self, member: PushNodeState) -> bool:
         return node_tags(member.meta or b"").get("id") == self._node_id

@@ -31,19 +31,23 @@ class KeyringFile:
         self._path = path
         self._log = log
 
-    def load(self, configured: Keyring | None) -> Keyring | None:
+    def load(self, configured_keyring: Keyring | None) -> Keyring | None:
         """Return the initial keys, writing the configured ones if there is no file. Raises ConfigError or OSError."""
         if not self._path:
-            return configured
+            return configured_keyring
         if self._files.exists(self._path):
             stored_keyring = self._read()
-            if configured is not None and (stored_keyring is None or configured.primary not in stored_keyring.keys):
+            if configured_keyring is not None and (
+                stored_keyring is None or configured_keyring.primary not in stored_keyring.keys
+            ):
                 self._log.warn("keyring doesn't include key provided with -encrypt, using keyring", keyring=self._path)
             return stored_keyring
-        if configured is not None:
+        if configured_keyring is not None:
             self._files.make_dirs(self._path.rpartition("/")[0])
-            self._files.write_atomic(self._path, json.dumps(_keys_as_base64(configured)).encode(), mode=FILE_MODE)
-        return configured
+            self._files.write_atomic(
+                self._path, json.dumps(_keys_as_base64(configured_keyring)).encode(), mode=FILE_MODE
+            )
+        return configured_keyring
 
     def save(self, keyring: Keyring) -> None:
         """Save the keyring after a key operation.

@@ -76,7 +76,7 @@ class GossipPool:
             options,
             seal=self._encryption,
             snapshot_file=self._snapshot_file,
-            waiting=self._futures,
+            futures=self._futures,
             meter=meter,
             spawn=self._spawn,
             reconnect=lambda order: self._spawn(self._reconnect(order)),

@@ -43,13 +43,15 @@ async def rejoin(
             return
 
 
-async def _attempt(known: list[tuple[str, str]], contact: Contact, rng: random.Random, log: Log, pool: str) -> bool:
+async def _attempt(
+    known_members: list[tuple[str, str]], contact: Contact, rng: random.Random, log: Log, pool: str
+) -> bool:
     """Contact the members in random order until a few have responded. Return whether any did.
 
     The next one is tried when one has responded or failed, or after a second, because an unused address gives no error.
     """
-    rng.shuffle(known)
-    untried_members = list(known)
+    rng.shuffle(known_members)
+    untried_members = list(known_members)
     contacts: set[asyncio.Task[bool]] = set()
     member_by_task: dict[asyncio.Task[bool], tuple[str, str]] = {}
     answer_count = 0

@@ -80,7 +80,7 @@ class Reports:
         self,
         faults: Sequence[ReportedFault],
         *,
-        leads: bool,
+        is_leader: bool,
         acls: str = "",
         notifications: str = "",
         certificate_ends: int = 0,
@@ -97,7 +97,7 @@ class Reports:
         report = Report(
             sender=self._name,
             is_answer=True,
-            leads=leads,
+            leads=is_leader,
             acls=acls,
             notifications=notifications,
             faults=tuple(faults),

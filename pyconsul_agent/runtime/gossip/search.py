@@ -68,7 +68,7 @@ class ServerSearch:
         self._is_searching = False
         self._started = False
         self._tasks = TaskOwner(log)
-        self._changed = asyncio.Event()
+        self._change_event = asyncio.Event()
         self._query_socket: Datagrams | None = None
         self._listen_socket: Datagrams | None = None
         self._nonce = b""
@@ -111,7 +111,7 @@ class ServerSearch:
     def member_event(self, event: MemberEvent) -> None:
         """Handle a member that has joined, changed or gone."""
         if self._search.member_event(event):
-            self._changed.set()
+            self._change_event.set()
 
     @property
     def is_seeking_servers(self) -> bool:
@@ -152,7 +152,7 @@ class ServerSearch:
 
     async def _run(self) -> None:
         while True:
-            self._changed.clear()
+            self._change_event.clear()
             plan = self._search.plan_round(
                 self._pool.members(), self._env.clock.monotonic(), is_settled=self._is_settled()
             )
@@ -162,7 +162,7 @@ class ServerSearch:
                 await self._run_round(plan.missing, plan.places)
             with suppress(TimeoutError):
                 async with timeout(plan.pause_s):
-                    await self._changed.wait()
+                    await self._change_event.wait()
 
     async def _run_round(self, missing: Sequence[KnownServer], places: Sequence[str]) -> None:
         """Run one round of the search."""
@@ -181,12 +181,12 @@ class ServerSearch:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
 
-    async def _contact(self, place: str) -> None:
+    async def _contact(self, address: str) -> None:
         try:
-            if await self._pool.contact(place, is_news=True):
-                self._log.info("Found a member of the pool while looking for known servers", address=place)
+            if await self._pool.contact(address, is_news=True):
+                self._log.info("Found a member of the pool while looking for known servers", address=address)
         except NetError as error:
-            self._log.debug("no known server responded at this address", address=place, error=str(error))
+            self._log.debug("no known server responded at this address", address=address, error=str(error))
 
     async def _contact_by_name(self, name: str) -> None:
         """Contact a server by host name, as containers do.

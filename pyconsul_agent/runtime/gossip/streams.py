@@ -134,7 +134,7 @@ class GossipStreams:
         if not first_bytes:  # a port check, such as the one by `troubleshoot`
             return
         try:
-            message = await self._read(reader, opened=False, received=first_bytes)
+            message = await self._read(reader, opened=False, buffered=first_bytes)
         except StreamRefused as refused:
             self._track_wrong_key(peer[0], refused.reason)
             self._write(writer, error_reply(refused), opens=False)
@@ -164,15 +164,15 @@ class GossipStreams:
         finally:
             self._outgoing_count -= 1
 
-    async def _exchange(self, order: OpenStream, where: str) -> StreamMessage:
+    async def _exchange(self, order: OpenStream, address: str) -> StreamMessage:
         host, port = order.to
         remaining_s = max(order.deadline - asyncio.get_running_loop().time(), 0.001)
         try:
             reader, writer = await open_stream(self._net, host, port, timeout_s=remaining_s, limit=READ_BYTES)
         except DialRefused as error:
-            raise DialRefused(f"dial tcp {where}: connect: connection refused") from error
+            raise DialRefused(f"dial tcp {address}: connect: connection refused") from error
         except NetTimeout as error:
-            raise NetTimeout(f"dial tcp {where}: i/o timeout") from error
+            raise NetTimeout(f"dial tcp {address}: i/o timeout") from error
         self._meter.tcp_connected.add()
         try:
             self._write(writer, order.request, opens=True)
@@ -186,10 +186,10 @@ class GossipStreams:
         self._meter.tcp_sent.add(len(data))
         writer.write(data)
 
-    async def _read(self, reader: asyncio.StreamReader, *, opened: bool, received: bytes = b"") -> StreamMessage:
+    async def _read(self, reader: asyncio.StreamReader, *, opened: bool, buffered: bytes = b"") -> StreamMessage:
         parser = self._encryption.reader(opened=opened)
         while True:
-            data, received = received or await reader.read(READ_BYTES), b""
+            data, buffered = buffered or await reader.read(READ_BYTES), b""
             if not data:
                 raise ConnectionLost("EOF")
             message = parser.feed(data)

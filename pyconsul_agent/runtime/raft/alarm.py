@@ -18,18 +18,18 @@ class Alarm:
         self._clock = clock
         self._callback = ring
         self._timer: asyncio.TimerHandle | None = None
-        self._due = 0.0
+        self._due_at = 0.0
 
-    def schedule_by(self, due: float) -> None:
-        """Schedule the callback to run no later than `due`, measured on the boot clock.
+    def schedule_by(self, due_at: float) -> None:
+        """Schedule the callback to run no later than `due_at`, measured on the boot clock.
 
         Event loop timers pause during suspend, so an overdue one is reset.
         """
         now = self._clock.boottime()
-        if self._timer is None or not now < self._due <= due:
+        if self._timer is None or not now < self._due_at <= due_at:
             self.cancel()
-            self._due = due
-            self._timer = asyncio.get_running_loop().call_later(max(due - now, TIMER_MIN_S), self._fire)
+            self._due_at = due_at
+            self._timer = asyncio.get_running_loop().call_later(max(due_at - now, TIMER_MIN_S), self._fire)
 
     def cancel(self) -> None:
         """Cancel the pending call, if any."""

@@ -126,9 +126,9 @@ class Applier:
         self.on_end(ticket, lambda answer, result: pending.set((answer, result)), proposal=proposal)
         return pending
 
-    def on_end(self, ticket: int, ended: Callable[[TicketResult, object], None], *, proposal: bool = True) -> None:
+    def on_end(self, ticket: int, callback: Callable[[TicketResult, object], None], *, proposal: bool = True) -> None:
         """Register a callback that receives the outcome described in `expect`."""
-        self._ticket_callbacks[ticket] = ended
+        self._ticket_callbacks[ticket] = callback
         if proposal:
             self._proposals.add(ticket)
 

@@ -67,7 +67,7 @@ class RaftNode(RaftStatus):
         self,
         *,
         config: RaftConfig,
-        me: Server,
+        local_server: Server,
         storage: RaftStorage,
         machine: StateMachine,
         dialer: ServerDialer,
@@ -84,12 +84,12 @@ class RaftNode(RaftStatus):
     ) -> None:
         """Create the node without starting it.
 
-        `blocking` runs restores, which take seconds, so it must not be the log's worker. `me` holds the ID and
-        advertised address. `resolve` returns the address at which to dial a server. `is_at_address` identifies a peer
-        whose responses have no ID. `fatal` is called with the error that stopped Raft.
+        `blocking` runs restores, which take seconds, so it must not be the log's worker. `local_server` holds the ID
+        and advertised address. `resolve` returns the address at which to dial a server. `is_at_address` identifies a
+        peer whose responses have no ID. `fatal` is called with the error that stopped Raft.
         """
         self._config = config
-        self._me = me
+        self._me = local_server
         self._storage = storage
         self._fsm = machine
         self._clock = clock
@@ -123,7 +123,7 @@ class RaftNode(RaftStatus):
         self._wakeup = asyncio.Event()
         self._storage_queue: asyncio.Queue[tuple[Ready, int, bool]] = asyncio.Queue()
         self._unstored_count = 0
-        self._stored = asyncio.Event()
+        self._stored_event = asyncio.Event()
         self._disk = Persister(storage, machine, blocking, log, clock, meter)
         self._open_requests = OpenRequests()
         self._pending_verifies: list[PendingResult[TicketResult]] = []
@@ -445,7 +445,7 @@ class RaftNode(RaftStatus):
             if not self.running:
                 return  # the disk failed: stop responding even to heartbeats, so that the leader notices
             self._wakeup.clear()
-            ready = self._raft.ready(self._clock.boottime(), room=self._applier.has_room())
+            ready = self._raft.ready(self._clock.boottime(), has_room=self._applier.has_room())
             if ready is not None:
                 self._process_ready(ready)
                 self._observe_changes()
@@ -517,19 +517,21 @@ class RaftNode(RaftStatus):
             started_at = self._clock.monotonic()
             done = await self._disk.store(ready, self._applier, position)
             if ready.entries:
-                self._meter.record_store(len(ready.entries), self._clock.monotonic() - started_at, leads=self.is_leader)
+                self._meter.record_store(
+                    len(ready.entries), self._clock.monotonic() - started_at, is_leader=self.is_leader
+                )
             self._send(ready.after_sync)
             if should_apply and ready.committed:
                 self._applier.put(ready.committed, ())
             self._unstored_count -= 1
-            self._stored.set()
+            self._stored_event.set()
             self._raft.advance(done, self._clock.boottime())
             self.kick()
 
     async def _wait_until_stored(self) -> None:
         while self._unstored_count:
-            self._stored.clear()
-            await self._stored.wait()
+            self._stored_event.clear()
+            await self._stored_event.wait()
 
     def _send(self, messages: Iterable[Outgoing]) -> None:
         for message in messages:
@@ -545,7 +547,7 @@ class RaftNode(RaftStatus):
         self._log.event(event.name, **dict(event.fields))
 
     def _observe_changes(self) -> None:
-        self._leadership_watch.notify_changes(self._raft, able=self._disk.restored.is_set())
+        self._leadership_watch.notify_changes(self._raft, can_lead=self._disk.restored.is_set())
         if (configuration := self._raft.configuration) is not self._last_configuration:
             self._last_configuration = configuration
             self._peers.set_members(frozenset(server.id for server in configuration.servers or ()))

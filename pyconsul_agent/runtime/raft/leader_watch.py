@@ -19,20 +19,20 @@ class LeadershipWatch:
         self._leading_term: int | None = None
         self._leader = ("", "")
 
-    def notify_changes(self, raft: Raft, *, able: bool) -> None:
+    def notify_changes(self, raft: Raft, *, can_lead: bool) -> None:
         """Call the subscribers for each change. A loss of leadership is reported even if it was regained in a new term.
 
-        While `able` is False, this server is not reported as the leader.
+        While `can_lead` is False, this server is not reported as the leader.
         """
         is_leader = raft.role is Role.LEADER
-        leading_in = raft.term if is_leader and able else None
+        leading_in = raft.term if is_leader and can_lead else None
         if leading_in != self._leading_term:
             before, self._leading_term = self._leading_term, leading_in
             for callback in self.leadership if before is not None else ():
                 callback(False, before or 0)
             for callback in self.leadership if leading_in is not None else ():
                 callback(True, leading_in or 0)
-        leader = ("", "") if is_leader and not able else (raft.leader_address, raft.leader_id)
+        leader = ("", "") if is_leader and not can_lead else (raft.leader_address, raft.leader_id)
         if leader != self._leader:
             self._leader = leader
             for listener in self.leader:

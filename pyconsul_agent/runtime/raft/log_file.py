@@ -25,13 +25,13 @@ COLUMNS = "idx, term, type, data, extensions, appended, crc"
 
 
 @contextmanager
-def storage_errors(what: str) -> Iterator[None]:
+def storage_errors(operation: str) -> Iterator[None]:
     """Convert file and SQLite errors into a StorageError that names the failed operation."""
     try:
         yield
     except (sqlite3.Error, OSError, OverflowError, UnicodeDecodeError) as error:
         kind = StorageDamaged if _is_damage(error) else StorageError
-        raise kind(f"raft storage: {what}: {type(error).__name__}: {error}") from error
+        raise kind(f"raft storage: {operation}: {type(error).__name__}: {error}") from error
 
 
 def _is_damage(error: Exception) -> bool:
@@ -113,10 +113,10 @@ def insert(connection: sqlite3.Connection, entries: Sequence[LogEntry]) -> None:
 _KEY_COLUMNS_LAYOUT = struct.Struct(">QQB")
 
 
-def _crc(index: int, term: int, kind: int, data: bytes | None, extensions: bytes | None, appended: bytes) -> int:
+def _crc(index: int, term: int, kind: int, data: bytes | None, extensions: bytes | None, appended_at: bytes) -> int:
     """Return a row's CRC-32: the keys, then each other column preceded by a byte that marks its presence."""
     keys = _KEY_COLUMNS_LAYOUT.pack(index, term, kind)
-    parts = (keys, data is not None, data or b"", extensions is not None, extensions or b"", appended)
+    parts = (keys, data is not None, data or b"", extensions is not None, extensions or b"", appended_at)
     return zlib.crc32(b"%b%c%b%c%b\x01%b" % parts)
 
 

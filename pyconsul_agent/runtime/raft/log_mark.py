@@ -79,11 +79,11 @@ class HighWaterFile:
         """The mark that was last written."""
         return self._high_water
 
-    def raise_to(self, to: HighWater) -> None:
+    def raise_to(self, mark: HighWater) -> None:
         """Raise the mark to newly durable values. Values below the current mark are ignored."""
         before = self._high_water
-        vote = to if to.vote_term > before.vote_term else before
-        after = HighWater(max(to.index, before.index), max(to.term, before.term), vote.vote_term, vote.vote)
+        vote = mark if mark.vote_term > before.vote_term else before
+        after = HighWater(max(mark.index, before.index), max(mark.term, before.term), vote.vote_term, vote.vote)
         if after != before:
             self._write(after)
 

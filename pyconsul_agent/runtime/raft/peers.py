@@ -307,9 +307,9 @@ class Peers:
         self.events.replied(request.sequence, reply)
 
     async def _stream_snapshot(
-        self, to: Server, message: InstallSnapshotRequest, source: SnapshotSource
+        self, server: Server, message: InstallSnapshotRequest, source: SnapshotSource
     ) -> RaftResponse | str | None:
-        reader, writer = await self.connect(to)
+        reader, writer = await self.connect(server)
         try:
             writer.write(encode_request(message))
             while chunk := await source.read(SNAPSHOT_CHUNK_BYTES):
@@ -319,7 +319,7 @@ class Peers:
             decoder = ReplyDecoder()
             while (answer := decoder.next(InstallSnapshotRequest)) is None:
                 decoder.feed(await read_some(reader))
-            self.is_proven(to, answer[1])
+            self.is_proven(server, answer[1])
             return answer[0] or answer[1]
         finally:
             await close_writer(writer)

@@ -51,7 +51,7 @@ class ProposalLimiter:
     def __init__(self) -> None:
         self._count = 0
         self._bytes = 0
-        self._released = asyncio.Event()
+        self._release_event = asyncio.Event()
 
     def reserve(self, count: int, size: int) -> bool:
         """Reserve capacity for `count` entries of `size` bytes in total, until `release`.
@@ -69,8 +69,8 @@ class ProposalLimiter:
         try:
             async with timeout(ENQUEUE_TIMEOUT_S):
                 while not self.reserve(count, size):
-                    self._released.clear()
-                    await self._released.wait()
+                    self._release_event.clear()
+                    await self._release_event.wait()
         except TimeoutError as error:
             raise EnqueueTimeout from error
 
@@ -78,7 +78,7 @@ class ProposalLimiter:
         """Release reserved capacity."""
         self._count -= count
         self._bytes -= size
-        self._released.set()
+        self._release_event.set()
 
 
 def appended_at(clock: Clock) -> GoTime:

@@ -73,11 +73,11 @@ class SnapshotSource(Protocol):
 
 
 @contextmanager
-def _storage_errors(what: str) -> Iterator[None]:
+def _storage_errors(operation: str) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        raise StorageError(f"raft snapshots: {what}: {error}") from error
+        raise StorageError(f"raft snapshots: {operation}: {error}") from error
 
 
 class SnapshotFiles:
@@ -145,7 +145,7 @@ class SnapshotFiles:
         # Two snapshots of one index in one millisecond still need two names.
         self._last_timestamp_ms = max(self._wall_ns() // NANOSECONDS_PER_MILLISECOND, self._last_timestamp_ms + 1)
         name = f"{meta.term}-{meta.index}-{self._last_timestamp_ms}"
-        return FileSink(self._directory, replace(meta, id=name), blocking=self._blocking, published=self._prune)
+        return FileSink(self._directory, replace(meta, id=name), blocking=self._blocking, on_published=self._prune)
 
     async def open(self, snapshot_id: str) -> FileSource:
         """Verify and open a stored snapshot, or the newest one if `snapshot_id` is empty."""
@@ -226,13 +226,15 @@ class SnapshotFiles:
 class FileSink:
     """A `SnapshotSink` that writes to a directory. The `_now` methods block."""
 
-    def __init__(self, directory: str, meta: SnapshotMeta, *, blocking: Worker, published: Callable[[], None]) -> None:
+    def __init__(
+        self, directory: str, meta: SnapshotMeta, *, blocking: Worker, on_published: Callable[[], None]
+    ) -> None:
         self._directory = directory
         self._meta = meta
         self._path = os.path.join(directory, meta.id)
         self._temporary_path = self._path + ".tmp"
         self._blocking = blocking
-        self._on_published = published
+        self._on_published = on_published
         self._file: BinaryIO | None = None
         self._digest = hashlib.sha256()
         self._size = 0
@@ -345,11 +347,11 @@ class FileSource:
         self._file.close()
 
 
-def _coalesce(pieces: Iterable[bytes]) -> Iterator[bytes]:
+def _coalesce(chunks: Iterable[bytes]) -> Iterator[bytes]:
     """Join small pieces into larger chunks, to reduce the overhead of one write per record."""
     buffered_chunks: list[bytes] = []
     size = 0
-    for chunk in pieces:
+    for chunk in chunks:
         buffered_chunks.append(chunk)
         size += len(chunk)
         if size >= CHUNK_BYTES:

@@ -206,10 +206,10 @@ class Snapshotter:
             await self._driver.noop()
         self._meter.record_duration("raft.restoreUserSnapshot", self._clock.monotonic() - started_at)
 
-    def _check_restored(self, what: str) -> None:
+    def _check_restored(self, action: str) -> None:
         """Raise RaftError if the snapshot found at startup is still being restored."""
         if not self._disk.restored.is_set():
-            raise RaftError(f"cannot {what} now, the last snapshot is still being restored")
+            raise RaftError(f"cannot {action} now, the last snapshot is still being restored")
 
     async def _replace_state(self, meta: SnapshotMeta, chunks: Iterable[bytes]) -> None:
         storage = self._disk.storage

@@ -13,7 +13,7 @@ from pyconsul_agent.wire.go.gotypes import format_duration
 _SUFFRAGE_NAMES: dict[int, str] = {Suffrage.VOTER: "Voter", Suffrage.NONVOTER: "Nonvoter", Suffrage.STAGING: "Staging"}
 
 
-def raft_stats(raft: Raft, me: Server, applier: Applier, config: RaftConfig, now: float) -> dict[str, str]:
+def raft_stats(raft: Raft, local_server: Server, applier: Applier, config: RaftConfig, now: float) -> dict[str, str]:
     """Return the Raft statistics, sorted by name."""
     snapshot = raft.snapshot
     return {
@@ -28,7 +28,7 @@ def raft_stats(raft: Raft, me: Server, applier: Applier, config: RaftConfig, now
         "latest_configuration": _format_configuration(raft.configuration),
         # compat: 1.10.11 always shows 0 here (test_stats_have_the_keys_of_consul_info).
         "latest_configuration_index": "0",
-        "num_peers": str(_count_other_voters(raft.configuration, me.id)),
+        "num_peers": str(_count_other_voters(raft.configuration, local_server.id)),
         "protocol_version": str(config.protocol_version),
         "protocol_version_max": "3",
         "protocol_version_min": "0",

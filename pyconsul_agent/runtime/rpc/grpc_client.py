@@ -114,7 +114,7 @@ class GRPCPool:
         task.add_done_callback(lambda _: connection.http.abort())
         try:
             async with timeout(GREETING_TIMEOUT_S):
-                await connection.http.greeted.wait()
+                await connection.http.settings_received.wait()
         except TimeoutError:
             self.forget(server)
             raise NotOffered(f"{server} does not speak gRPC") from None
@@ -170,7 +170,7 @@ async def duplex_call(
 
     tasks.start(read(), "gRPC connection")
     try:
-        await connection.http.greeted.wait()
+        await connection.http.settings_received.wait()
         call = connection.open(path, authority, ())
         call.cutter.bytes_max, call.waiting_max = reply_bytes_max, 2
         yield DuplexCall(connection, call)
@@ -192,7 +192,7 @@ class _Call:
     def __init__(self, number: int) -> None:
         self.number = number
         self.cutter = MessageSplitter()
-        self.waiting: deque[bytes] = deque()
+        self.pending_messages: deque[bytes] = deque()
         self.waiting_max = WAITING_MESSAGES_MAX
         self.withheld = 0
         self.changed = asyncio.Event()
@@ -263,15 +263,15 @@ class _Connection:
 
     async def next(self, call: _Call) -> bytes | None:
         """Return the next reply, or None after the last. Raises GRPCError."""
-        while not call.waiting:
+        while not call.pending_messages:
             if call.error is not None:
                 raise call.error.with_traceback(None)
             if call.over:
                 return None
             call.changed.clear()
             await call.changed.wait()
-        message = call.waiting.popleft()
-        if call.withheld and len(call.waiting) < call.waiting_max:
+        message = call.pending_messages.popleft()
+        if call.withheld and len(call.pending_messages) < call.waiting_max:
             self.http.credit(call.number, call.withheld)
             call.withheld = 0
             await self.flush()
@@ -338,13 +338,13 @@ class _Connection:
             self.http.credit(number, size)
             return
         try:
-            call.waiting.extend(call.cutter.feed(data))
+            call.pending_messages.extend(call.cutter.feed(data))
         except GRPCError as error:
             call.fail(error)
             self.http.credit(number, size)
             self.http.reset(number)
             return
-        if len(call.waiting) < call.waiting_max:
+        if len(call.pending_messages) < call.waiting_max:
             self.http.credit(number, size)
         else:
             call.withheld += size

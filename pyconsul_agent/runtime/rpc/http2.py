@@ -82,7 +82,7 @@ class HTTP2Connection:
         self._flush_lock = asyncio.Lock()
         self.closed = False
         self._has_sent_goaway = False
-        self.greeted = asyncio.Event()
+        self.settings_received = asyncio.Event()
         """Set when the peer's SETTINGS frame arrives, or when the connection closes."""
 
     # --- reading ----------------------------------------------------------------------------------------------
@@ -140,7 +140,7 @@ class HTTP2Connection:
             case WindowUpdated(stream_id=number):
                 self._wake_sender(number)
             case RemoteSettingsChanged():
-                self.greeted.set()
+                self.settings_received.set()
                 for number in list(self._window_waiters):
                     self._wake_sender(number)
             case SettingsAcknowledged() | PingAckReceived():
@@ -263,7 +263,7 @@ class HTTP2Connection:
 
     def _mark_closed(self) -> None:
         self.closed = True
-        self.greeted.set()
+        self.settings_received.set()
         for waiter in list(self._window_waiters.values()):
             if not waiter.done():
                 waiter.set_exception(ConnectionLost("connection closed"))

@@ -53,7 +53,7 @@ class MuxStream:
         self._received_chunks: deque[bytes] = deque()
         self._finished = False
         self._error: str | None = None
-        self._changed: PendingResult[None] | None = None
+        self._change_waiter: PendingResult[None] | None = None
         self.on_lost: Callable[[], object] | None = None
         """Called once when the stream or its session breaks."""
         self.tap: Callable[[bytes], None] | None = None
@@ -91,7 +91,7 @@ class MuxStream:
     def answer(self, data: bytes) -> bool:
         """Queue a response, and return whether the stream is ready for the next request without a `drain`."""
         session = self._connection.session
-        has_room = session.send_short(self.number, data) or not session.congested(self.number)
+        has_room = session.send_short(self.number, data) or not session.is_congested(self.number)
         self._connection.send_responses()
         return has_room and self.idle
 
@@ -120,10 +120,10 @@ class MuxStream:
         self._connection.discard(self)
 
     async def _wait(self) -> None:
-        self._changed = self._changed or PendingResult(
+        self._change_waiter = self._change_waiter or PendingResult(
             asyncio.get_running_loop()
         )  # `PendingResult` allows only one waiter
-        await self._changed
+        await self._change_waiter
 
     # called by the connection
     def on_data(self, data: bytes) -> None:
@@ -145,7 +145,7 @@ class MuxStream:
 
     def on_changed(self) -> None:
         """Wake the waiting coroutine, if any."""
-        waiter, self._changed = self._changed, None
+        waiter, self._change_waiter = self._change_waiter, None
         if waiter is not None:
             waiter.set(None)
 

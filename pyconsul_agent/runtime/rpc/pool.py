@@ -109,20 +109,20 @@ class RPCPool:
         if blocks:
             wait = getattr(request, "max_query_time", WAIT_MAX)
             timeout_s = call_timeout_for(seconds(wait)) if wait > WAIT_MAX else 0.0
-        data = await self.call_raw(server, method.name, body, timeout_s, shared=method.is_shared)
+        data = await self.call_raw(server, method.name, body, timeout_s, is_shared=method.is_shared)
         return await self.decoder.decode(method, request, data)
 
     async def call_raw(
-        self, server: ServerAddress, method_name: str, body: bytes, timeout_s: float = 0.0, *, shared: bool = False
+        self, server: ServerAddress, method_name: str, body: bytes, timeout_s: float = 0.0, *, is_shared: bool = False
     ) -> bytes:
         """Call with an encoded body, and return the encoded reply. Raises RPCError.
 
-        If `shared`, equal calls in the same loop iteration are sent as one.
+        If `is_shared`, equal calls in the same loop iteration are sent as one.
         """
         session = self.open_session(server) or await self._open_session(server)
         pending: PendingResult[bytes | RPCError] = PendingResult(session.loop)
         timeout_s = timeout_s if timeout_s > 0 else self.call_timeout_s
-        call = session.call(method_name, body, timeout_s, pending.set, shared=shared)
+        call = session.call(method_name, body, timeout_s, pending.set, shared=is_shared)
         try:
             outcome = await pending
         except asyncio.CancelledError:

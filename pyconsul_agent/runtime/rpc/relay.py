@@ -31,46 +31,46 @@ class Relay:
         server: Callable[[], ServerAddress | None],
         retries: Callable[[ServerAddress, RPCError, float], bool],
         count: Callable[[int, bool], None],
-        shared: bool,
+        shares_calls: bool,
     ) -> None:
         self._pool = pool
         self._log = log
         self._server = server
         self._should_retry = retries
         self._count = count
-        self._shares_calls = shared
+        self._shares_calls = shares_calls
         self._current_target: tuple[ServerAddress, ServerSession, float] | None = None
         """The server to call in this turn of the event loop, its session, and the time."""
 
-    def forward(self, name: str, body: bytes, answered: ReplyCallback) -> None:
-        """Send a call. In a later callback, `answered` receives the outcome, or None to take the general path."""
+    def forward(self, name: str, body: bytes, on_reply: ReplyCallback) -> None:
+        """Send a call. In a later callback, `on_reply` receives the outcome, or None to take the general path."""
         pool = self._pool
         if self._current_target is None:
             server = self._server()
             # A relayed call cannot be cancelled. In a backlog it would outlive its caller, and be sent much later.
             if server is None or (session := pool.open_session(server)) is None or session.is_backlogged:
-                pool.loop.call_soon(answered, None)
+                pool.loop.call_soon(on_reply, None)
                 return
             self._current_target = server, session, pool.loop.time()
             pool.loop.call_soon(self._on_iteration_end)
         server, session, now = self._current_target
-        done = partial(self._on_reply, server, now, answered)
+        done = partial(self._on_reply, server, now, on_reply)
         session.call(name, body, pool.prompt_timeout_s or pool.call_timeout_s, done, shared=self._shares_calls)
 
     def _on_iteration_end(self) -> None:
         self._current_target = None
 
     def _on_reply(
-        self, server: ServerAddress, began: float, answered: ReplyCallback, outcome: bytes | RPCError
+        self, server: ServerAddress, began: float, on_reply: ReplyCallback, outcome: bytes | RPCError
     ) -> None:
         try:
             if isinstance(outcome, bytes):
                 self._count(1, False)
             elif self._should_retry(server, outcome, self._pool.loop.time() - began) or isinstance(outcome, Unsent):
-                answered(None)
+                on_reply(None)
                 return
             else:
                 self._count(1, True)
-            answered(outcome)
+            on_reply(outcome)
         except Exception as error:  # a fault in one response must not end the other calls and the session
             self._log.error("Request failed", error=f"{type(error).__name__}: {error}")

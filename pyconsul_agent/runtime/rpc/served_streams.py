@@ -65,13 +65,13 @@ class ServedSession:
             self.requests.log.warn("stream limit reached", peer=self.name)
             stream.reset()
 
-    def release_stream(self, served: _ServedStream, job: inline.Job | None = None) -> None:
+    def release_stream(self, stream: _ServedStream, job: inline.Job | None = None) -> None:
         """Release a stream that has ended, and cancel `job`, its request in progress."""
         if job is not None and job.cancel():
             self._ending_jobs[job] = None
             job.add_done_callback(self._ending_jobs.pop)
-        if served in self._active_streams:
-            del self._active_streams[served]
+        if stream in self._active_streams:
+            del self._active_streams[stream]
             self.requests.streams.release(self.peer[0])
             if self._queued_streams:
                 self.loop.call_soon(self._admit_queued)

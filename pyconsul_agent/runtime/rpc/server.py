@@ -154,14 +154,14 @@ class RPCServer:
             self._caller_connections.discard(writer)
         await close_writer(writer)
 
-    async def _serve_protocol(self, accepted: AcceptedConnection, peer: Address) -> None:
-        handler = self._handlers.get(accepted.protocol)
-        if accepted.anonymous:
+    async def _serve_protocol(self, connection: AcceptedConnection, peer: Address) -> None:
+        handler = self._handlers.get(connection.protocol)
+        if connection.anonymous:
             handler = None if self._anonymous is None else partial(self._serve_single, self._anonymous)
         if handler is not None:
-            await handler(accepted.reader, accepted.writer, peer)
-        elif accepted.protocol not in (FirstByte.RAFT, FirstByte.SNAPSHOT, FirstByte.GRPC):
-            self._log.error("unrecognized RPC byte", byte=accepted.protocol, peer=f"{peer[0]}:{peer[1]}")
+            await handler(connection.reader, connection.writer, peer)
+        elif connection.protocol not in (FirstByte.RAFT, FirstByte.SNAPSHOT, FirstByte.GRPC):
+            self._log.error("unrecognized RPC byte", byte=connection.protocol, peer=f"{peer[0]}:{peer[1]}")
 
     # --- net/rpc directly on the connection -----------------------------------------------------------------------
 

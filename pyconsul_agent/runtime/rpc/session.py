@@ -42,7 +42,7 @@ class ServerSession:
         self.scanner = netrpc.WholeValueCheck()
         self.loop = asyncio.get_running_loop()
         self.last_used = clock.monotonic()
-        self._retired = False
+        self._is_retired = False
         self._clock = clock
         self._idle_streams_max = idle_streams_max
         self._idle: list[MuxStream] = []
@@ -59,7 +59,7 @@ class ServerSession:
     @property
     def usable(self) -> bool:
         """Whether new calls may be made on this session."""
-        return not self._retired and self.connection.session.accepts_new_streams
+        return not self._is_retired and self.connection.session.accepts_new_streams
 
     def abort(self) -> None:
         """Abort the connection. Calls in flight fail."""
@@ -185,14 +185,14 @@ class ServerSession:
             return RPCError(netrpc.call_failed("i/o timeout"))
         # compat: Consul reports any broken connection as EOF, and reconnects for the next call. Calls in progress on
         # other streams continue.
-        self._retired = True
+        self._is_retired = True
         text = f"malformed response: {failure.reason}" if isinstance(failure, DecodeError) else netrpc.EOF
         return RPCError(netrpc.call_failed(text))
 
     def _on_call_done(self, call: Call) -> None:
         del self._deadlines[call]
         self.in_flight -= 1
-        if self._retired and not self.in_flight:
+        if self._is_retired and not self.in_flight:
             self.connection.end()
         self.last_used = self._clock.monotonic()
 

@@ -32,7 +32,7 @@ def authorize_stored_service(authorizer: Authorizer, service: str, asked_as: str
 
 
 def authorize_registration(
-    store: Store, authorizer: Authorizer, request: RegisterRequest, *, reworded: bool = False
+    store: Store, authorizer: Authorizer, request: RegisterRequest, *, later_wording: bool = False
 ) -> RegisterRequest:
     """Authorize a registration, and return the request to apply.
 
@@ -52,17 +52,17 @@ def authorize_registration(
             raise RPCError(
                 f"Node '{check.node}' for check '{check.check_id}' doesn't match register request node '{request.node}'"
             )
-        authorize_check(store, authorizer, check, service, reworded=reworded)
+        authorize_check(store, authorizer, check, service, later_wording=later_wording)
     return request if _can_write_node(store, authorizer, request.node) else replace(request, skip_node_update=True)
 
 
-def _changes_node(known: Node, request: RegisterRequest) -> bool:
+def _changes_node(existing_node: Node, request: RegisterRequest) -> bool:
     """Return whether the request changes the node. compat: as in Consul, an empty map differs from none."""
     return (
-        (known.id, known.node, known.address) != (request.id, request.node, request.address)
-        or known.tagged_addresses != request.tagged_addresses
-        or known.meta != request.node_meta
-        or request.locality not in (None, known.locality)
+        (existing_node.id, existing_node.node, existing_node.address) != (request.id, request.node, request.address)
+        or existing_node.tagged_addresses != request.tagged_addresses
+        or existing_node.meta != request.node_meta
+        or request.locality not in (None, existing_node.locality)
     )
 
 
@@ -108,13 +108,13 @@ def _can_write_service(store: Store, authorizer: Authorizer, name: str) -> bool:
     return name in stored_names or all(map(authorizer.service_write, stored_names))
 
 
-def _approved_services(store: Store, service: NodeService, known: ServiceRow | None) -> Iterator[NodeService]:
+def _approved_services(store: Store, service: NodeService, existing_row: ServiceRow | None) -> Iterator[NodeService]:
     """Yield the services whose Envoy JSON is already approved and may be registered again.
 
     These are the stored service and the central configuration that agents merge into it.
     """
-    if known is not None:
-        yield known.service
+    if existing_row is not None:
+        yield existing_row.service
     upstreams = tuple(replace(upstream, config=None) for upstream in service.proxy.upstreams or ())
     yield merge_central_config(
         store, WatchSet(), replace(service, proxy=replace(service.proxy, config=None, upstreams=upstreams))
@@ -122,7 +122,12 @@ def _approved_services(store: Store, service: NodeService, known: ServiceRow | N
 
 
 def authorize_check(
-    store: Store, authorizer: Authorizer, check: HealthCheck, service: NodeService | None, *, reworded: bool = False
+    store: Store,
+    authorizer: Authorizer,
+    check: HealthCheck,
+    service: NodeService | None,
+    *,
+    later_wording: bool = False,
 ) -> None:
     """Require write access to the check's service (which may be the accompanying `service`), or else to its node.
 
@@ -141,19 +146,19 @@ def authorize_check(
     if service is None or service.id != check.service_id:
         row = store.tables.services.get(service_key(check.node, check.service_id))
         if row is None:
-            word = " ID" if reworded else ""  # compat: the wording of later versions
+            word = " ID" if later_wording else ""  # compat: the wording of later versions
             raise RPCError(f"Unknown service{word} '{check.service_id}' for check{word} '{check.check_id}'")
         service = row.service
     authorize_stored_service(authorizer, service.service, check.service_id)
 
 
 def authorize_deregistration(
-    store: Store, authorizer: Authorizer, request: DeregisterRequest, *, reworded: bool = False
+    store: Store, authorizer: Authorizer, request: DeregisterRequest, *, later_wording: bool = False
 ) -> None:
     """Authorize a deregistration, which requires write access to the node or to the affected service."""
     if _can_write_node(store, authorizer, request.node):
         return
-    word = " ID" if reworded else ""
+    word = " ID" if later_wording else ""
     if request.service_id:
         row = store.tables.services.get(service_key(request.node, request.service_id))
         if row is None:

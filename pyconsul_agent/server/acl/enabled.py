@@ -52,7 +52,7 @@ def build_access_control(core: Core, remote: RemoteCaller, web: HTTPClient, sett
         log,
         is_primary=config.is_primary,
         initial_management=settings.initial_management,
-        presented=config.presented,
+        presented_version=config.presented,
         uuid=env.uuid,
         wall_ns=env.clock.wall_ns,
         servers=lambda: core.directory.lan_servers,
@@ -119,7 +119,7 @@ def build_access_control(core: Core, remote: RemoteCaller, web: HTTPClient, sett
 
 
 def _make_resolver(
-    core: Core, remote: RemoteCaller, settings: ACLSettings, place: DatacenterRole, log: Log
+    core: Core, remote: RemoteCaller, settings: ACLSettings, role: DatacenterRole, log: Log
 ) -> ServerTokens:
     config, clock, store = core.config, core.env.clock, core.store
     authorizers = AuthorizerCache(default_allow=settings.default_allow)
@@ -136,7 +136,7 @@ def _make_resolver(
             authorizers,
             clock,
             datacenter=config.datacenter,
-            asks=place.primary,
+            source_datacenter=role.primary,
             copies=StoredLinks(store),
         )
         remote_tokens = RemoteTokens(source.look_up, settings, authorizers, clock, log, opens_with_servers=False)
@@ -150,8 +150,8 @@ def _make_resolver(
         node_name=config.node_name,
         wall_ns=clock.wall_ns,
         patience_s=config.hold_timeout_s,
-        elsewhere=primary,
-        has_tokens=place.has_tokens,
+        primary=primary,
+        has_tokens=role.has_tokens,
         leader_has_acls_off=leader_has_acls_off,
         names_bootstrap=config.presented.names_missing_bootstrap,
     )

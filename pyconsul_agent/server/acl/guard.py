@@ -149,8 +149,8 @@ class Guard:
         except PermissionDenied as error:
             raise self._denial_error(what, error, caller) from None
 
-    def _denial_error(self, what: str, error: RPCError, caller: ResolvedToken | None) -> RPCError:
-        self._on_denied(what, "" if caller is None else caller.accessor_id)
+    def _denial_error(self, operation: str, error: RPCError, caller: ResolvedToken | None) -> RPCError:
+        self._on_denied(operation, "" if caller is None else caller.accessor_id)
         return explain_denial(error, caller) if self._explains_denials else error
 
 

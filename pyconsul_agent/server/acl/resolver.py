@@ -74,7 +74,7 @@ class ServerTokens:
     def __init__(
         self,
         store: Store,
-        own: OwnTokens,
+        agent_tokens: OwnTokens,
         authorizers: AuthorizerCache,
         log: Log,
         *,
@@ -85,11 +85,11 @@ class ServerTokens:
         leader_has_acls_off: Callable[[], bool],
         has_tokens: bool = True,
         names_bootstrap: bool = False,
-        elsewhere: PrimaryDatacenter | None = None,
+        primary: PrimaryDatacenter | None = None,
     ) -> None:
         """Create the resolver.
 
-        `elsewhere` resolves tokens in the primary datacenter. Secondaries use it unless they replicate tokens
+        `primary` resolves tokens in the primary datacenter. Secondaries use it unless they replicate tokens
         (`has_tokens`) and the copies have arrived. The primary waits up to `patience_s` for its first leader. While
         ACLs are being enabled server by server and the leader still has them disabled, there are no tokens and every
         caller gets the default policy.
@@ -99,11 +99,11 @@ class ServerTokens:
         self._reports_not_bootstrapped = names_bootstrap
         self._wait_timeout_s = patience_s
         self._store = store
-        self._agent_tokens = own
+        self._agent_tokens = agent_tokens
         self._authorizers = authorizers
         self._datacenter = datacenter
         self._wall_ns = wall_ns
-        self._primary = elsewhere
+        self._primary = primary
         self._recovery_token = ResolvedToken(recovery_authorizer(node_name), alias=f"agent-recovery:{node_name}")
         self._token_cache = BoundedCache[str, tuple[ResolvedToken, int]](CACHED_TOKENS_MAX)
         """The resolved tokens by secret, each with its expiration time in nanoseconds since 1970."""
@@ -165,9 +165,9 @@ class ServerTokens:
             return await self.resolve(secret)
         return self.resolve_nowait(secret) or self._reevaluate(await self._primary.tokens.resolve_promptly(secret))
 
-    def run_while_authorized(self, secret: str, holds: PermissionCheck, work: Awaitable[T]) -> Awaitable[T]:
-        """Await `work`, but cancel it and raise PermissionRevoked if the token stops satisfying `holds`."""
-        return self._watch.run_while_authorized(secret, holds, work)
+    def run_while_authorized(self, secret: str, is_authorized: PermissionCheck, work: Awaitable[T]) -> Awaitable[T]:
+        """Await `work`, but cancel it and raise PermissionRevoked if the token stops satisfying `is_authorized`."""
+        return self._watch.run_while_authorized(secret, is_authorized, work)
 
     async def _resolve_after_acl_init(self, secret: str) -> ResolvedToken:
         """Wait until the first leader has initialized ACLs, then resolve the secret. Raises NoLeader on timeout."""
@@ -225,13 +225,13 @@ class ServerTokens:
             return None
         return self._token_cache.put(secret, (self.resolve_token(token), expires_at_ns))[0]
 
-    def _reevaluate(self, found: ResolvedToken) -> ResolvedToken:
+    def _reevaluate(self, resolved_token: ResolvedToken) -> ResolvedToken:
         """Re-evaluate a token from the primary datacenter against the current local copies of its
         policies and roles.
         """
-        if self._primary is None or found.token is None or found.fetched is None:
-            return found
-        return self._primary.source.with_rights(found.token, found.fetched)
+        if self._primary is None or resolved_token.token is None or resolved_token.fetched is None:
+            return resolved_token
+        return self._primary.source.with_rights(resolved_token.token, resolved_token.fetched)
 
     def resolve_token(self, token: ACLToken) -> ResolvedToken:
         """Resolve a token's permissions in this datacenter."""

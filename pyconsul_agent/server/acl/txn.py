@@ -29,15 +29,15 @@ DELETE_VERBS = frozenset({"delete", "delete-cas"})
 class TxnAuthorizer:
     """Authorizes the operations of one transaction, in order."""
 
-    def __init__(self, store: Store, authorizer: Authorizer, *, reworded: bool = False) -> None:
+    def __init__(self, store: Store, authorizer: Authorizer, *, newer_wording: bool = False) -> None:
         self._store = store
         self._authorizer = authorizer
-        self._uses_newer_wording = reworded
+        self._uses_newer_wording = newer_wording
         self._registered_services: dict[bytes, NodeService] = {}
         """The services that earlier operations register, for which later operations may register checks."""
 
     def authorize(self, op: TxnOp) -> None:
-        """Authorize one write operation. Reads are handled by `hides`.
+        """Authorize one write operation. Reads are handled by `is_hidden`.
 
         Raises PermissionDenied, or RPCError if a health check refers to an unknown service.
         """
@@ -57,7 +57,7 @@ class TxnAuthorizer:
         else:
             raise PermissionDenied  # sessions and intentions come only from servers themselves
 
-    def hides(self, op: TxnOp) -> bool:
+    def is_hidden(self, op: TxnOp) -> bool:
         """Return whether the operation reads only hidden data.
 
         It is then skipped, as its error would reveal what exists.
@@ -121,4 +121,4 @@ class TxnAuthorizer:
                 # The caller may write any service, so let the state machine check whether this one exists.
                 if self._authorizer.service_write_all():
                     service = NodeService(id=check.service_id, service=check.service_name)
-            authorize_check(self._store, self._authorizer, check, service, reworded=self._uses_newer_wording)
+            authorize_check(self._store, self._authorizer, check, service, later_wording=self._uses_newer_wording)

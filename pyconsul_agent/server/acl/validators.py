@@ -111,16 +111,16 @@ class JWTValidator:
         jwt.check_claims(self._config, claims, self._clock.wall_ns() / NANOSECONDS_PER_SECOND)
         return jwt.identity_from_claims(self._config, claims)
 
-    async def _is_vouched_for(self, signed: jws.SignedToken) -> bool:
+    async def _is_vouched_for(self, token: jws.SignedToken) -> bool:
         """Return whether a trusted key signed the token.
 
         On a mismatch, refetch published keys, which may have rotated.
         """
         if self._published_keys is None:
-            return signed.is_signed_by(self._keys)
-        if signed.is_signed_by(await self._published_keys.keys(KEYS_AGE_MAX_S)):
+            return token.is_signed_by(self._keys)
+        if token.is_signed_by(await self._published_keys.keys(KEYS_AGE_MAX_S)):
             return True
-        return signed.is_signed_by(await self._published_keys.keys(0))
+        return token.is_signed_by(await self._published_keys.keys(0))
 
 
 class PublishedKeys:

@@ -36,17 +36,21 @@ _NO_ROWS = Tables()
 
 
 class VisibleRows(Generic[RowT]):
-    """The read-only part of a `Table`, without the rows that `sees` rejects. `blind` means that it rejects all rows.
+    """The read-only part of a `Table`, without the rows that `can_see` rejects.
+
+    `hides_all` means that it rejects all rows.
 
     Every method must use the table, even if it is blind. `QueryCache` would otherwise take the empty result for a
     complete one, and share it with other callers.
     """
 
-    def __init__(self, view: View, table: Table[RowT], sees: Callable[[Authorizer, RowT], bool], blind: bool) -> None:
+    def __init__(
+        self, view: View, table: Table[RowT], can_see: Callable[[Authorizer, RowT], bool], hides_all: bool
+    ) -> None:
         self._view = view
         self._table = table
-        self._can_see = sees
-        self._hides_all = blind
+        self._can_see = can_see
+        self._hides_all = hides_all
 
     @property
     def rows(self) -> dict[bytes, RowT]:
@@ -154,13 +158,13 @@ class View:
     Config entries are not filtered, because they determine what the visible rows mean. Use `EntryView` to list them.
     """
 
-    def __init__(self, whole: Tables, rights: Authorizer) -> None:
+    def __init__(self, unfiltered: Tables, rights: Authorizer) -> None:
         self.rights = rights
         self.has_hidden = False
         """Whether any row was omitted because the caller may not read it."""
         self.hidden_services: set[str] = set()
         """The services with instances that this view has hidden from the caller (see `Store.hidden_services`)."""
-        self._unfiltered = whole
+        self._unfiltered = unfiltered
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._unfiltered, name)
@@ -168,14 +172,14 @@ class View:
     def _table(
         self,
         table: Table[Any],
-        sees: Callable[[Authorizer, Any], bool],
+        can_see: Callable[[Authorizer, Any], bool],
         kinds: Sequence[Any],
         form: type[VisibleRows[Any]] = VisibleRows,
     ) -> Any:
         """Return the table as the caller may see it. A row must pass all the rule sets in `kinds`."""
         if all(rules.lowest >= READ for rules in kinds):
             return table
-        return form(self, table, sees, any(rules.highest < READ for rules in kinds))
+        return form(self, table, can_see, any(rules.highest < READ for rules in kinds))
 
     @cached_property
     def nodes(self) -> Any:
@@ -282,13 +286,13 @@ def filtered_tables(rights: Authorizer, form: type[View]) -> frozenset[str]:
     return frozenset(name for name, table in vars(_NO_ROWS).items() if getattr(view, name) is not table)
 
 
-def sees_same_results(store: Store, rights: Authorizer, form: type[View], table: str, recorded: TableReads) -> bool:
+def sees_same_results(store: Store, rights: Authorizer, form: type[View], table: str, table_reads: TableReads) -> bool:
     """Return whether the recorded reads of a table, which must be current, have the same results in a caller's view."""
-    if table in ("kvs", "tombstones") and recorded.reads is not None and len(recorded.reads) == 1:
-        method, arguments, _ = recorded.reads[0]
+    if table in ("kvs", "tombstones") and table_reads.reads is not None and len(table_reads.reads) == 1:
+        method, arguments, _ = table_reads.reads[0]
         if method == "scan" and _reads_whole_tree(rights, *arguments):
             return True
-    return recorded.match(getattr(filtered_store(store, rights, form).tables, table))
+    return table_reads.match(getattr(filtered_store(store, rights, form).tables, table))
 
 
 def _on_imported_rows(

@@ -166,11 +166,11 @@ class Authority:
             )
         return BuiltinProvider(settings, self._tables, env, self._worker_thread)
 
-    def _vault_client(self, given: CASettings) -> VaultAPI:
+    def _vault_client(self, ca_settings: CASettings) -> VaultAPI:
         if self._http is None:
             raise RPCError("cannot use Vault: this server has no HTTP client")
         try:
-            settings = vault_settings(given, self._local_ca_config, self._env.environ)
+            settings = vault_settings(ca_settings, self._local_ca_config, self._env.environ)
         except ValueError as error:
             raise RPCError(f"error configuring provider: {error}") from None
         api = next((vault for vault in self._vault_clients if vault.settings == settings), None)
@@ -190,9 +190,13 @@ class Authority:
         if len(retained_roots) < len(roots):
             await self._tables.apply(CARequest(op="set-roots", index=index, roots=retained_roots))
 
-    async def _keeps_key(self, wanted: CAConfiguration) -> bool:
-        provider, stored_config, root = self._provider_for(wanted), self._tables.config(), self._tables.active_root()
-        if stored_config is None or root is None or stored_config.provider != wanted.provider:
+    async def _keeps_key(self, new_config: CAConfiguration) -> bool:
+        provider, stored_config, root = (
+            self._provider_for(new_config),
+            self._tables.config(),
+            self._tables.active_root(),
+        )
+        if stored_config is None or root is None or stored_config.provider != new_config.provider:
             return False
         before, after = decode_settings(stored_config), provider.settings
         # compat: in Consul 1.10, changing the key type updates the stored configuration but does not rotate the key.
@@ -202,9 +206,9 @@ class Authority:
         same_key = (before.private_key, before.root_cert) == (after.private_key, after.root_cert)
         return same_key and same_kind and await provider.can_sign(root)
 
-    async def _replace_signing_key(self, wanted: CAConfiguration) -> None:
+    async def _replace_signing_key(self, new_config: CAConfiguration) -> None:
         """Install a new signing key under the provider's root, or under the primary datacenter's."""
-        provider, config = self._provider_for(wanted), self._prepare_check_and_set(wanted)
+        provider, config = self._provider_for(new_config), self._prepare_check_and_set(new_config)
         (index, known_roots), old = self._tables.roots(), self._tables.active_root()
         if self._primary is None:
             root, pair = await self._root_from_provider(provider, config, old)
@@ -268,12 +272,15 @@ class Authority:
             return replace(root, active=False, rotated_out_at=GoTime(self.now()))
         return root
 
-    def _prepare_check_and_set(self, wanted: CAConfiguration) -> CAConfiguration:
+    def _prepare_check_and_set(self, new_config: CAConfiguration) -> CAConfiguration:
         """Prepare a configuration for a check-and-set, keeping the cluster ID and therefore the trust domain."""
         stored_config = self._tables.config() or CAConfiguration()
-        cluster_id = stored_config.cluster_id or wanted.cluster_id or self._env.uuid()
+        cluster_id = stored_config.cluster_id or new_config.cluster_id or self._env.uuid()
         return replace(
-            wanted, cluster_id=cluster_id, state=_reported_state(wanted), modify_index=stored_config.modify_index
+            new_config,
+            cluster_id=cluster_id,
+            state=_reported_state(new_config),
+            modify_index=stored_config.modify_index,
         )
 
 

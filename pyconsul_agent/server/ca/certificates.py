@@ -113,9 +113,9 @@ def check_intermediate(text: str, root: CARoot, now: int) -> None:
         raise ValueError("the intermediate certificate is not signed by the active root") from None
 
 
-def issuers_in(chain: str, own: str) -> str:
-    """Return the certificates in `chain` other than `own`."""
-    first = issuing.load_certificate(own)
+def issuers_in(chain: str, leaf_pem: str) -> str:
+    """Return the certificates in `chain` other than `leaf_pem`."""
+    first = issuing.load_certificate(leaf_pem)
     return "".join(
         issuing.certificate_pem(certificate) for certificate in _load_certificates(chain) if certificate != first
     )
@@ -215,5 +215,5 @@ def issued_cert_reply(text: str, identity: Identity, root: CARoot, index: int) -
     )
 
 
-def _to_go_time(when: datetime) -> GoTime:
-    return GoTime(int(when.timestamp()))
+def _to_go_time(timestamp: datetime) -> GoTime:
+    return GoTime(int(timestamp.timestamp()))

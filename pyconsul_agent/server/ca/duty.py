@@ -119,17 +119,17 @@ class CADuty:
     def _configuration_index(self, watch: WatchSet) -> QueryMeta:
         return QueryMeta(index=connect_ca.config(self._core.store, watch)[0])
 
-    def _log_failure_change(self, failed: str, error: Exception | None) -> None:
+    def _log_failure_change(self, message: str, error: Exception | None) -> None:
         """Log a failure when it starts or its cause changes, and log the recovery. An `error` of None means success."""
         if error is None:
-            if self._failures.pop(failed, None) is not None and not self._failures:
+            if self._failures.pop(message, None) is not None and not self._failures:
                 self._log.info("Connect CA has recovered")
             return
         reason = f"{type(error).__name__}: {error}"
         cause = reason.rpartition(": ")[2]  # the same outage can fail different requests
         if cause not in self._failures.values():
-            self._log.error(failed, error=reason)
-        self._failures[failed] = cause
+            self._log.error(message, error=reason)
+        self._failures[message] = cause
 
     async def _maintain(self) -> None:
         failures, index = 0, 0

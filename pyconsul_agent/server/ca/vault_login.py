@@ -96,13 +96,13 @@ def auth_method(given: object) -> AuthMethod | None:
     return method
 
 
-def check_files(method: AuthMethod, permitted: Collection[str]) -> None:
+def check_files(method: AuthMethod, allowed_paths: Collection[str]) -> None:
     """Raise ValueError if the auth method reads a file that this server's own configuration does not permit.
 
     An API caller can also set Vault's address, and could otherwise send any file on the server to any host.
     """
     for path in method.files.values():
-        if path not in permitted and not posixpath.normpath(path).startswith(SECRET_FOLDERS):
+        if path not in allowed_paths and not posixpath.normpath(path).startswith(SECRET_FOLDERS):
             raise ValueError(
                 f"the auth method may not read {path}: name it in connect.ca_config of every server, "
                 f"or put it below {' or '.join(SECRET_FOLDERS)}"

@@ -69,16 +69,16 @@ def check_node(name: str, node_id: str) -> None:
             raise RPCError(f"Bad node ID: {problem}")
 
 
-def validate_service(service: NodeService, *, reworded: bool = False) -> NodeService:
+def validate_service(service: NodeService, *, newer_wording: bool = False) -> NodeService:
     """Validate the service, and return it with its ID and default port filled in. Raises RPCError."""
     if service.ports:
         if problem := ports_problem(service.ports, service.port):
             raise RPCError(problem)
         service = replace(service, port=default_port(service.ports))
-    if problem := service_problems(service, reworded=reworded):
+    if problem := service_problems(service, newer_wording=newer_wording):
         raise RPCError(problem)
     if service.id and not service.service:
-        suffix = "(Service.Service) when service ID is provided" if reworded else "with ID"
+        suffix = "(Service.Service) when service ID is provided" if newer_wording else "with ID"
         raise RPCError(f"Must provide service name {suffix}")
     if _is_any_address(service.address):
         raise RPCError("Invalid service address")
@@ -150,14 +150,14 @@ def check_type(check: HealthCheck) -> str:
     return "h2ping" if definition.h2ping and definition.interval > 0 else ""
 
 
-def validate_registration(request: RegisterRequest, *, reworded: bool = False) -> RegisterRequest:
+def validate_registration(request: RegisterRequest, *, newer_wording: bool = False) -> RegisterRequest:
     """Validate the request, and return it normalized for the log. Raises RPCError."""
     if imports.referenced_peers(request):
         raise RPCError(IMPORTS_ARE_READ_ONLY)
     check_node(request.node, request.id)
     if not request.address and not request.skip_node_update:
         raise RPCError("Must provide address if SkipNodeUpdate is not set")
-    service = None if request.service is None else validate_service(request.service, reworded=reworded)
+    service = None if request.service is None else validate_service(request.service, newer_wording=newer_wording)
     checks = (request.checks or ()) + ((request.check,) if request.check else ())
     done = tuple(validate_check(check if check.node else replace(check, node=request.node)) for check in checks)
     for check in done:
@@ -205,13 +205,13 @@ class Catalog(StoreService):
         """Register a node, together with the service and checks in the request."""
         requested_checks = (*(request.checks or ()), *((request.check,) if request.check else ()))
         is_reworded = self._version_gate.presented.reworded_registration_errors
-        request = validate_registration(drop_unsupported_fields(request, self._version_gate), reworded=is_reworded)
+        request = validate_registration(drop_unsupported_fields(request, self._version_gate), newer_wording=is_reworded)
         if (meta := with_external_markers(self._store, request.node, request.node_meta)) is not request.node_meta:
             request = replace(request, node_meta=meta)
         if request.service is not None:
             check_native_port(self._store, self._version_gate, request.node, request.service)
         if caller is not UNRESTRICTED or self._version_gate.presented.validates_checks_without_acls:
-            request = authorize_registration(self._store, caller.authorizer, request, reworded=is_reworded)
+            request = authorize_registration(self._store, caller.authorizer, request, later_wording=is_reworded)
         if self._version_gate.presented.check_service_id_is_case_sensitive:
             _check_service_id_case(self._store, request)
         if request.service is not None:
@@ -230,7 +230,10 @@ class Catalog(StoreService):
         if request.peer_name:
             raise RPCError(IMPORTS_ARE_READ_ONLY)
         authorize_deregistration(
-            self._store, caller.authorizer, request, reworded=self._version_gate.presented.reworded_registration_errors
+            self._store,
+            caller.authorizer,
+            request,
+            later_wording=self._version_gate.presented.reworded_registration_errors,
         )
         for check in checks_to_delete_first(self._store, self._version_gate, request.node, request.service_id):
             first = replace(request, service_id="", check_id=check.check_id)
@@ -243,7 +246,7 @@ class Catalog(StoreService):
         """List the known datacenters, nearest first."""
         return self._datacenters()
 
-    @query_handler(methods.CATALOG_LIST_NODES, View, cached=True)
+    @query_handler(methods.CATALOG_LIST_NODES, View, use_cache=True)
     def list_nodes(
         self, request: DCSpecificRequest, store: Store, watch: WatchSet, *, caller: ResolvedToken
     ) -> Steps[IndexedNodes]:
@@ -290,7 +293,7 @@ class Catalog(StoreService):
         index, names = yield from catalog.service_names(store, watch)
         return IndexedServiceList(index=index, services=tuple(names) or None)
 
-    @query_handler(methods.CATALOG_SERVICE_NODES, View, cached=True)
+    @query_handler(methods.CATALOG_SERVICE_NODES, View, use_cache=True)
     def service_nodes(
         self, request: ServiceSpecificRequest, store: Store, watch: WatchSet, *, caller: ResolvedToken
     ) -> Steps[IndexedServiceNodes]:
@@ -311,7 +314,7 @@ class Catalog(StoreService):
             index=index, service_nodes=(yield from filter_rows(request.filter, ServiceNode, service_nodes))
         )
 
-    @query_handler(methods.CATALOG_NODE_SERVICES, View, cached=True)
+    @query_handler(methods.CATALOG_NODE_SERVICES, View, use_cache=True)
     def node_services(self, request: NodeSpecificRequest, store: Store, watch: WatchSet) -> Steps[IndexedNodeServices]:
         """Return a node and its services, keyed by ID."""
         if not request.node:
@@ -325,7 +328,7 @@ class Catalog(StoreService):
             index=index, node_services=NodeServices(node=node, services={row.id: row for row in matches})
         )
 
-    @query_handler(methods.CATALOG_NODE_SERVICE_LIST, View, cached=True)
+    @query_handler(methods.CATALOG_NODE_SERVICE_LIST, View, use_cache=True)
     def node_service_list(
         self, request: NodeSpecificRequest, store: Store, watch: WatchSet
     ) -> Steps[IndexedNodeServiceList]:

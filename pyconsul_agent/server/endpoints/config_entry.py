@@ -117,7 +117,7 @@ class ConfigEntries(StoreService):
             return await self._apply_in_mixed_cluster(entry, command)
         return bool(await propose(self._proposer, CommandType.CONFIG_ENTRY, command))
 
-    async def _apply_in_mixed_cluster(self, entry: ConfigEntry, logged: ConfigEntryRequest) -> bool:
+    async def _apply_in_mixed_cluster(self, entry: ConfigEntry, command: ConfigEntryRequest) -> bool:
         """Write one entry at a time, because two that are harmless alone can together make Consul diverge or crash."""
         async with self._mixed_cluster_lock:
             # The previous writer may have been cancelled after proposing, and released the lock before its entry was
@@ -128,7 +128,7 @@ class ConfigEntries(StoreService):
             self._reject_diverging_entry(entry)
             self._is_last_write_settled = False
             try:
-                is_stored = bool(await propose(self._proposer, CommandType.CONFIG_ENTRY, logged))
+                is_stored = bool(await propose(self._proposer, CommandType.CONFIG_ENTRY, command))
             except RPCError as error:
                 self._is_last_write_settled = not isinstance(error.__cause__, RaftError)
                 raise
@@ -161,9 +161,9 @@ class ConfigEntries(StoreService):
         if (requirement := required_feature(entry)) and (problem := self._version_gate.refusal(*requirement)):
             raise RPCError(problem)
 
-    def _validate_entry(self, given: ConfigEntry) -> ConfigEntry:
-        self._require_storable(given)
-        entry: Any = validate_entry(given, self._version_gate.presented)
+    def _validate_entry(self, raw_entry: ConfigEntry) -> ConfigEntry:
+        self._require_storable(raw_entry)
+        entry: Any = validate_entry(raw_entry, self._version_gate.presented)
         if isinstance(entry, ServiceResolverConfigEntry):
             # compat: Consul 1.10 accepts any filter, and 1.16 any that parses. An invalid filter then matches nothing.
             _check_subsets(entry)

@@ -51,7 +51,7 @@ def check_storable(store: Store, gate: VersionGate, node: str, meta: Meta, check
                 f'check "{check.check_id or check.name}": the catalog cannot store thresholds; '
                 "set success_before_passing and failures_before_critical in the agents' external_checks"
             )
-        if problem := unsupported_field_error(check, gate, ignored=THRESHOLD_FIELDS):
+        if problem := unsupported_field_error(check, gate, ignored_fields=THRESHOLD_FIELDS):
             raise RPCError(problem)
 
 

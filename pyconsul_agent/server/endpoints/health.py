@@ -51,7 +51,7 @@ class Health(StoreService):
         rows = self._distance_sorter.sort(source, rows, lambda check: check.node, caller.authorizer)
         return IndexedHealthChecks(index=index, health_checks=(yield from filter_rows(text, HealthCheck, rows)))
 
-    @query_handler(methods.HEALTH_CHECKS_IN_STATE, View, cached=True)
+    @query_handler(methods.HEALTH_CHECKS_IN_STATE, View, use_cache=True)
     def checks_in_state(
         self, request: ChecksInStateRequest, store: Store, watch: WatchSet, *, caller: ResolvedToken
     ) -> Steps[IndexedHealthChecks]:
@@ -72,7 +72,7 @@ class Health(StoreService):
         at_once = replace(request, min_query_index=0)
         return self._blocking.run(at_once, on_frozen_view(self._store, caller.authorizer, query))
 
-    @query_handler(methods.HEALTH_NODE_CHECKS, View, cached=True)
+    @query_handler(methods.HEALTH_NODE_CHECKS, View, use_cache=True)
     def node_checks(
         self, request: NodeSpecificRequest, store: Store, watch: WatchSet, *, caller: ResolvedToken
     ) -> Steps[IndexedHealthChecks]:
@@ -80,7 +80,7 @@ class Health(StoreService):
         index, rows = health.node_checks(store, watch, request.node)
         return (yield from self._checks_reply(index, rows, QuerySource(), request.filter, caller))
 
-    @query_handler(methods.HEALTH_SERVICE_CHECKS, View, cached=True)
+    @query_handler(methods.HEALTH_SERVICE_CHECKS, View, use_cache=True)
     def service_checks(
         self, request: ServiceSpecificRequest, store: Store, watch: WatchSet, *, caller: ResolvedToken
     ) -> Steps[IndexedHealthChecks]:
@@ -90,7 +90,7 @@ class Health(StoreService):
         index, rows = yield from health.service_checks(store, watch, request.service_name, request.node_meta_filters)
         return (yield from self._checks_reply(index, rows, request.source, request.filter, caller))
 
-    @query_handler(methods.HEALTH_SERVICE_NODES, View, cached=True)
+    @query_handler(methods.HEALTH_SERVICE_NODES, View, use_cache=True)
     def service_nodes(
         self, request: ServiceSpecificRequest, store: Store, watch: WatchSet, *, caller: ResolvedToken
     ) -> Steps[IndexedCheckServiceNodes]:

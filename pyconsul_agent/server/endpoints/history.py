@@ -63,9 +63,9 @@ CONFIRM_WAIT_S = ERASE_WAIT_S + 2.0
 class History(RPCService):
     """Serves the History.* RPCs.
 
-    `last_index` returns the end of the raft log. `settled` returns False while a restore may still be undone. `servers`
-    maps the ID of each server that may have a journal to its name. `prove` waits until this leader's state is current.
-    If `lists` is true, seeing key names requires `key:list` (`acl.enable_key_list_policy`).
+    `last_index` returns the end of the raft log. `is_state_settled` returns False while a restore may still be undone.
+    `servers` maps the ID of each server that may have a journal to its name. `prove` waits until this leader's state is
+    current. If `lists` is true, seeing key names requires `key:list` (`acl.enable_key_list_policy`).
     """
 
     def __init__(
@@ -79,7 +79,7 @@ class History(RPCService):
         *,
         last_index: Callable[[], int],
         applied: Callable[[], int],
-        settled: Callable[[], bool],
+        is_state_settled: Callable[[], bool],
         servers: Callable[[], Mapping[str, str]],
         prove: Callable[[], Awaitable[None]],
         own_id: str,
@@ -95,7 +95,7 @@ class History(RPCService):
         self._peers = peers
         self._last_index = last_index
         self._applied_index = applied
-        self._is_state_settled = settled
+        self._is_state_settled = is_state_settled
         self._servers = servers
         self._verify_leadership = prove
         self._own_id = own_id
@@ -204,9 +204,9 @@ class History(RPCService):
             return OTHER_HISTORY if journal.terms.history_at(request.after) else UNKNOWN_HISTORY
         return None
 
-    def _reply(self, journal: Journal, page: Page, request: ChangesRequest, through: int) -> IndexedChanges:
+    def _reply(self, journal: Journal, page: Page, request: ChangesRequest, through_index: int) -> IndexedChanges:
         has_more = page.is_full or page.is_closed
-        index = page.changes[-1].index if has_more and not request.newest else through
+        index = page.changes[-1].index if has_more and not request.newest else through_index
         # A follower that is behind the reader does not know which term the reader's index is in.
         history = journal.terms.history_at(journal.head) if index <= journal.head else request.history
         return self._blocking.finish(
@@ -273,7 +273,7 @@ class History(RPCService):
         return replace(reply, done=True)
 
     async def _complete_plan(
-        self, plan: Plan | None, asked: ChangesRequest, through: int
+        self, plan: Plan | None, request: ChangesRequest, through_index: int
     ) -> tuple[Plan | None, list[str]]:
         """Fill the gaps in a rollback plan from the other servers' journals.
 
@@ -284,7 +284,7 @@ class History(RPCService):
             if plan is not None and (plan.refusal or not plan.lacks_values):
                 break
             try:
-                other = await self._plan_from_peer(server, asked, through)
+                other = await self._plan_from_peer(server, request, through_index)
             except ConsulError:
                 silent.append(server.name)
                 continue
@@ -294,7 +294,7 @@ class History(RPCService):
                 plan.complete_from(other)
         return plan, silent
 
-    async def _plan_from_peer(self, server: ServerInfo, asked: ChangesRequest, through: int) -> Plan | None:
+    async def _plan_from_peer(self, server: ServerInfo, request: ChangesRequest, through_index: int) -> Plan | None:
         """Build a rollback plan from another server's journal.
 
         Returns None if that journal is incomplete. Raises ConsulError.
@@ -303,32 +303,32 @@ class History(RPCService):
 
         plan = Plan()
         while not plan.refusal:
-            page = await self._peers.read(server, asked, through)
+            page = await self._peers.read(server, request, through_index)
             if page.gone:
                 return None
             plan.add(page.changes or ())
-            if page.index >= through and not page.rest:
+            if page.index >= through_index and not page.rest:
                 break
-            if (page.index, page.rest) == (asked.after, asked.rest):
+            if (page.index, page.rest) == (request.after, request.rest):
                 raise RPCError("the server's journal is not advancing")
-            asked = replace(asked, after=page.index, history=page.history, rest=page.rest)
+            request = replace(request, after=page.index, history=page.history, rest=page.rest)
         return plan
 
-    async def _collect_changes(self, plan: Plan, asked: ChangesRequest, through: int) -> str:
+    async def _collect_changes(self, plan: Plan, request: ChangesRequest, through_index: int) -> str:
         """Add all changes under the prefix to the plan. Return the reason if some are missing, and "" otherwise."""
         if self._journal_and_reader is None:
             return HISTORY_DISABLED_MESSAGE
         journal, reader = self._journal_and_reader
-        if reason := self._not_of_this_log(journal, asked):
+        if reason := self._not_of_this_log(journal, request):
             return reason
-        selection, after, rest = self._selection(journal, asked, MANAGE_ALL), asked.after, b""
-        while (rest or after < through) and not plan.refusal:
-            page = Page(replace(asked, rest=rest), selection)
-            if not await reader.forward(page, after - bool(rest), after if rest else through):
+        selection, after, rest = self._selection(journal, request, MANAGE_ALL), request.after, b""
+        while (rest or after < through_index) and not plan.refusal:
+            page = Page(replace(request, rest=rest), selection)
+            if not await reader.forward(page, after - bool(rest), after if rest else through_index):
                 return _dropped_message(journal)
             plan.add(page.changes)
             if not rest:
-                after = page.changes[-1].index if page.is_full or page.is_closed else through
+                after = page.changes[-1].index if page.is_full or page.is_closed else through_index
             rest = page.rest
         return ""
 
@@ -379,12 +379,12 @@ class History(RPCService):
         pending = (name for name, has_erased in zip(servers.values(), confirmations, strict=True) if not has_erased)
         return tuple(sorted(pending))
 
-    async def _confirms_erasure(self, server_id: str, asked: JournalHeadRequest) -> bool:
+    async def _confirms_erasure(self, server_id: str, request: JournalHeadRequest) -> bool:
         if server_id == self._own_id:
-            return (await self.head(asked)).has_erased
+            return (await self.head(request)).has_erased
         try:
             async with timeout(CONFIRM_WAIT_S):
-                return (await self._call_server(server_id, asked)).has_erased
+                return (await self._call_server(server_id, request)).has_erased
         except (ConsulError, TimeoutError) as error:
             if has_code(error, ErrorCode.UNKNOWN_RPC_SERVICE):  # a Consul server, which has no journal
                 return True
@@ -409,10 +409,10 @@ def _dropped_message(journal: Journal) -> str:
 
 
 async def _fill_page(
-    page: Page, reader: Reader, journal: Journal, request: ChangesRequest, after: int, through: int
+    page: Page, reader: Reader, journal: Journal, request: ChangesRequest, after: int, through_index: int
 ) -> bool:
     """Fill the page in the requested direction. Returns False if changes that belong in it are gone."""
     if not request.newest:
-        return await reader.forward(page, after if request.follows else journal.since, through)
-    await reader.read_backward(page, after, through)
+        return await reader.forward(page, after if request.follows else journal.since, through_index)
+    await reader.read_backward(page, after, through_index)
     return after >= journal.since or not request.follows

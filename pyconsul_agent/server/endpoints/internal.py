@@ -65,13 +65,13 @@ class Internal(StoreService):
         index, rows = health.node_info(store, watch, request.node)
         return IndexedNodeDump(index=index, dump=tuple(rows) or None)
 
-    @query_handler(methods.INTERNAL_NODE_DUMP, View, cached=True)
+    @query_handler(methods.INTERNAL_NODE_DUMP, View, use_cache=True)
     def node_dump(self, request: DCSpecificRequest, store: Store, watch: WatchSet) -> Steps[IndexedNodeDump]:
         """List all nodes with their services and checks."""
         index, rows = yield from health.node_dump(store, watch)
         return IndexedNodeDump(index=index, dump=(yield from filter_rows(request.filter, NodeInfo, rows)))
 
-    @query_handler(methods.INTERNAL_SERVICE_DUMP, View, cached=True)
+    @query_handler(methods.INTERNAL_SERVICE_DUMP, View, use_cache=True)
     def service_dump(
         self, request: ServiceDumpRequest, store: Store, watch: WatchSet
     ) -> Steps[IndexedNodesWithGateways]:

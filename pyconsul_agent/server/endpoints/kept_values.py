@@ -28,7 +28,7 @@ NO_JOURNAL_CONFIG = HistoryConfig(max_age_s=0, max_bytes=0)
 class KeptValuesSetting(RPCService):
     """The endpoints for the kept-values setting.
 
-    `unconfirmed` takes the caller's token, waits for the servers, and returns those that have not confirmed.
+    `unconfirmed_servers` takes the caller's token, waits for the servers, and returns those that have not confirmed.
     """
 
     def __init__(
@@ -38,14 +38,14 @@ class KeptValuesSetting(RPCService):
         blocking: BlockingQueries,
         config: HistoryConfig | None,
         log: Log,
-        unconfirmed: Callable[[str], Awaitable[tuple[str, ...]]],
+        unconfirmed_servers: Callable[[str], Awaitable[tuple[str, ...]]],
     ) -> None:
         self._store = store
         self._proposer = proposer
         self._blocking = blocking
         self._config = config or NO_JOURNAL_CONFIG
         self._log = log
-        self._unconfirmed_servers = unconfirmed
+        self._unconfirmed_servers = unconfirmed_servers
         self._change_lock = asyncio.Lock()
 
     def _current_setting(self) -> Setting:

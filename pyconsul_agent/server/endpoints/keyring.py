@@ -30,7 +30,8 @@ class KeyPool(Protocol):
 class Keyrings(RPCService):
     """The keyring endpoint.
 
-    `wan` is None without a WAN pool. `elsewhere(datacenter, method, body)` calls a server in another datacenter.
+    `wan` is None without a WAN pool. `forward_to_datacenter(datacenter, method, body)` calls a server in another
+    datacenter.
     """
 
     def __init__(
@@ -40,7 +41,7 @@ class Keyrings(RPCService):
         *,
         datacenter: str,
         datacenters: Callable[[], list[str]],
-        elsewhere: Callable[[str, str, bytes], Awaitable[bytes]],
+        forward_to_datacenter: Callable[[str, str, bytes], Awaitable[bytes]],
         names_permissions: bool = False,
     ) -> None:
         self._explains_denials = names_permissions
@@ -48,7 +49,7 @@ class Keyrings(RPCService):
         self._wan = wan
         self._datacenter = datacenter
         self._datacenters = datacenters
-        self._forward_to_datacenter = elsewhere
+        self._forward_to_datacenter = forward_to_datacenter
 
     @rpc_handler(methods.INTERNAL_KEYRING_OPERATION)
     async def operate(self, request: KeyringRequest, *, caller: ResolvedToken) -> KeyringResponses:

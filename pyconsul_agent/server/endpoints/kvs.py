@@ -58,14 +58,14 @@ class KeyValues(StoreService):
         now: Callable[[], float],
         *,
         ready: Callable[[], bool],
-        proposed: ProposedRequests | None = None,
+        proposed_requests: ProposedRequests | None = None,
     ) -> None:
         """Create the endpoints. `ready` returns whether this leader has applied its predecessors' commits."""
         super().__init__(store, blocking)
         self._proposer = proposer
         self._now = now
         self._ready = ready
-        self._proposed_requests = proposed
+        self._proposed_requests = proposed_requests
 
     @rpc_handler(KVS_APPLY)
     async def apply(self, request: KVSRequest) -> bool:
@@ -80,7 +80,7 @@ class KeyValues(StoreService):
         if request.op == "lock" and await self._must_refuse_lock(request.dir_ent):
             return False  # refused without a log entry
         result = await propose(
-            self._proposer, CommandType.KVS, request, prefix=APPLY_FAILED, proposed=self._proposed_requests
+            self._proposer, CommandType.KVS, request, prefix=APPLY_FAILED, proposed_requests=self._proposed_requests
         )
         return result is True
 
@@ -109,13 +109,13 @@ class KeyValues(StoreService):
 
         return self._blocking.run(request, query, found=lambda reply: reply.entries is not None)
 
-    @query_handler(KVS_LIST, View, cached=True)
+    @query_handler(KVS_LIST, View, use_cache=True)
     def list(self, request: KeyRequest, store: Store, watch: WatchSet) -> Steps[IndexedDirEntries]:
         """List all entries under a prefix."""
         index, rows = yield from kv.list_prefix(store, watch, request.key)
         return IndexedDirEntries(index=index, entries=tuple(rows) or None)
 
-    @query_handler(KVS_LIST_KEYS, View, cached=True)
+    @query_handler(KVS_LIST_KEYS, View, use_cache=True)
     def list_keys(self, request: KeyListRequest, store: Store, watch: WatchSet) -> Steps[IndexedKeyList]:
         """List the names of the readable keys under a prefix, truncated at the separator if one is given."""
         index, keys = yield from kv.list_keys(store, watch, request.prefix, request.seperator)

@@ -96,13 +96,13 @@ class RaftOperator(RPCService):
         membership: Membership,
         members: MemberView,
         server_states: Callable[[], Mapping[str, ServerState]] = dict,
-        presented: Presented = REFERENCE,
+        presented_version: Presented = REFERENCE,
     ) -> None:
         self._leadership = leadership
         self._membership = membership
         self._members = members
         self._server_states = server_states
-        self._presented_version = presented
+        self._presented_version = presented_version
 
     @rpc_handler(methods.OPERATOR_RAFT_GET_CONFIGURATION)
     async def get_configuration(self, request: DCSpecificRequest) -> RaftConfigurationResponse:

@@ -131,19 +131,19 @@ def passes_filters(row: CheckServiceNode, query: ServiceQuery) -> bool:
 
 
 class PreparedQueries(StoreService):
-    """The `PreparedQuery` endpoints. `others` returns the other datacenters, nearest first."""
+    """The `PreparedQuery` endpoints. `other_datacenters` returns the other datacenters, nearest first."""
 
     def __init__(
         self,
         store: Store,
         proposer: Proposer,
         blocking: BlockingQueries,
-        near: DistanceSorter,
+        distance_sorter: DistanceSorter,
         *,
         datacenter: str,
         draw: random.Random,
         uuid: Callable[[], str],
-        others: Callable[[], Sequence[str]],
+        other_datacenters: Callable[[], Sequence[str]],
         remote: RemoteCaller,
         tokens: TokenResolver,
         log: Log,
@@ -153,11 +153,11 @@ class PreparedQueries(StoreService):
         self._version_gate = gate
         self._tokens = tokens
         self._proposer = proposer
-        self._distance_sorter = near
+        self._distance_sorter = distance_sorter
         self._datacenter = datacenter
         self._random = draw
         self._new_uuid = uuid
-        self._other_datacenters = others
+        self._other_datacenters = other_datacenters
         self._remote = remote
         self._log = log
 
@@ -287,15 +287,15 @@ class PreparedQueries(StoreService):
         self._random.shuffle(rows)
         return rows
 
-    async def _execution_rights(self, found: PreparedQuery, request: QueryOptions) -> Authorizer:
+    async def _execution_rights(self, query: PreparedQuery, request: QueryOptions) -> Authorizer:
         """Return the permissions to run a query with: its stored token's if it has one, and otherwise the caller's."""
-        return (await self._tokens.resolve(found.token or request.token)).authorizer
+        return (await self._tokens.resolve(query.token or request.token)).authorizer
 
     def _sort_instances(
-        self, rows: Rows, found: PreparedQuery, request: PreparedQueryExecuteRequest, rights: Authorizer
+        self, rows: Rows, query: PreparedQuery, request: PreparedQueryExecuteRequest, rights: Authorizer
     ) -> Rows:
         source = request.source
-        node = source.node or found.service.near
+        node = source.node or query.service.near
         datacenter = source.datacenter or request.agent.datacenter
         if node == NEAR_AGENT:
             node = request.agent.node
@@ -314,14 +314,14 @@ class PreparedQueries(StoreService):
         rows = filtered_store(self._store, rights).tables.nodes.scan() if address else ()
         return next((row.node for row in rows if row.address == address), "")
 
-    def _reply(self, found: PreparedQuery, rows: Sequence[CheckServiceNode]) -> PreparedQueryExecuteResponse:
+    def _reply(self, query: PreparedQuery, rows: Sequence[CheckServiceNode]) -> PreparedQueryExecuteResponse:
         return PreparedQueryExecuteResponse(
-            service=found.service.service, nodes=tuple(rows) or None, dns=found.dns, datacenter=self._datacenter
+            service=query.service.service, nodes=tuple(rows) or None, dns=query.dns, datacenter=self._datacenter
         )
 
     async def _failover(
         self,
-        found: PreparedQuery,
+        query: PreparedQuery,
         request: PreparedQueryExecuteRequest,
         reply: PreparedQueryExecuteResponse,
         rights: Authorizer,
@@ -330,23 +330,23 @@ class PreparedQueries(StoreService):
         with instances.
         """
         failovers, is_incomplete = 0, False
-        for target in failover_targets(found.service.failover, self._other_datacenters()):
+        for target in failover_targets(query.service.failover, self._other_datacenters()):
             failovers += 1
             if target.peer:
-                reply = await self._execute_at_peer(found, request, rights, target.peer)
+                reply = await self._execute_at_peer(query, request, rights, target.peer)
                 if reply.nodes:
                     break
                 continue
             datacenter = target.datacenter
             remote_request = convert_struct(
-                request, PreparedQueryExecuteRemoteRequest, datacenter=datacenter, query=found
+                request, PreparedQueryExecuteRemoteRequest, datacenter=datacenter, query=query
             )
             try:
                 reply = await self._remote(methods.PREPARED_QUERY_EXECUTE_REMOTE, remote_request)
             except RPCError as error:
                 self._log.warn(
                     "Failed querying for service in datacenter",
-                    service=found.service.service,
+                    service=query.service.service,
                     datacenter=datacenter,
                     error=str(error),
                 )
@@ -357,11 +357,11 @@ class PreparedQueries(StoreService):
         return replace(reply, failovers=failovers, is_incomplete=is_incomplete and not reply.nodes)
 
     async def _execute_at_peer(
-        self, found: PreparedQuery, request: PreparedQueryExecuteRequest, rights: Authorizer, peer: str
+        self, query: PreparedQuery, request: PreparedQueryExecuteRequest, rights: Authorizer, peer: str
     ) -> PreparedQueryExecuteResponse:
-        rows = await self._instances(found, rights, connect=request.connect, peer=peer)
+        rows = await self._instances(query, rights, connect=request.connect, peer=peer)
         rows = rows[: request.limit] if request.limit > 0 else rows
-        return self._blocking.finish(replace(self._reply(found, rows), datacenter="", peer_name=peer))
+        return self._blocking.finish(replace(self._reply(query, rows), datacenter="", peer_name=peer))
 
 
 def _has_name(query: PreparedQuery) -> bool:
@@ -369,15 +369,15 @@ def _has_name(query: PreparedQuery) -> bool:
     return bool(query.name) or is_template(query)
 
 
-def failover_targets(failover: QueryDatacenterOptions, others: Sequence[str]) -> list[QueryFailoverTarget]:
+def failover_targets(failover: QueryDatacenterOptions, other_datacenters: Sequence[str]) -> list[QueryFailoverTarget]:
     """Return the failover targets in order: the nearest datacenters, then the named ones that exist, and
     named peers.
     """
-    nearest = others[: failover.nearest_n] if failover.nearest_n > 0 else ()
+    nearest = other_datacenters[: failover.nearest_n] if failover.nearest_n > 0 else ()
     targets = [QueryFailoverTarget(datacenter=name) for name in (*nearest, *(failover.datacenters or ()))]
     if not failover.datacenters:
         targets += failover.targets or ()
-    return list(dict.fromkeys(target for target in targets if target.peer or target.datacenter in others))
+    return list(dict.fromkeys(target for target in targets if target.peer or target.datacenter in other_datacenters))
 
 
 def _node_name(row: CheckServiceNode) -> str:

@@ -54,13 +54,13 @@ def rpc_handler(method: Method[Any, Any]) -> Callable[[FunctionT], FunctionT]:
 
 
 def query_handler(
-    method: Method[Any, Any], view: type[View] | None = None, *, row: str = "", cached: bool = False
+    method: Method[Any, Any], view: type[View] | None = None, *, row: str = "", use_cache: bool = False
 ) -> Callable[[FunctionT], FunctionT]:
     """Declare `function(self, request, store, watch)` as a query that `BlockingQueries.run` repeats. See `rpc_handler`
     for `caller`.
 
     With `view`, the store omits rows that the caller may not read, and the function may be a generator that works in
-    slices. `row` names the reply field that is None when the requested item does not exist. With `cached`,
+    slices. `row` names the reply field that is None when the requested item does not exist. With `use_cache`,
     the replies of such a generator are reused: see `QueryCache.wrap` for what it may depend on.
     """
 
@@ -79,7 +79,7 @@ def query_handler(
                 query = partial(bound, request, caller=caller) if takes_who else partial(bound, request)
                 if view is None:
                     read: Any = partial(query, store)
-                elif cached:
+                elif use_cache:
                     read = blocking.cache.wrap(method, request, caller.authorizer, query, view)
                 elif method.reads_peers and request.peer_name:
                     read = on_frozen_view(store, caller.authorizer, query, peer=request.peer_name)

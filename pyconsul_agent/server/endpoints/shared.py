@@ -23,15 +23,15 @@ RowT = TypeVar("RowT")
 
 
 async def propose(
-    proposer: Proposer, kind: int, request: Any, *, prefix: str = "", proposed: ProposedRequests | None = None
+    proposer: Proposer, kind: int, request: Any, *, prefix: str = "", proposed_requests: ProposedRequests | None = None
 ) -> Any:
     """Commit `request` as command `kind`, and return the result. Every failure becomes an RPCError with `prefix`.
 
-    With `proposed`, this server's state machine applies the request itself, and does not decode the command.
+    With `proposed_requests`, this server's state machine applies the request itself, and does not decode the command.
     """
     body = encode(request)
-    if proposed is not None:
-        proposed.remember(body, request)
+    if proposed_requests is not None:
+        proposed_requests.remember(body, request)
     try:
         result = await proposer.apply(kind, body)
     except RaftError as error:

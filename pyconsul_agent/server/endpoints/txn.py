@@ -112,13 +112,13 @@ class Txn(RPCService):
         # Catalog rows have fields that change in encoding, such as floats, so every server must decode those.
         request_cache = self._proposed_requests if all(op == TxnOp(kv=op.kv) for op in batch.ops) else None
         result = await propose(
-            self._proposer, CommandType.TXN, body, prefix="raft apply failed: ", proposed=request_cache
+            self._proposer, CommandType.TXN, body, prefix="raft apply failed: ", proposed_requests=request_cache
         )
         if not isinstance(result, transactions.Outcome):
             raise RPCError(f"unexpected return type {type(result).__name__}")
         return await batch.reply(TxnResponse, result)
 
-    def _needs_dry_run(self, asked: _ValidatedOps) -> bool:
+    def _needs_dry_run(self, validated_ops: _ValidatedOps) -> bool:
         """Return whether the operations must succeed on the current state before they may enter the log.
 
         This applies to a lock that another session holds: the end of that session, which starts the lock delay, may
@@ -128,13 +128,13 @@ class Txn(RPCService):
         overlooks that failure and commits the other operations, so the servers of a mixed cluster would diverge.
         """
         compares = False
-        for op in asked.ops:
+        for op in validated_ops.ops:
             if op.kv is None:
                 compares |= any(part is not None and part.verb == "cas" for part in (op.node, op.check))
             elif op.kv.verb == "lock" and (not self._ready() or held_by_another(self._store, op.kv.dir_ent)):
                 return True
-        errors = self._dry_run(asked).errors if compares else ()
-        return any(transactions.is_ignored_by_consul(asked.ops, error) for error in errors)
+        errors = self._dry_run(validated_ops).errors if compares else ()
+        return any(transactions.is_ignored_by_consul(validated_ops.ops, error) for error in errors)
 
     async def _run_read_only(self, request: TxnRequest, caller: ResolvedToken) -> TxnResponse:
         """Run a read-only transaction on the current state.
@@ -162,24 +162,26 @@ class Txn(RPCService):
             )
         return self._blocking.finish(await batch.reply(TxnReadResponse, self._dry_run(batch)))
 
-    def _dry_run(self, asked: _ValidatedOps) -> transactions.Outcome:
+    def _dry_run(self, validated_ops: _ValidatedOps) -> transactions.Outcome:
         """Return the outcome that the operations would have now, without writing anything."""
         txn = self._store.begin(0)
         try:
-            return transactions.run(txn, asked.ops)
+            return transactions.run(txn, validated_ops.ops)
         finally:
             txn.abort()
 
     def _validate_ops(self, ops: Sequence[TxnOp], caller: ResolvedToken, *, read: bool = False) -> _ValidatedOps:
         is_reworded = self._version_gate.presented.reworded_registration_errors
-        judge = None if caller is UNRESTRICTED else TxnAuthorizer(self._store, caller.authorizer, reworded=is_reworded)
+        judge = (
+            None if caller is UNRESTRICTED else TxnAuthorizer(self._store, caller.authorizer, newer_wording=is_reworded)
+        )
         done, places, errors = [], [], []
         for position, op in enumerate(ops):
             try:
                 op = self._validate_op(op, read)
                 if judge is not None:
                     judge.authorize(op)
-                    if judge.hides(op):
+                    if judge.is_hidden(op):
                         continue
                 self._check_lock_delay(op)
             except RPCError as error:
@@ -231,7 +233,7 @@ class Txn(RPCService):
             raise RPCError(f'node "{op.node.node.node}" doesn\'t exist')  # Consul would find it by a prefix of its ID
         elif op.service is not None and op.service.verb != "get":
             service = validate_service(
-                op.service.service, reworded=self._version_gate.presented.reworded_registration_errors
+                op.service.service, newer_wording=self._version_gate.presented.reworded_registration_errors
             )
             if op.service.verb not in DELETE_VERBS:
                 check_native_port(self._store, self._version_gate, op.service.node, service)

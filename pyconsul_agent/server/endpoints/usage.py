@@ -21,19 +21,19 @@ CONNECT_NATIVE = "connect-native"
 
 
 class UsageOperator(StoreService):
-    """Counts nodes, services and instances. `others` names the other datacenters."""
+    """Counts nodes, services and instances. `other_datacenters` names the other datacenters."""
 
     def __init__(
         self,
         store: Store,
         blocking: BlockingQueries,
         datacenter: str,
-        others: Callable[[], Sequence[str]],
+        other_datacenters: Callable[[], Sequence[str]],
         remote: RemoteCaller,
     ) -> None:
         super().__init__(store, blocking)
         self._datacenter = datacenter
-        self._other_datacenters = others
+        self._other_datacenters = other_datacenters
         self._remote = remote
 
     @rpc_handler(OPERATOR_USAGE)

@@ -275,5 +275,5 @@ def _machine_row(request: AdmitRequest, role: str) -> Machine:
     return Machine(name=request.name, role=role, fingerprint=request.fingerprint, signs_nonce=request.signs_nonce)
 
 
-def _constant_time_equal(expected: str, shown: str) -> bool:
-    return compare_digest(expected.encode(), shown.encode("utf-8", "replace"))
+def _constant_time_equal(expected: str, actual: str) -> bool:
+    return compare_digest(expected.encode(), actual.encode("utf-8", "replace"))

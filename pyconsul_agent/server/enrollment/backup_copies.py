@@ -129,18 +129,18 @@ class BackupCopies:
             await self._bucket.delete(expired_names)
 
     async def _copy_missing(
-        self, series: Series, local: Mapping[str, int], stored: Mapping[str, int], now: int
+        self, series: Series, local: Mapping[str, int], remote: Mapping[str, int], now: int
     ) -> dict[str, int]:
         """Upload a series' missing backups, newest first. Return the sizes of the new copies."""
         folder, copied_sizes = series.folder, {}
-        expired_names = self._expired_names(series, list({**stored, **local}), now)
+        expired_names = self._expired_names(series, list({**remote, **local}), now)
         times = oldest_first(folder.parse_timestamps(local), now)
         for time in reversed(times):
             name, path = folder.name_at(time), folder.path_at(time)
             is_newest = series is self._regular_series and time == times[-1]
             # The previous run of this agent may have stopped between an upload and its verification.
             is_doubtful = name in self._unverified_uploads or (is_newest and not self._has_verified)
-            if name in expired_names or (stored.get(name) == local[name] and not is_doubtful):
+            if name in expired_names or (remote.get(name) == local[name] and not is_doubtful):
                 continue
             if not await self._is_intact(path):  # a damaged file must not overwrite a good copy
                 if is_newest:
@@ -148,7 +148,7 @@ class BackupCopies:
                 self._log.warn("not copying a backup that failed verification", path=path)
                 continue
             self._unverified_uploads.add(name)
-            await self._bucket.copy(path, local[name], exists=name in stored)
+            await self._bucket.copy(path, local[name], exists=name in remote)
             self._unverified_uploads.remove(name)
             self._has_verified |= is_newest
             copied_sizes[name] = local[name]

@@ -27,12 +27,12 @@ def read_chunks(files: Files, path: str) -> Iterator[bytes]:
 class BackupFolder:
     """Manages the files named `TIME-ending` in a directory. Other files are never touched."""
 
-    def __init__(self, files: Files, path: str, ending: str, *, reserve_bytes: int = RESERVE_BYTES_MAX) -> None:
+    def __init__(self, files: Files, path: str, suffix: str, *, reserve_bytes: int = RESERVE_BYTES_MAX) -> None:
         self._files = files
         self._path = path
-        self._name_suffix = f"-{ending}"
+        self._name_suffix = f"-{suffix}"
         self._reserve_bytes = reserve_bytes
-        self._unverified_path = f"{path}/.{ending.rpartition('.')[0]}.unverified"
+        self._unverified_path = f"{path}/.{suffix.rpartition('.')[0]}.unverified"
 
     def name_at(self, time: int) -> str:
         """Return the file name for a backup taken at `time`."""

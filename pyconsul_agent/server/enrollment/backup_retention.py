@@ -35,13 +35,13 @@ class Retention(Record, kw_only=True):
             retained_times |= _periodic_backups([time for time in sorted_times if time > now])
         return [time for time in sorted_times if time not in retained_times]
 
-    def _newest(self, ordered: list[int], count: int) -> set[int]:
+    def _newest(self, sorted_times: list[int], count: int) -> set[int]:
         """Return the `count` backups to keep.
 
         Backups that closely follow another are dropped first, so that extra saves after rotations do not shorten the
         history.
         """
-        retained_times = list(ordered)
+        retained_times = list(sorted_times)
         while len(retained_times) > count:
             extras = (time for before, time in pairwise(retained_times[:-1]) if 0 < time - before < self.interval_s / 2)
             retained_times.remove(next(extras, retained_times[0]))

@@ -26,13 +26,13 @@ class TakeoverConfirmation(RPCService):
         self,
         roll: MachineList,
         identity_store: IdentityStore,
-        earlier: Callable[[], EarlierCluster],
+        earlier_cluster: Callable[[], EarlierCluster],
         progress: Callable[[OperatorRequest], Awaitable[Progress]],
         log: Log,
     ) -> None:
         self._machines = roll
         self._identity_store = identity_store
-        self._earlier_cluster = earlier
+        self._earlier_cluster = earlier_cluster
         self._progress = progress
         self._log = log
         self._newer_generations: dict[str, int] = {}

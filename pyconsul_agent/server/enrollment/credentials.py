@@ -76,13 +76,16 @@ class Issuer(RPCService):
             dns_token=grants.token_secret(seed, grants.DNS) if is_agent else "",
         )
 
-    def _refuse_conflict(self, trust: Trust, wanted: Machine) -> None:
-        if wanted.fingerprint in trust.removed:
+    def _refuse_conflict(self, trust: Trust, candidate: Machine) -> None:
+        if candidate.fingerprint in trust.removed:
             raise RPCError("this key was removed from the cluster: use an empty directory, without -renew")
         for machine in self._rows.machines():
-            if machine.fingerprint == wanted.fingerprint and (machine.name, machine.role) != (wanted.name, wanted.role):
+            if machine.fingerprint == candidate.fingerprint and (machine.name, machine.role) != (
+                candidate.name,
+                candidate.role,
+            ):
                 raise RPCError(
                     f"this key belongs to {machine.name}, with the role {machine.role}: keep the same name and role"
                 )
-            if machine.fingerprint != wanted.fingerprint and machine.name.lower() == wanted.name.lower():
+            if machine.fingerprint != candidate.fingerprint and machine.name.lower() == candidate.name.lower():
                 raise RPCError(f"the name {machine.name} is taken: use -renew, or run `cluster retire {machine.name}`")

@@ -84,7 +84,10 @@ class EarlierCluster(Protocol):
 
 
 class GrantService:
-    """Serves the greeting and grant RPCs, and passes all other methods to `others`. Implements `RequestDispatcher`."""
+    """Serves the greeting and grant RPCs, and passes all other methods to `fallback_dispatcher`.
+
+    Implements `RequestDispatcher`.
+    """
 
     def __init__(
         self,
@@ -94,11 +97,11 @@ class GrantService:
         identity_store: IdentityStore,
         rows: EnrollmentRows,
         remote: RemoteCaller,
-        others: RequestDispatcher,
+        fallback_dispatcher: RequestDispatcher,
         *,
         lifetime_s: int,
         https_names: Sequence[str],
-        earlier: Callable[[], EarlierCluster],
+        earlier_cluster: Callable[[], EarlierCluster],
         recover: Recover,
         note_generation: Callable[[str, int], None],
     ) -> None:
@@ -108,10 +111,10 @@ class GrantService:
         self._identity_store = identity_store
         self._rows = rows
         self._remote = remote
-        self._fallback_dispatcher = others
+        self._fallback_dispatcher = fallback_dispatcher
         self._lifetime_s = lifetime_s
         self._https_names = https_names
-        self._earlier_cluster = earlier
+        self._earlier_cluster = earlier_cluster
         self._recover = recover
         self._note_generation = note_generation
         self._nonces = BoundedCache[Address, str](NONCES_MAX)

@@ -52,7 +52,7 @@ class Roster:
         self._log = log
         self._throttled_log = ThrottledLog(env.clock.monotonic)
         self._path = f"{data_dir}/{ROSTER_FILE}"
-        self._current = self._stored = self._load(data_dir)
+        self._current = self._last_saved = self._load(data_dir)
         self._version = (-1, -1)
         self._next_save_at = 0.0
         self._cached_fingerprints: tuple[object, frozenset[str]] = None, frozenset()
@@ -136,7 +136,7 @@ class Roster:
     async def store(self) -> None:
         """Write the roster to disk if it has changed. A failure is logged, and the next call tries again."""
         current, now = self._current, self._env.clock.monotonic()
-        if current is self._stored or now < self._next_save_at:
+        if current is self._last_saved or now < self._next_save_at:
             return
         self._next_save_at = now + STORE_S_PER_MACHINE * len(current.machines)
         try:
@@ -148,4 +148,4 @@ class Roster:
         else:
             # `update` may have replaced the roster during the write. Record only the version that was written, so that
             # the next call saves the newer one.
-            self._stored = current
+            self._last_saved = current

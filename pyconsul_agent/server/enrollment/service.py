@@ -47,8 +47,8 @@ CREDENTIALS_WARNED_S = 28 * 86400
 class EnrollmentService:
     """A server's enrollment. Implements `server.protocols.ServerEnrollment`.
 
-    `lifetime_s` is the lifetime of the certificates that this server signs. `earlier` raises RPCError until the agent
-    has started. `keys_changed` is called when the results of `is_enrolled` change.
+    `lifetime_s` is the lifetime of the certificates that this server signs. `earlier_cluster` raises RPCError until the
+    agent has started. `keys_changed` is called when the results of `is_enrolled` change.
     """
 
     def __init__(
@@ -58,7 +58,7 @@ class EnrollmentService:
         is_ready: Callable[[], bool],
         identity_store: IdentityStore,
         lifetime_s: int,
-        earlier: Callable[[], EarlierCluster],
+        earlier_cluster: Callable[[], EarlierCluster],
         backups: Backups,
         *,
         https_names: Sequence[str],
@@ -72,7 +72,7 @@ class EnrollmentService:
         self._lifetime_s = lifetime_s
         self._https_names = https_names
         self._on_keys_changed = keys_changed
-        self._earlier_cluster = earlier
+        self._earlier_cluster = earlier_cluster
         self._recover = recover
         self._throttled_log = ThrottledLog(env.clock.monotonic)
         self._admin_token = ""
@@ -107,7 +107,7 @@ class EnrollmentService:
         self._backups = backups
         self._backup_key_endpoints = BackupKeyEndpoints(backups.keys, self._machines, is_ready)
         self.confirmation = TakeoverConfirmation(
-            self._machines, identity_store, earlier, self._rotation.progress, self._log
+            self._machines, identity_store, earlier_cluster, self._rotation.progress, self._log
         )
         self._clients: tuple[object, frozenset[str]] = None, frozenset()
 
@@ -182,8 +182,8 @@ class EnrollmentService:
             sorted(endpoint(member.address, member.port) for member, _ in servers if member.status in ALIVE_STATUSES)
         )
 
-    def anonymous(self, others: RequestDispatcher) -> RequestDispatcher:
-        """Return the RPC service for callers without a certificate, which falls back to `others`."""
+    def anonymous(self, fallback_dispatcher: RequestDispatcher) -> RequestDispatcher:
+        """Return the RPC service for callers without a certificate, which falls back to `fallback_dispatcher`."""
         return GrantService(
             self._core.env,
             self._core.raft,
@@ -191,10 +191,10 @@ class EnrollmentService:
             self._identity_store,
             self._rows,
             self._remote,
-            others,
+            fallback_dispatcher,
             lifetime_s=self._lifetime_s,
             https_names=self._https_names,
-            earlier=self._earlier_cluster,
+            earlier_cluster=self._earlier_cluster,
             recover=self._recover,
             note_generation=self.confirmation.note_generation,
         )
@@ -324,8 +324,8 @@ class EnrollmentService:
             self._admin_token = secret
 
 
-def _supersedes(stated: Trust, own: Trust) -> bool:
+def _supersedes(remote: Trust, local: Trust) -> bool:
     """Return whether the state's trust record is newer, or has fields that 0.3.0 dropped from this server's copy."""
-    if stated.generation != own.generation:
-        return stated.generation > own.generation
-    return (stated.admin_salt, stated.horizon, stated.lasting) != (own.admin_salt, own.horizon, own.lasting)
+    if remote.generation != local.generation:
+        return remote.generation > local.generation
+    return (remote.admin_salt, remote.horizon, remote.lasting) != (local.admin_salt, local.horizon, local.lasting)

@@ -131,8 +131,8 @@ def next_stage(trust: Trust, now: int, token_bytes: RandomBytes) -> Trust:
     return replace(trust, leaving=(), stage="", removal="")
 
 
-def _newest_first(some: tuple[T, ...]) -> tuple[T, ...]:
-    return some[-1], *some[:-1]
+def _newest_first(items: tuple[T, ...]) -> tuple[T, ...]:
+    return items[-1], *items[:-1]
 
 
 def _refuse_if_crowded(trust: Trust) -> None:

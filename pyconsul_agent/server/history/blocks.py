@@ -75,24 +75,24 @@ def split_rows(rows: Iterable[Row]) -> Iterator[Sequence[Row]]:
     yield run
 
 
-def encode_write(rows: Sequence[Row], size: int, through: int) -> list[tuple[Block, Sequence[Row]]]:
+def encode_write(rows: Sequence[Row], size: int, through_index: int) -> list[tuple[Block, Sequence[Row]]]:
     """Return the blocks of one write, each with its rows.
 
-    `rows` are all rows up to index `through` that the segment lacks, and `size` is their total `row_size`.
+    `rows` are all rows up to index `through_index` that the segment lacks, and `size` is their total `row_size`.
     """
     large = split_rows(rows) if size > 2 * BLOCK_BYTES else (rows,)
     *first, last = [
         run[offset : offset + BLOCK_ROWS] for run in large for offset in range(0, len(run), BLOCK_ROWS)
     ] or [rows]
     return [
-        *((_build_block(run, run[-1][INDEX], closes=False), run) for run in first),
-        (_build_block(last, through, closes=True), last),
+        *((_build_block(run, run[-1][INDEX], closes_write=False), run) for run in first),
+        (_build_block(last, through_index, closes_write=True), last),
     ]
 
 
-def _build_block(rows: Sequence[Row], last: int, *, closes: bool) -> Block:
+def _build_block(rows: Sequence[Row], last: int, *, closes_write: bool) -> Block:
     body = msgpack.packb(rows, unicode_errors="surrogateescape")
-    return Block(last, sum(set(map(itemgetter(FORM), rows))), closes, body)
+    return Block(last, sum(set(map(itemgetter(FORM), rows))), closes_write, body)
 
 
 def encode(blocks: Iterable[Block]) -> bytes:
@@ -129,10 +129,13 @@ def decode(data: bytes) -> list[Block]:
     return blocks
 
 
-def scrub_segment(data: bytes, keeps: KeepPredicate | None) -> bytes:
-    """Rewrite a segment with only the values that `keeps` allows, and drop its unreadable tail. Raises DecodeError."""
+def scrub_segment(data: bytes, should_keep: KeepPredicate | None) -> bytes:
+    """Rewrite a segment with only the values that `should_keep` allows, and drop its unreadable tail.
+
+    Raises DecodeError.
+    """
     return encode(
-        _build_block(without_values(_unpack_block(block.packed), keeps), block.last, closes=block.closes)
+        _build_block(without_values(_unpack_block(block.packed), should_keep), block.last, closes_write=block.closes)
         for block in decode(data)
     )
 

@@ -132,5 +132,5 @@ def _name_only_json(name: str) -> bytes:
     return gojson.encode(Ordered(Name=name)).rstrip()
 
 
-def _json_array(shown: list[bytes]) -> bytes:
-    return b"[%s]" % b",".join(shown) if shown else b""
+def _json_array(elements: list[bytes]) -> bytes:
+    return b"[%s]" % b",".join(elements) if elements else b""

@@ -361,23 +361,23 @@ class JournalFiles:
             partial(self._write_metadata, PREFIXES_FILE, b"".join(prefix.hex().encode() + b"\n" for prefix in prefixes))
         )
 
-    async def erase(self, segment: Segment, forgotten: Mapping[bytes, int]) -> None:
-        """Erase values from a segment. `forgotten` maps each key to the last index to erase."""
+    async def erase(self, segment: Segment, last_indexes: Mapping[bytes, int]) -> None:
+        """Erase values from a segment. `last_indexes` maps each key to the last index to erase."""
         await self._run_in_worker(
-            partial(self._scrub_values, segment, lambda index, key: index > forgotten.get(key, 0), [*forgotten])
+            partial(self._scrub_values, segment, lambda index, key: index > last_indexes.get(key, 0), [*last_indexes])
         )
 
-    async def erase_prefixes(self, segment: Segment, forgotten: Mapping[bytes, int]) -> None:
-        """Erase values from a segment by prefix. `forgotten` maps each prefix to the last index to erase."""
+    async def erase_prefixes(self, segment: Segment, last_indexes: Mapping[bytes, int]) -> None:
+        """Erase values from a segment by prefix. `last_indexes` maps each prefix to the last index to erase."""
 
         def keeps(index: int, key: bytes) -> bool:
-            return not is_forgotten(forgotten, index, key)
+            return not is_forgotten(last_indexes, index, key)
 
-        await self._run_in_worker(partial(self._scrub_values, segment, keeps, [*forgotten]))
+        await self._run_in_worker(partial(self._scrub_values, segment, keeps, [*last_indexes]))
 
-    async def erase_keys(self, segment: Segment, through: int) -> None:
+    async def erase_keys(self, segment: Segment, through_index: int) -> None:
         """Erase the values of all keys up to this index."""
-        await self._run_in_worker(partial(self._scrub_values, segment, lambda index, key: index > through))
+        await self._run_in_worker(partial(self._scrub_values, segment, lambda index, key: index > through_index))
 
     async def erase_all(self, segment: Segment) -> None:
         """Erase every value in a segment."""
@@ -418,15 +418,20 @@ class JournalFiles:
             segment.newest_ns = await self._run_in_worker(newest_ns)
         return segment.newest_ns < time_ns
 
-    def _scrub_values(self, segment: Segment, keeps: KeepPredicate | None, only_with: Sequence[bytes] = (b"",)) -> None:
-        """Rewrite a segment with only the values that `keeps` allows. Skip it if it contains none of `only_with`."""
+    def _scrub_values(
+        self, segment: Segment, should_keep: KeepPredicate | None, only_with: Sequence[bytes] = (b"",)
+    ) -> None:
+        """Rewrite a segment with only the values that `should_keep` allows.
+
+        Skip it if it contains none of `only_with`.
+        """
         if (before := self._read_if_there(segment.name)) is None:
             segment.value_bytes = 0
             return
         if not any(key in before for key in only_with):
             return
         try:
-            data = blocks.scrub_segment(before, keeps)
+            data = blocks.scrub_segment(before, should_keep)
         except DecodeError:
             data = b""  # its first reader reports the damage
         if data == before:
@@ -473,7 +478,7 @@ class JournalFiles:
         self._indexes[segment], segment.index_bytes, segment.value_bytes = index, index.size, index.value_bytes
 
     async def find(
-        self, segments: Sequence[Segment], wanted: BlockFilter, after: int, through: int
+        self, segments: Sequence[Segment], wanted: BlockFilter, after: int, through_index: int
     ) -> list[FoundBlocks]:
         """Read the wanted blocks from the first of `segments`, stopping once about `BLOCK_BYTES` have been read."""
         # Take the ends now, on the event loop. The open segment may grow before the caller sees the result. If the
@@ -485,7 +490,7 @@ class JournalFiles:
             size = 0
             for segment, end in zip(segments, end_indexes, strict=True):
                 try:
-                    read = self._find_blocks(segment, min(end, segment.last_block), wanted, after, through)
+                    read = self._find_blocks(segment, min(end, segment.last_block), wanted, after, through_index)
                 # Other errors, such as running out of file descriptors, may be temporary and do not mean damage.
                 except (FileNotFoundError, DecodeError):
                     return [*results, FoundBlocks(segment, end, None)]
@@ -496,12 +501,14 @@ class JournalFiles:
 
         return await self._run_in_worker(find)
 
-    def _find_blocks(self, segment: Segment, end: int, wanted: BlockFilter, after: int, through: int) -> list[Block]:
+    def _find_blocks(
+        self, segment: Segment, end: int, block_filter: BlockFilter, after: int, through_index: int
+    ) -> list[Block]:
         """Return the wanted blocks of a segment, or all its blocks if it has no usable index. Raises DecodeError."""
         parts = None
         if (index := self._indexes.get(segment)) is not None and index.last_indexes and index.last_indexes[-1] >= end:
             try:
-                parts = index.parts(wanted, after, through)
+                parts = index.parts(block_filter, after, through_index)
             except (FileNotFoundError, DecodeError):
                 del self._indexes[segment]
                 segment.index_bytes = 0

@@ -78,7 +78,7 @@ class Journal:
 
     The journal has rows after index `since`, and every change after `complete_after`, up to `head`.
 
-    `applied` returns the index of the last applied entry. Rows expire only by the `agreed` time of the servers.
+    `applied` returns the index of the last applied entry. Rows expire only by the servers' `agreed_time`.
     """
 
     def __init__(
@@ -89,7 +89,7 @@ class Journal:
         *,
         applied: Callable[[], int],
         wall_ns: Callable[[], int],
-        agreed: AgreedTime | None = None,
+        agreed_time: AgreedTime | None = None,
     ) -> None:
         self.values = KeptValues(config.kv_prefixes)
         self.setting: setting.Setting | None = None
@@ -105,8 +105,8 @@ class Journal:
         self._folder = folder
         self.applied = applied
         self._wall_ns = wall_ns
-        self._agreed_time = agreed
-        self._estimated_time_ns = wall_ns if agreed is None else agreed.estimate_ns
+        self._agreed_time = agreed_time
+        self._estimated_time_ns = wall_ns if agreed_time is None else agreed_time.estimate_ns
         self._last_run_ns = wall_ns()
         """A timestamp from this server's previous run."""
         self._log = log
@@ -131,7 +131,7 @@ class Journal:
         self._reset_count = 0
         self._write_due = asyncio.Event()
         self._timer: asyncio.TimerHandle | None = None
-        self._sync = self._unreadable = self._scrubbed = self._running = False
+        self._sync = self._unreadable = self._is_scrubbed = self._running = False
 
     # --- lifecycle ----------------------------------------------------------------------------------------------------
 
@@ -322,10 +322,10 @@ class Journal:
         is_waiting |= any(forgotten_at <= index for forgotten_at in self.values.forgotten_prefixes.values())
         return not index or (self.applied() >= index and not is_waiting)
 
-    def tail(self, after: int, through: int) -> list[Row]:
-        """Return the in-memory rows in (`after`, `through`]. `after` must be at least `tail_after`."""
+    def tail(self, after: int, through_index: int) -> list[Row]:
+        """Return the in-memory rows in (`after`, `through_index`]. `after` must be at least `tail_after`."""
         rows = self._tail
-        return rows[bisect_right(rows, after, key=_ROW_INDEX) : bisect_right(rows, through, key=_ROW_INDEX)]
+        return rows[bisect_right(rows, after, key=_ROW_INDEX) : bisect_right(rows, through_index, key=_ROW_INDEX)]
 
     async def read(self, wanted: BlockFilter, after: int, through: int, *, newest: bool) -> list[FoundBlocks]:
         """Return the wanted blocks of the first (or last) segments between two indexes. Raises OSError.
@@ -357,24 +357,24 @@ class Journal:
         """Return whether any rows exist, in memory or in files."""
         return bool(self._tail) or any(segment.has_rows for segment in self.segments.live + self.segments.dropped)
 
-    def reset_after(self, index: int, why: str) -> None:
+    def reset_after(self, index: int, reason: str) -> None:
         """Drop all rows and start over after `index`."""
-        if why != REASON_TOO_OLD and (self.recorded_index or self.has_rows()):
-            log = self._log.info if why == REASON_REPLACED else self._log.warn  # a restore is not an error
-            log("starting a new journal", index=index, reason=why)
+        if reason != REASON_TOO_OLD and (self.recorded_index or self.has_rows()):
+            log = self._log.info if reason == REASON_REPLACED else self._log.warn  # a restore is not an error
+            log("starting a new journal", index=index, reason=reason)
         self.segments.dropped += self.segments.live
         self.segments.live, self.segments.open, self._tail, self._tail_sizes = [], None, [], []
         self.since = self.recorded_index = self._written_index = self._writing_index = self._tail_base_index = index
         self._gap, self._unwritten_gaps = 0, []
-        self.truncation_reason, self._since_ns, self._unwritten_bytes = why, self._wall_ns(), 0
+        self.truncation_reason, self._since_ns, self._unwritten_bytes = reason, self._wall_ns(), 0
         self._reset_count += 1
         self.write_now(sync=True)
 
-    def _drop_oldest_segments(self, count: int, why: str) -> None:
+    def _drop_oldest_segments(self, count: int, reason: str) -> None:
         """Drop the oldest `count` segments."""
         oldest_segments, self.segments.live = self.segments.live[:count], self.segments.live[count:]
         self.segments.dropped += oldest_segments
-        self.since, self.truncation_reason, self._since_ns = oldest_segments[-1].through, why, self._wall_ns()
+        self.since, self.truncation_reason, self._since_ns = oldest_segments[-1].through, reason, self._wall_ns()
         if self.segments.open in oldest_segments:
             self.segments.open = None
         self._trim_tail()
@@ -431,7 +431,7 @@ class Journal:
         if isinstance(error, SegmentLost):
             self.drop_damaged(error.segment)
             # The metadata files may have been removed too.
-            self.terms.is_saved = self.values.is_saved = self._scrubbed = False
+            self.terms.is_saved = self.values.is_saved = self._is_scrubbed = False
             if self.setting is not None and not self._unsaved_settings:
                 self._unsaved_settings.append((self.values.changed_at, self.setting))
         elif not self.write_error:
@@ -448,10 +448,10 @@ class Journal:
             await self._folder.clear()
             self._unreadable = False
         await self.segments.remove_dropped()
-        if not self._scrubbed:
+        if not self._is_scrubbed:
             await self._save_metadata()
             await self._folder.keep_only(list(self.segments.live), self.values.prefixes)
-            self._scrubbed = True
+            self._is_scrubbed = True
         await self._save_metadata()
         if self._unwritten_bytes or self._sync or self._should_close_segment(self.segments.open):
             await self._append()

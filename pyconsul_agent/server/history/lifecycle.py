@@ -48,12 +48,12 @@ class JournalLifecycle:
         env: Env,
         machine: StateMachine,
         raft: RaftNode,
-        ask: FetchJournalHead,
+        fetch_head: FetchJournalHead,
         log: Log,
-        agreed: AgreedTime,
+        agreed_time: AgreedTime,
     ) -> None:
         self.journal: Journal | None = None
-        self.ask = ask
+        self.ask = fetch_head
         self._env = env
         self._raft = raft
         self._log = log
@@ -72,7 +72,7 @@ class JournalLifecycle:
                 log,
                 applied=lambda: raft.applied_index,
                 wall_ns=env.clock.wall_ns,
-                agreed=agreed,
+                agreed_time=agreed_time,
             )
             self._recorder = JournalRecorder(
                 self.journal,

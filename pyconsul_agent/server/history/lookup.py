@@ -102,16 +102,16 @@ class SegmentIndex:
     `offsets` has the start of each block, and the end of the last. `last_indexes` has each block's `Block.last`.
     """
 
-    def __init__(self, offsets: Iterable[int] = (0,), lasts: Iterable[int] = (), value_bytes: int = 0) -> None:
-        self.offsets, self.last_indexes = array("Q", offsets), array("Q", lasts)
+    def __init__(self, offsets: Iterable[int] = (0,), last_indexes: Iterable[int] = (), value_bytes: int = 0) -> None:
+        self.offsets, self.last_indexes = array("Q", offsets), array("Q", last_indexes)
         self.value_bytes = value_bytes
 
     def blocks_with(self, condition: Condition) -> set[int]:
         """Return the numbers of the blocks that meet `condition`. Raises DecodeError or OSError."""
         raise NotImplementedError
 
-    def parts(self, wanted: BlockFilter, after: int, through: int) -> list[tuple[int, int]]:
-        """Return the byte ranges of the wanted blocks that may have rows in (`after`, `through`].
+    def parts(self, wanted: BlockFilter, after: int, through_index: int) -> list[tuple[int, int]]:
+        """Return the byte ranges of the wanted blocks that may have rows in (`after`, `through_index`].
 
         Adjacent blocks are merged.
         """
@@ -121,7 +121,7 @@ class SegmentIndex:
             for condition in other_conditions:
                 meeting = meeting and meeting & self.blocks_with(condition)
             block_numbers |= meeting
-        low, high = bisect_right(self.last_indexes, after), bisect_right(self.last_indexes, through)
+        low, high = bisect_right(self.last_indexes, after), bisect_right(self.last_indexes, through_index)
         parts: list[tuple[int, int]] = []
         for number in sorted(number for number in block_numbers if low <= number <= high):
             start, end = self.offsets[number], self.offsets[number + 1]

@@ -57,9 +57,9 @@ class Terms:
         """Record that the term at `index` is unknown, because this server did not see the entries up to it."""
         self.record_start((index, *UNKNOWN_TERM))
 
-    def set_last_term(self, term: Term, through: int) -> None:
-        """Replace an unknown last term with `term`, which another server reports to last until index `through`."""
-        if self.all and self.all[-1][1:] == UNKNOWN_TERM and term[0] <= self.all[-1][0] <= through:
+    def set_last_term(self, term: Term, through_index: int) -> None:
+        """Replace an unknown last term with `term`, which another server reports to last until `through_index`."""
+        if self.all and self.all[-1][1:] == UNKNOWN_TERM and term[0] <= self.all[-1][0] <= through_index:
             self.all = [*(known_term for known_term in self.all if known_term[0] < term[0]), term]
             self.is_saved = False
 
@@ -170,13 +170,13 @@ def largest_owners(rows: Iterable[Row]) -> dict[ValueOwner, int]:
     return dict(sizes.most_common(OWNERS_PER_SEGMENT_MAX))
 
 
-def without_owner(sizes: Mapping[ValueOwner, int], erased: ValueOwner) -> dict[ValueOwner, int]:
+def without_owner(sizes: Mapping[ValueOwner, int], erased_owner: ValueOwner) -> dict[ValueOwner, int]:
     """Return what `largest_owners` would find after one owner's values have been erased."""
-    remaining_sizes = {owner: size for owner, size in sizes.items() if not erased.covers(owner.name)}
+    remaining_sizes = {owner: size for owner, size in sizes.items() if not erased_owner.covers(owner.name)}
     return {
         owner: remaining
         for owner, size in remaining_sizes.items()
-        if (remaining := size - (sizes.get(erased, 0) if owner.covers(erased.name) else 0)) > 0
+        if (remaining := size - (sizes.get(erased_owner, 0) if owner.covers(erased_owner.name) else 0)) > 0
     }
 
 

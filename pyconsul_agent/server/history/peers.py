@@ -31,11 +31,11 @@ class Responses(Record):
 
 
 class PeerJournals:
-    """Reads from the other pyconsul servers of this datacenter, which `others` returns."""
+    """Reads from the other pyconsul servers of this datacenter, which `other_servers` returns."""
 
-    def __init__(self, pool: RPCPool, others: Callable[[], Sequence[ServerInfo]]) -> None:
+    def __init__(self, pool: RPCPool, other_servers: Callable[[], Sequence[ServerInfo]]) -> None:
         self._pool = pool
-        self.others = others
+        self.others = other_servers
 
     async def read(self, server: ServerInfo, request: ChangesRequest, through: int) -> IndexedChanges:
         """Return a page of another journal, up to index `through`, with the caller's token. Raises ConsulError.
@@ -66,13 +66,13 @@ class PeerJournals:
         except TimeoutError:
             raise RPCError("the server did not respond in time") from None
 
-    async def read_all(self, request: ChangesRequest, through: int) -> Responses:
+    async def read_all(self, request: ChangesRequest, through_index: int) -> Responses:
         """Read from all other servers' journals concurrently."""
         pages, silent = [], []
 
         async def ask(server: ServerInfo) -> None:
             try:
-                page = await self.read(server, request, through)
+                page = await self.read(server, request, through_index)
             except ConsulError:
                 silent.append(server.name)
                 return

@@ -146,7 +146,7 @@ class JournalRecorder:
                 (row,), row_size(row) if should_keep_value else ROW_OVERHEAD_BYTES + len(key), self._entry.index
             )
 
-    def committed(self, index: int, replaced: Sequence[ReplacedRow], cleared: Sequence[ClearedRows]) -> None:
+    def committed(self, index: int, replaced_rows: Sequence[ReplacedRow], cleared_rows: Sequence[ClearedRows]) -> None:
         """Record any commit that `key_committed` does not cover."""
         row = KEPT_VALUES.entry(self._store.tables)
         if row is not None and row.modify_index == index > self._journal.values.changed_at:
@@ -159,7 +159,7 @@ class JournalRecorder:
                 commit = CommitRowBuilder(
                     index, self._entry_time_ns(), self._recorded_prefixes, budget_bytes, self._actor, self._store.tables
                 )
-                rows = commit.derive(replaced, cleared, self._store.expiries.rows)
+                rows = commit.derive(replaced_rows, cleared_rows, self._store.expiries.rows)
             # An exception here would reach the state machine, and stop every server again at each replay.
             except Exception as error:
                 self._log.error(

@@ -89,15 +89,15 @@ class CommitRowBuilder:
         self._value_bytes_left = value_bytes_max
 
     def derive(
-        self, replaced: Sequence[ReplacedRow], cleared: Sequence[ClearedRows], expiring: Container[bytes] = ()
+        self, replaced_rows: Sequence[ReplacedRow], cleared_rows: Sequence[ClearedRows], expiring: Container[bytes] = ()
     ) -> list[Row]:
         """Return one row for each object that the transaction changed. `expiring` has the keys that had an expiry."""
         before: dict[tuple[str, bytes], ReplacedRow] = {}
-        for write in replaced:
+        for write in replaced_rows:
             table, key, _ = write
             if table.name in _FORM_BY_TABLE:
                 before.setdefault((table.name, key), write)
-        trees = [(keys, rows) for table, keys, rows, _ in cleared if table.name == "kvs"]
+        trees = [(keys, rows) for table, keys, rows, _ in cleared_rows if table.name == "kvs"]
         keys, rows = _merge_deleted_trees(trees, copy=bool(before))
         deleted_entries: list[DirEntry] = []
         for table, key, old in before.values():
@@ -190,7 +190,7 @@ class CommitRowBuilder:
         status: str = "",
         previous: str = "",
         output: str = "",
-        changed: bytes = b"",
+        changed_fields: bytes = b"",
     ) -> None:
         node, service_id, service_name, _ = names
         services: tuple[str, ...] = ()
@@ -198,7 +198,9 @@ class CommitRowBuilder:
             services = tuple(sorted({row.service.service for row in self._tables.services.scan(node_prefix(node))}))
         head = self._index, self._time_ns, form, action == "delete"
         folded_names = fold(node), fold(service_name)
-        self._add((*head, *names, status, previous, *folded_names, action, output, changed, services, self._actor))
+        self._add(
+            (*head, *names, status, previous, *folded_names, action, output, changed_fields, services, self._actor)
+        )
 
     def _add_config_or_acl(self, form: int, table: Table[Any], old: Any, new: Any) -> None:
         """Add the row of a config entry or an ACL object."""
@@ -246,10 +248,10 @@ def _merge_deleted_trees(
     return [row.key for row in rows], rows
 
 
-def key_set_row(time_ns: int, old: DirEntry | None, new: DirEntry, kept: bool, actor: str) -> Row:
-    """Return the row for a write of a key. It includes the new and previous value if `kept` is true."""
+def key_set_row(time_ns: int, old: DirEntry | None, new: DirEntry, keep_value: bool, actor: str) -> Row:
+    """Return the row for a write of a key. It includes the new and previous value if `keep_value` is true."""
     holder = None if old is None else old.session
-    if not kept:
+    if not keep_value:
         return new.modify_index, time_ns, KEY_SET, new.key, new.flags, new.session, None, None, holder, actor
     previous = None if old is None else (old.modify_index, old.flags, old.value or b"")
     return (
@@ -381,30 +383,34 @@ def _versions_size(columns: VersionColumns) -> int:
     return VERSION_BYTES * len(values) + sum(map(len, filter(None, values)))
 
 
-def deleted_version(row: KeysDeletedRow, at: int) -> Version | None:
-    """Return the previous version of the deleted key at position `at`, if it is kept."""
+def deleted_version(row: KeysDeletedRow, position: int) -> Version | None:
+    """Return the previous version of the deleted key at position `position`, if it is kept."""
     if not row.previous:
         return None
     indexes, flags, values = row.previous
-    return None if values[at] is None else (indexes[at], flags[at], values[at])
+    return None if values[position] is None else (indexes[position], flags[position], values[position])
 
 
-def without_values(rows: Iterable[Row], keeps: KeepPredicate | None) -> list[Row]:
-    """Return the rows, of either format, with only the key values that `keeps` allows.
+def without_values(rows: Iterable[Row], should_keep: KeepPredicate | None) -> list[Row]:
+    """Return the rows, of either format, with only the key values that `should_keep` allows.
 
-    If `keeps` is None, remove all values, including the bodies of config entries.
+    If `should_keep` is None, remove all values, including the bodies of config entries.
     """
     new_rows = []
     for row in rows:
-        if row[FORM] == KEY_SET and not (keeps and keeps(row[INDEX], row[KEY])):
+        if row[FORM] == KEY_SET and not (should_keep and should_keep(row[INDEX], row[KEY])):
             new_rows.append(
                 (*row[:_VALUE_COLUMN], None, None, *row[_VALUE_COLUMN + 2 :])
             )  # the value and the previous version
         elif row[FORM] == KEYS_DELETED and row[_VERSIONS_COLUMN]:
             new_rows.append(
-                (*row[:_VERSIONS_COLUMN], _kept_versions(as_keys_deleted(row), keeps), *row[_VERSIONS_COLUMN + 1 :])
+                (
+                    *row[:_VERSIONS_COLUMN],
+                    _kept_versions(as_keys_deleted(row), should_keep),
+                    *row[_VERSIONS_COLUMN + 1 :],
+                )
             )
-        elif row[FORM] == CONFIG and keeps is None:
+        elif row[FORM] == CONFIG and should_keep is None:
             new_rows.append(
                 (*row[:_ENTRY_COLUMN], None, None, *row[_ENTRY_COLUMN + 2 :])
             )  # the entry and the previous entry
@@ -413,9 +419,9 @@ def without_values(rows: Iterable[Row], keeps: KeepPredicate | None) -> list[Row
     return new_rows
 
 
-def _kept_versions(row: KeysDeletedRow, keeps: KeepPredicate | None) -> VersionColumns:
-    if keeps is None:
+def _kept_versions(row: KeysDeletedRow, should_keep: KeepPredicate | None) -> VersionColumns:
+    if should_keep is None:
         return ()
     indexes, flags, values = row.previous
     pairs = zip(row.keys, values, strict=True)
-    return indexes, flags, [value if keeps(row.raft_index, key) else None for key, value in pairs]
+    return indexes, flags, [value if should_keep(row.raft_index, key) else None for key, value in pairs]

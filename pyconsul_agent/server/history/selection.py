@@ -82,11 +82,11 @@ class Selection:
     )
 
     def __init__(
-        self, request: ChangesRequest, rights: Authorizer, kept: KeptValues, oldest_ns: int, *, lists: bool
+        self, request: ChangesRequest, rights: Authorizer, kept_values: KeptValues, oldest_ns: int, *, lists: bool
     ) -> None:
         self._request = request
         self._rights = rights
-        self._kept_values = kept
+        self._kept_values = kept_values
         self.oldest_ns = oldest_ns
         self._required_key_level = LIST if lists and not request.key else READ
         self._node, self._service, self._name = fold(request.node), fold(request.service), fold(request.name)
@@ -211,7 +211,7 @@ class Selection:
             return
         yield from self._visible_changes(row, behind)
 
-    def _visible_changes(self, row: Row, behind: bytes) -> Iterator[Change]:
+    def _visible_changes(self, row: Row, after_key: bytes) -> Iterator[Change]:
         form = row[FORM]
         if form == KEY_SET:
             if self._selects_key(row[KEY]):
@@ -219,7 +219,7 @@ class Selection:
         elif form == KEYS_DELETED:
             deletion, head = as_keys_deleted(row), self._common_fields(row, "kv", "delete")
             keys, temporary = deletion.keys, set(temporary_keys(row))
-            for position in range(bisect_right(keys, behind), len(keys)):
+            for position in range(bisect_right(keys, after_key), len(keys)):
                 if self._selects_key(keys[position]):
                     previous = self._previous_fields(row, keys[position], deleted_version(deletion, position))
                     yield Change(

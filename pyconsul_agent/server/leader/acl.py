@@ -53,7 +53,7 @@ class ACLDuties:
         *,
         is_primary: bool,
         initial_management: str,
-        presented: Presented,
+        presented_version: Presented,
         uuid: Callable[[], str],
         wall_ns: Callable[[], int],
         agreed_ns: Callable[[], int],
@@ -69,7 +69,7 @@ class ACLDuties:
         self._log = log
         self._is_primary = is_primary
         self._initial_management = initial_management
-        self._presented = presented
+        self._presented_version = presented_version
         self._new_uuid = uuid
         self._servers = servers
         self._wall_ns = wall_ns
@@ -82,7 +82,7 @@ class ACLDuties:
     async def establish(self) -> None:
         """Write the built-in policy and tokens where they are missing. Raises RPCError."""
         if self._is_primary:
-            has_read_only_policy = self._presented.read_only_policy
+            has_read_only_policy = self._presented_version.read_only_policy
             for builtin in (
                 (NEWER_MANAGEMENT_POLICY, READ_ONLY_POLICY) if has_read_only_policy else (MANAGEMENT_POLICY,)
             ):
@@ -107,7 +107,7 @@ class ACLDuties:
             self._log.warn("acl.tokens.initial_management refers to a deleted token, which will not be recreated")
             return
         token = self._stamp_token(
-            management_token(INITIAL_TOKEN_DESCRIPTIONS[self._presented.initial_management_name], secret)
+            management_token(INITIAL_TOKEN_DESCRIPTIONS[self._presented_version.initial_management_name], secret)
         )
         if acl_reads.bootstrap_index(self._store):
             await self._write_tokens([token])

@@ -226,24 +226,24 @@ class ACLReplication:
                 await self._replicate_once(kind, 0, secret)
 
 
-def _is_another_token(mine: Any, theirs: Any) -> bool:
+def _is_another_token(local: Any, remote: Any) -> bool:
     """Return whether a token was recreated with the same accessor. Its hash covers neither secret nor expiration."""
-    if not isinstance(mine, ACLToken):
+    if not isinstance(local, ACLToken):
         return False
-    return unix_ns(mine.create_time) != unix_ns(theirs.create_time) or theirs.secret_id not in (
+    return unix_ns(local.create_time) != unix_ns(remote.create_time) or remote.secret_id not in (
         "",
         HIDDEN,
-        mine.secret_id,
+        local.secret_id,
     )
 
 
-def _rows_with_name_conflicts(here: Mapping[str, Any], there: Mapping[str, Any]) -> list[Any]:
+def _rows_with_name_conflicts(local: Mapping[str, Any], remote: Mapping[str, Any]) -> list[Any]:
     """Return the local policies or roles whose names now belong to other rows in the primary.
 
     Names must be unique, so these rows are temporarily renamed to their IDs until they are replicated.
     """
-    owners = {fold(row.name): key for key, row in there.items()}
-    return [replace(row, name=key, hash=None) for key, row in here.items() if owners.get(fold(row.name), key) != key]
+    owners = {fold(row.name): key for key, row in remote.items()}
+    return [replace(row, name=key, hash=None) for key, row in local.items() if owners.get(fold(row.name), key) != key]
 
 
 def _batches(rows: Sequence[Any]) -> Iterator[list[Any]]:

@@ -181,7 +181,7 @@ class Autopilot:
         except ConsulError as error:
             self._log.warn("autopilot could not change the configuration", error=str(error))
 
-    async def _promote(self, answered: Mapping[str, ServerInfo]) -> None:
+    async def _promote(self, responders: Mapping[str, ServerInfo]) -> None:
         """Promote only servers that respond right now, because an unresponsive new voter can cost the quorum.
 
         A new vote counts immediately. The stored state is not recent enough, as a round takes as long as its slowest
@@ -189,7 +189,7 @@ class Autopilot:
         """
         now = self._clock.monotonic()
         for server_id in promotable_servers(self._server_states.values(), self._config(), now, self._running_since):
-            if server_id not in answered or await self._fetch_stats(answered[server_id]) is None:
+            if server_id not in responders or await self._fetch_stats(responders[server_id]) is None:
                 continue
             if not self._raft.is_replica(server_id):
                 continue
@@ -235,9 +235,9 @@ class Autopilot:
                 if server_id not in peers and self._has_failed(server_id) and not self._has_sessions(info.name):
                     await self._remove_failed(info.name, server_id)
 
-    def _removable_servers(self, configuration: Configuration, known: Mapping[str, ServerInfo]) -> Removals:
-        dead = removable_servers(configuration, known, self._config())
-        return worth_removing(dead, configuration, known) if self._keeps_voters else dead
+    def _removable_servers(self, configuration: Configuration, known_servers: Mapping[str, ServerInfo]) -> Removals:
+        dead = removable_servers(configuration, known_servers, self._config())
+        return worth_removing(dead, configuration, known_servers) if self._keeps_voters else dead
 
     async def _remove_failed(self, name: str, server_id: str) -> None:
         """Mark a server as `left`, removing it from raft and the catalog, or only from raft if it has lasting sessions.
@@ -259,7 +259,7 @@ class Autopilot:
         return info is not None and info.status is MemberStatus.FAILED
 
 
-def worth_removing(dead: Removals, configuration: Configuration, known: Mapping[str, ServerInfo]) -> Removals:
+def worth_removing(dead: Removals, configuration: Configuration, known_servers: Mapping[str, ServerInfo]) -> Removals:
     """Return `dead` without the voters whose removal would not make the quorum smaller.
 
     The quorum is two whether there are two voters or three. If a dead third server keeps its vote, it can return with
@@ -267,7 +267,7 @@ def worth_removing(dead: Removals, configuration: Configuration, known: Mapping[
     never below three.
     """
     voters = {server.id for server in configuration.servers or () if server.suffrage == Suffrage.VOTER}
-    ids = {info.name: server_id for server_id, info in known.items()}
+    ids = {info.name: server_id for server_id, info in known_servers.items()}
     dead_voters = [
         server_id for server_id in (*dead.stale_ids, *(ids[name] for name in dead.failed_names)) if server_id in voters
     ]

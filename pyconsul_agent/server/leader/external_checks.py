@@ -79,9 +79,9 @@ class UnattendedChecks:
         except RPCError as error:
             self._log.error("failed to update external checks", error=str(error))
 
-    def _update_start_times(self, known: dict[T, float], present: Iterable[T]) -> dict[T, float]:
+    def _update_start_times(self, start_times: dict[T, float], present: Iterable[T]) -> dict[T, float]:
         now = self._now()
-        return {key: known.get(key, now) for key in present}
+        return {key: start_times.get(key, now) for key in present}
 
     def _failure_ops(self, checks: Iterable[ExternalCheck]) -> Iterator[TxnOp]:
         tables = self._store.tables
@@ -91,7 +91,7 @@ class UnattendedChecks:
             if node is None or row is None or not is_external(node) or (row.status, row.output) == (CRITICAL, output):
                 continue
             if not unsupported_field_error(
-                row, self._version_gate, ignored=()
+                row, self._version_gate, ignored_fields=()
             ):  # else the write would strip the definition
                 self._log.warn(
                     "an external check has no agent to run it", node=row.node, check=row.check_id, reason=check.reason

@@ -199,21 +199,21 @@ class Federation:
                 await sleep(backoff_s(failures, 1.0, BACKOFF_MAX_S))
 
 
-def same_gateways(one: Sequence[CheckServiceNode] | None, other: Sequence[CheckServiceNode] | None) -> bool:
+def same_gateways(gateways: Sequence[CheckServiceNode] | None, other: Sequence[CheckServiceNode] | None) -> bool:
     """Return whether two lists of instances are equal apart from their indexes."""
-    one, other = one or (), other or ()
-    return len(one) == len(other) and all(
-        _is_same_instance(left, right) for left, right in zip(one, other, strict=True)
+    gateways, other = gateways or (), other or ()
+    return len(gateways) == len(other) and all(
+        _is_same_instance(left, right) for left, right in zip(gateways, other, strict=True)
     )
 
 
-def _is_same_instance(one: CheckServiceNode, other: CheckServiceNode) -> bool:
-    if one.node is None or other.node is None or one.service is None or other.service is None:
+def _is_same_instance(instance: CheckServiceNode, other: CheckServiceNode) -> bool:
+    if instance.node is None or other.node is None or instance.service is None or other.service is None:
         return False
-    left_checks, right_checks = one.checks or (), other.checks or ()
+    left_checks, right_checks = instance.checks or (), other.checks or ()
     return (
-        equal_ignoring_indexes(one.node, other.node)
-        and equal_ignoring_indexes(one.service, other.service)
+        equal_ignoring_indexes(instance.node, other.node)
+        and equal_ignoring_indexes(instance.service, other.service)
         and len(left_checks) == len(right_checks)
         and all(same_check(left, right) for left, right in zip(left_checks, right_checks, strict=True))
     )

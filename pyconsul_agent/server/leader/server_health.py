@@ -124,8 +124,8 @@ def parse_last_contact(text: str) -> Duration:
 
 def evaluate_servers(
     configuration: Configuration,
-    known: Mapping[str, ServerInfo],
-    fetched: Mapping[str, RaftStats],
+    known_servers: Mapping[str, ServerInfo],
+    stats_by_id: Mapping[str, RaftStats],
     leader: LeaderPosition,
     config: AutopilotConfig,
     now: Moment,
@@ -137,12 +137,12 @@ def evaluate_servers(
     A server that gossip does not know is `left`. `errors` holds the reasons why servers did not respond. compat: a
     server that did not respond this time is unhealthy. Consul keeps using its last response indefinitely.
     """
-    if (leader_stats := fetched.get(leader.id)) and leader_stats.evidence is not None:
+    if (leader_stats := stats_by_id.get(leader.id)) and leader_stats.evidence is not None:
         # Followers report what they have stored, so compare them with that and not with the leader's memory.
         leader = replace(leader, index=min(leader.index, leader_stats.last_index))
     server_states = {}
     for server in configuration.servers or ():
-        info, stats = known.get(server.id), fetched.get(server.id)
+        info, stats = known_servers.get(server.id), stats_by_id.get(server.id)
         state = _evaluate_server(server, info, stats, leader, config, now, before.get(server.id))
         if stats is None or state.node_status != ALIVE:
             reason = "no response" if state.node_status == ALIVE else f"{state.node_status} in gossip"
@@ -277,11 +277,11 @@ def failure_tolerance(servers: Iterable[ServerState]) -> int:
     return _spare_voters_without([(link.source.id, link.target.id) for link in unproven_links(healthy)], spare_voters)
 
 
-def _spare_voters_without(links: Sequence[tuple[str, str]], spare: int) -> int:
+def _spare_voters_without(links: Sequence[tuple[str, str]], spare_voters: int) -> int:
     """Return the most spare voters that can remain after excluding one server from each broken link."""
-    if not links or spare <= 0:
-        return max(spare, 0)
-    return max(_spare_voters_without([link for link in links if end not in link], spare - 1) for end in links[0])
+    if not links or spare_voters <= 0:
+        return max(spare_voters, 0)
+    return max(_spare_voters_without([link for link in links if end not in link], spare_voters - 1) for end in links[0])
 
 
 def reported_healthy_ids(server_states: Mapping[str, ServerState]) -> set[str]:
@@ -421,16 +421,16 @@ def _server_state(server: ServerState, is_healthy: bool) -> AutopilotServerState
     )
 
 
-def _compare_servers(one: ServerState, other: ServerState) -> int:
+def _compare_servers(server: ServerState, other: ServerState) -> int:
     """Order servers: the leader, then healthy ones (longest stable first), then unhealthy ones (most recent first)."""
-    if LEADER in (one.role, other.role):
-        return -1 if one.role == LEADER else 1
-    if one.healthy != other.healthy:
-        return -1 if one.healthy else 1
-    age = one.stable_since.monotonic - other.stable_since.monotonic
+    if LEADER in (server.role, other.role):
+        return -1 if server.role == LEADER else 1
+    if server.healthy != other.healthy:
+        return -1 if server.healthy else 1
+    age = server.stable_since.monotonic - other.stable_since.monotonic
     if age:
-        return (-1 if age < 0 else 1) * (1 if one.healthy else -1)
-    return -1 if one.id < other.id else 1
+        return (-1 if age < 0 else 1) * (1 if server.healthy else -1)
+    return -1 if server.id < other.id else 1
 
 
 AUTOPILOT_DEFAULTS = AutopilotConfig(

@@ -187,9 +187,9 @@ class Channel:
     def _in_memory_incidents(self) -> Sequence[Incident]:
         return () if self.write_outage is None else (self.write_outage,)
 
-    async def _deliver(self, outbox: Outbox, waiting: Sequence[Incident]) -> None:
+    async def _deliver(self, outbox: Outbox, pending: Sequence[Incident]) -> None:
         sender = self._sender
-        message, count = render_waiting(self.receiver.format, waiting, datacenter=sender.datacenter, sender=sender.name)
+        message, count = render_waiting(self.receiver.format, pending, datacenter=sender.datacenter, sender=sender.name)
         try:
             await sender.post(self.receiver, message)
         except DeliveryError as error:
@@ -197,28 +197,30 @@ class Channel:
             if reason != self._error:
                 sender.log.warn("failed to send a notification", receiver=self.receiver.label, error=reason)
             self._error, self._paused_until = reason, self._now() + error.retry_after_s
-            await sleep(outbox.record_failure(waiting[0], error))
+            await sleep(outbox.record_failure(pending[0], error))
             return
         self._error = ""
         outbox.record_delivery()
         try:
-            for incident in waiting[:count]:
+            for incident in pending[:count]:
                 await self._mark_delivered(incident)
         except ConsulError as failure:
             sender.log.warn("failed to record a sent notification, so it will be sent again", error=str(failure))
             await sleep(UNRECORDED_PAUSE_S)
 
-    async def _mark_delivered(self, sent: Incident) -> None:
+    async def _mark_delivered(self, sent_incident: Incident) -> None:
         def delivered(incident: Incident) -> Incident:
-            return replace(incident, delivered_severity=sent.problem.severity, delivered_updates=sent.updates)
+            return replace(
+                incident, delivered_severity=sent_incident.problem.severity, delivered_updates=sent_incident.updates
+            )
 
-        if self.write_outage is not None and self.write_outage.id == sent.id:
-            self.write_outage = None if sent.waiting_status == RESOLVED else delivered(self.write_outage)
+        if self.write_outage is not None and self.write_outage.id == sent_incident.id:
+            self.write_outage = None if sent_incident.waiting_status == RESOLVED else delivered(self.write_outage)
             return
         async with self._write_lock:
-            if sent.waiting_status == RESOLVED:
-                await self._table.delete(sent)
-            elif (stored_incident := self._find_incident(sent.id)) is not None:
+            if sent_incident.waiting_status == RESOLVED:
+                await self._table.delete(sent_incident)
+            elif (stored_incident := self._find_incident(sent_incident.id)) is not None:
                 await self._table.put(self.receiver, delivered(stored_incident))
 
 

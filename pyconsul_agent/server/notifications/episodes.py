@@ -168,11 +168,11 @@ class Episodes:
             del self._episodes[key]
 
 
-def _with_previous_output(detection: Detection, earlier: str) -> Detection:
+def _with_previous_output(detection: Detection, previous_output: str) -> Detection:
     """Keep the reason of a crash loop, whose message may be due before the newest instance has been checked."""
-    if detection.output or not earlier:
+    if detection.output or not previous_output:
         return detection
     details = detection.problem.details
-    if not any(earlier in line for line in details):
-        details = (*details, f"An earlier check reported: {earlier}")
-    return replace(detection, output=earlier, problem=replace(detection.problem, details=details))
+    if not any(previous_output in line for line in details):
+        details = (*details, f"An earlier check reported: {previous_output}")
+    return replace(detection, output=previous_output, problem=replace(detection.problem, details=details))

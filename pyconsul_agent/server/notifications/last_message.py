@@ -76,14 +76,14 @@ class FatalErrorNotifier:
                 await sleep(RETRY_DELAY_S)
             await self._remove_marker(f"{self._data_dir}/{name}")
 
-    def _build_incident(self, incident_id: str, wall_s: int, ending: str) -> Incident:
+    def _build_incident(self, incident_id: str, wall_s: int, suffix: str) -> Incident:
         name = self._sender.name
         problem = Problem(
             kind=FINDING,
             name="fatal-error",
             node=name,
             severity=CRITICAL,
-            summary=f"The server {name} has stopped because of a fatal error{ending}",
+            summary=f"The server {name} has stopped because of a fatal error{suffix}",
             action="Read its log. Further crashes are not reported until it has run for five minutes.",
         )
         return Incident(id=incident_id, problem=problem, since=format_time(GoTime(wall_s)))

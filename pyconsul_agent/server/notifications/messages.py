@@ -63,12 +63,12 @@ def render(form: str, status: str, incident: Incident, *, datacenter: str, sende
     return _text_message(form, word, message_id, _truncate(text, TEXT_BYTES_MAX[form]) + footer)
 
 
-def render_waiting(form: str, waiting: Sequence[Incident], *, datacenter: str, sender: str) -> tuple[Message, int]:
+def render_waiting(form: str, incidents: Sequence[Incident], *, datacenter: str, sender: str) -> tuple[Message, int]:
     """Return the next message for these incidents, and how many of them it covers. Only texts are combined."""
-    first = waiting[0]
+    first = incidents[0]
     parts: list[str] = []
     size = 0
-    for incident in waiting if form != "json" else ():
+    for incident in incidents if form != "json" else ():
         word, summary, details = _message_parts(incident.waiting_status, incident)
         lines = [f"{word.upper()} in {datacenter}: {summary}"]
         if incident.waiting_status == FIRING:
@@ -81,7 +81,7 @@ def render_waiting(form: str, waiting: Sequence[Incident], *, datacenter: str, s
         parts.append(part)
     if len(parts) < 2:
         return render(form, first.waiting_status, first, datacenter=datacenter, sender=sender), 1
-    ids = " ".join(_message_id(incident.waiting_status, incident) for incident in waiting[: len(parts)])
+    ids = " ".join(_message_id(incident.waiting_status, incident) for incident in incidents[: len(parts)])
     message_id = hashlib.sha256(ids.encode()).hexdigest()[:32]
     return _text_message(form, _message_parts(first.waiting_status, first)[0], message_id, "\n".join(parts)), len(parts)
 

@@ -23,12 +23,12 @@ class Outbox:
         self._failed_in_a_row = 0
         self._sends_singly = False
 
-    def ordered(self, waiting: Sequence[Incident]) -> list[Incident]:
+    def ordered(self, incidents: Sequence[Incident]) -> list[Incident]:
         """Return the incidents that the next message may cover: critical ones first, and otherwise the oldest.
 
         One that the receiver has refused goes behind the others, so that it cannot block them.
         """
-        self._failure_counts = Counter({incident.id: self._failure_counts[incident.id] for incident in waiting})
+        self._failure_counts = Counter({incident.id: self._failure_counts[incident.id] for incident in incidents})
 
         def rank(incident: Incident) -> tuple[int, bool, bool]:
             is_firing = incident.waiting_status == FIRING
@@ -38,7 +38,7 @@ class Outbox:
                 not is_firing,
             )
 
-        return sorted(waiting, key=rank)[: 1 if self._sends_singly else None]
+        return sorted(incidents, key=rank)[: 1 if self._sends_singly else None]
 
     def record_delivery(self) -> None:
         """Note that the receiver has accepted a message."""

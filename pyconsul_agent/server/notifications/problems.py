@@ -33,8 +33,10 @@ UNOBSERVED_FINDINGS = ("agent-silent", "not-observed", *MACHINE_FINDINGS)
 """The findings that mean that an agent's other findings are not known."""
 
 
-def merge_findings(detections: Sequence[Detection], findings: Sequence[Finding], excused: Set[str]) -> list[Detection]:
-    """Return one problem for each cause. `excused` has the lowercase names of the machines that may be away.
+def merge_findings(
+    detections: Sequence[Detection], findings: Sequence[Finding], excused_nodes: Set[str]
+) -> list[Detection]:
+    """Return one problem for each cause. `excused_nodes` has the lowercase names of the machines that may be away.
 
     An unreachable machine is one problem, whichever checks and findings show it. So is a network that loses packets.
     """
@@ -43,9 +45,11 @@ def merge_findings(detections: Sequence[Detection], findings: Sequence[Finding],
         for detection in detections
     }
     groups: dict[ProblemKey, list[Finding]] = defaultdict(list)
-    is_server_away = any(finding.kind in SERVER_FINDINGS and finding.node.lower() in excused for finding in findings)
+    is_server_away = any(
+        finding.kind in SERVER_FINDINGS and finding.node.lower() in excused_nodes for finding in findings
+    )
     for finding in findings:
-        is_excused = finding.kind in (*MACHINE_FINDINGS, *NETWORK_FINDINGS) and finding.node.lower() in excused
+        is_excused = finding.kind in (*MACHINE_FINDINGS, *NETWORK_FINDINGS) and finding.node.lower() in excused_nodes
         if not (is_excused or finding.kind == COMMITS_STALLED or (finding.kind == "link-broken" and is_server_away)):
             groups[Problem(kind=FINDING, name=finding.kind, node=finding.node).key].append(finding)
     unreachable = {name for kind, name, _ in groups if kind == NODE}
@@ -82,13 +86,13 @@ def problems_for_receiver(receiver: Receiver, detections: Iterable[Detection]) -
 
 def unconfirmed_resolutions(
     receiver: Receiver,
-    reported: Sequence[Problem],
+    reported_problems: Sequence[Problem],
     detections: Sequence[Detection],
     findings: Sequence[Finding],
     store: Store,
 ) -> set[ProblemKey]:
     """Return the reported problems that may have disappeared only because their subject has."""
-    if not reported:
+    if not reported_problems:
         return set()
     watched_services = {name.lower() for name in receiver.services}
     down_services = {name.lower() for detection in detections for name in detection.problem.down or ()}
@@ -113,7 +117,7 @@ def unconfirmed_resolutions(
             return problem.name.lower() in failing_services
         return any(name.lower() in down_services for name in problem.down or ())
 
-    return {problem.key for problem in reported if is_unproven(problem)}
+    return {problem.key for problem in reported_problems if is_unproven(problem)}
 
 
 def is_worse(severity: str, other: str) -> bool:
@@ -170,12 +174,12 @@ def describe_resolution(problem: Problem, current: Iterable[Detection], store: S
     return f"Service {problem.name} has recovered: {total - len(states)} of {total} instances pass."
 
 
-def _unreachable_machine(findings: Sequence[Finding], known: Detection | None) -> Detection:
+def _unreachable_machine(findings: Sequence[Finding], existing: Detection | None) -> Detection:
     """Combine the findings about a machine, the most severe first, with its problem in the catalog."""
     worst = findings[0]
     problem = Problem(kind=NODE, name=worst.node, severity=worst.severity, summary=f"Node {worst.node} is unreachable.")
-    if known is not None:
-        problem = known.problem
+    if existing is not None:
+        problem = existing.problem
     problem = replace(
         problem,
         severity=worst.severity if is_worse(worst.severity, problem.severity) else problem.severity,

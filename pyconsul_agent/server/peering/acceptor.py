@@ -62,30 +62,30 @@ class Acceptor:
             status = Status.ABORTED if self._streams() is streams else Status.FAILED_PRECONDITION
             raise GRPCError(Status.UNAVAILABLE if isinstance(error, RPCError) else status, str(error)) from error
 
-    async def _authenticate(self, peering: Peering, opened: Open) -> Peering:
+    async def _authenticate(self, peering: Peering, open_request: Open) -> Peering:
         secrets = self._rows.secrets(peering.id)
         if peering.dial_addresses:  # on the dialing side, the stored secret is only valid at the peer
             raise GRPCError(Status.PERMISSION_DENIED, "invalid peering stream secret")
-        if is_same_secret(secrets.active, opened.stream_secret):
+        if is_same_secret(secrets.active, open_request.stream_secret):
             return peering
-        if not is_same_secret(secrets.pending, opened.stream_secret):
+        if not is_same_secret(secrets.pending, open_request.stream_secret):
             raise GRPCError(Status.PERMISSION_DENIED, "invalid peering stream secret: establish it with a new token")
-        remote_info = opened.remote or RemoteInfo()
+        remote_info = open_request.remote or RemoteInfo()
         remote = RemoteInfo(
             partition=sanitize_peer_text(remote_info.partition), datacenter=sanitize_peer_text(remote_info.datacenter)
         )
         await self._rows.put(replace(peering, remote=remote), secrets_request(peering.id, PROMOTE, secrets.pending))
         return peering
 
-    async def _notify_deleted(self, opened: Open, peering: Peering | None, receive: Receive, send: Send) -> None:
+    async def _notify_deleted(self, open_request: Open, peering: Peering | None, receive: Receive, send: Send) -> None:
         """Notify a dialing peer that its peering was deleted while it was disconnected."""
         for termination in self._rows.pending_terminations():
-            is_ours = termination.peering.id == opened.peer_id and not termination.peering.dial_addresses
-            if is_ours and is_same_secret(termination.secret, opened.stream_secret):
+            is_ours = termination.peering.id == open_request.peer_id and not termination.peering.dial_addresses
+            if is_ours and is_same_secret(termination.secret, open_request.stream_secret):
                 await send(TERMINATED_MESSAGE)
                 with suppress(TimeoutError):
                     await wait_until_closed(receive)
-                    await self._rows.delete_pending_termination(opened.peer_id)
+                    await self._rows.delete_pending_termination(open_request.peer_id)
                 return
         if peering is not None:
             raise GRPCError(Status.ABORTED, "peering is marked as deleted")

@@ -48,15 +48,15 @@ def gateway_addresses(store: Store, *, wan: bool) -> tuple[str, ...]:
     return tuple(dict.fromkeys(hostport.endpoint(host, port) for host, port in places if host and port))[:ADDRESSES_MAX]
 
 
-def exported_proxies(store: Store, watch: WatchSet, peer: str, own: Identity) -> list[CheckServiceNode]:
+def exported_proxies(store: Store, watch: WatchSet, peer: str, identity: Identity) -> list[CheckServiceNode]:
     """Return a mesh service as it is exported to a peer: one synthetic sidecar at each mesh gateway's address.
 
-    `own` is the service's identity. The list is empty for a service that is not in the mesh.
+    `identity` is the service's identity. The list is empty for a service that is not in the mesh.
     """
-    gateways, chain = mesh_gateways(store, watch), _exported_chain(store, watch, own)
+    gateways, chain = mesh_gateways(store, watch), _exported_chain(store, watch, identity)
     if chain is None:
         return []
-    meta = _peer_meta(chain, peer, own)
+    meta = _peer_meta(chain, peer, identity)
     # compat: Consul reports only the gateway's health, so a peer finds out by failed calls that the service is down.
     outage = () if _has_healthy_instance(store, watch, chain) else (HealthCheck(status="critical"),)
     proxies = []
@@ -64,14 +64,14 @@ def exported_proxies(store: Store, watch: WatchSet, peer: str, own: Identity) ->
         assert row.service is not None
         service = NodeService(
             kind=CONNECT_PROXY,
-            id=f"{own.name}{SIDECAR_SUFFIX}-instance-{number}",
-            service=own.name + SIDECAR_SUFFIX,
+            id=f"{identity.name}{SIDECAR_SUFFIX}-instance-{number}",
+            service=identity.name + SIDECAR_SUFFIX,
             address=row.service.address,
             tagged_addresses=row.service.tagged_addresses,
             port=row.service.port,
             weights=row.service.weights,
             proxy=ConnectProxyConfig(
-                destination_service_name=own.name, destination_service_id=f"{own.name}-instance-{number}"
+                destination_service_name=identity.name, destination_service_id=f"{identity.name}-instance-{number}"
             ),
             connect=ServiceConnect(peer_meta=meta),
         )
@@ -79,11 +79,11 @@ def exported_proxies(store: Store, watch: WatchSet, peer: str, own: Identity) ->
     return proxies
 
 
-def _exported_chain(store: Store, watch: WatchSet, own: Identity) -> CompiledDiscoveryChain | None:
-    has_chain = any(config_entry.get(store, watch, kind, own.name)[1] is not None for kind in CHAIN_KINDS)
-    if not has_chain and not run_steps(catalog.instances(store, watch, own.name, connect=True))[1]:
+def _exported_chain(store: Store, watch: WatchSet, identity: Identity) -> CompiledDiscoveryChain | None:
+    has_chain = any(config_entry.get(store, watch, kind, identity.name)[1] is not None for kind in CHAIN_KINDS)
+    if not has_chain and not run_steps(catalog.instances(store, watch, identity.name, connect=True))[1]:
         return None
-    return mesh_exports.local_chain(store, watch, own.name, own.datacenter)
+    return mesh_exports.local_chain(store, watch, identity.name, identity.datacenter)
 
 
 def _target_services(chain: CompiledDiscoveryChain) -> list[str]:
@@ -100,13 +100,13 @@ def _has_healthy_instance(store: Store, watch: WatchSet, chain: CompiledDiscover
     )
 
 
-def _peer_meta(chain: CompiledDiscoveryChain, peer: str, own: Identity) -> PeeringServiceMeta:
-    identities = [own, own._replace(name="", role=MESH_GATEWAY)]
+def _peer_meta(chain: CompiledDiscoveryChain, peer: str, service_identity: Identity) -> PeeringServiceMeta:
+    identities = [service_identity, service_identity._replace(name="", role=MESH_GATEWAY)]
     # TLS passes through the gateway, so the caller sees the identity of the chain's target.
     if not is_http_like(chain.protocol):
-        identities += [own._replace(name=service) for service in _target_services(chain)]
+        identities += [service_identity._replace(name=service) for service in _target_services(chain)]
     return PeeringServiceMeta(
-        sni=(exported_server_name(own.name, peer, own.trust_domain),),
+        sni=(exported_server_name(service_identity.name, peer, service_identity.trust_domain),),
         spiffe_id=tuple(dict.fromkeys(identity.uri for identity in identities)),
         protocol=chain.protocol,
     )

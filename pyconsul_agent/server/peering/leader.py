@@ -55,12 +55,12 @@ TERMINATED_MESSAGE = encode_message(STREAM_MESSAGE.encode(StreamMessage(terminat
 
 
 class PeeringStreams:
-    """Manages the peering streams for one leadership term. `changed` signals changes to the stored peerings."""
+    """Manages the peering streams for one leadership term. `change_notifier` signals changes to the stored peerings."""
 
-    def __init__(self, core: Core, rows: PeeringRows, changed: Notifier) -> None:
+    def __init__(self, core: Core, rows: PeeringRows, change_notifier: Notifier) -> None:
         self._core = core
         self._rows = rows
-        self._changed = changed
+        self._change_notifier = change_notifier
         self._log = core.log.named("peering")
         self._takeover_log = ThrottledLog(core.env.clock.monotonic)
         self._open_stream = partial(open_peer_stream, core.env, core.log, datacenter=core.config.datacenter)
@@ -84,12 +84,12 @@ class PeeringStreams:
         """Keep the streams in sync with the stored peerings, until cancelled. Raises RPCError."""
         try:
             while True:
-                seen_version = self._changed.version
+                seen_version = self._change_notifier.version
                 self._start_and_stop()
                 await self._do_housekeeping()
                 with suppress(TimeoutError):
                     async with timeout(TIDY_INTERVAL_S):
-                        await self._changed.after(seen_version)
+                        await self._change_notifier.after(seen_version)
         finally:
             self._has_term_ended = True
             for session in self._sessions.values():
@@ -227,7 +227,7 @@ class PeeringStreams:
         """Close a terminated peering's stream and delete its imports. If it is marked for deletion, delete it too."""
         failures = 0
         while (peering := self._rows.with_id(peering_id)) is not None:
-            seen_version = self._changed.version
+            seen_version = self._change_notifier.version
             try:
                 await self._close_stream(peering)
                 await self._delete_rows(peering)
@@ -236,7 +236,7 @@ class PeeringStreams:
                 await sleep(backoff_s(failures, RETRY_S, RETRY_S_MAX))
                 failures += 1
             else:
-                await self._changed.after(seen_version)
+                await self._change_notifier.after(seen_version)
 
     async def _close_stream(self, peering: Peering) -> None:
         session = self._sessions.get(peering.id)
@@ -261,18 +261,18 @@ class PeeringStreams:
             await self._rows.delete_token_expiry(peering.id)
             await self._rows.delete(peering.name)
 
-    async def _retry_termination(self, farewell: PendingTermination) -> None:
+    async def _retry_termination(self, termination: PendingTermination) -> None:
         """Dial the peer to report a deletion that happened while no stream was open."""
-        peering, failures = farewell.peering, 0
-        while not await self._send_termination(farewell):
+        peering, failures = termination.peering, 0
+        while not await self._send_termination(termination):
             await sleep(backoff_s(failures, FAREWELL_RETRY_S, FAREWELL_RETRY_S_MAX))
             failures += 1
         await self._rows.delete_pending_termination(peering.id)
 
-    async def _send_termination(self, farewell: PendingTermination) -> bool:
-        for address in farewell.peering.dial_addresses:
+    async def _send_termination(self, termination: PendingTermination) -> bool:
+        for address in termination.peering.dial_addresses:
             try:
-                async with self._open_stream(farewell.peering, address, farewell.secret) as (call, _):
+                async with self._open_stream(termination.peering, address, termination.secret) as (call, _):
                     await call.send(TERMINATED_MESSAGE)
                     await wait_until_closed(call.receive)
                 return True
@@ -284,7 +284,7 @@ class PeeringStreams:
             except (ConsulError, TimeoutError) as error:
                 self._log.debug(
                     "the peer did not confirm that the peering was deleted",
-                    peer=farewell.peering.name,
+                    peer=termination.peering.name,
                     error=str(error),
                 )
         return False

@@ -32,9 +32,9 @@ class Secrets(Record):
     pending: str = field(default="", repr=False)
 
 
-def is_same_secret(stored_secret: str, given: str) -> bool:
+def is_same_secret(stored_secret: str, candidate: str) -> bool:
     """Compare two secrets in constant time. An empty secret never matches."""
-    return bool(stored_secret) and compare_digest(exact_key(stored_secret), exact_key(given))
+    return bool(stored_secret) and compare_digest(exact_key(stored_secret), exact_key(candidate))
 
 
 def secrets_request(peering_id: str, step: int, *secrets: str) -> bytes:
@@ -129,10 +129,10 @@ class PeeringRows:
         """Return the deleted peerings whose peers may not know of the deletion."""
         return DELETED_PEERINGS.values(self._store.tables)
 
-    async def put_pending_termination(self, farewell: PendingTermination) -> None:
+    async def put_pending_termination(self, termination: PendingTermination) -> None:
         """Remember a deleted peering."""
-        slim = replace(farewell, peering=replace(farewell.peering, meta=None))
-        await DELETED_PEERINGS.put(self._proposer, slim, farewell.peering.id)
+        slim = replace(termination, peering=replace(termination.peering, meta=None))
+        await DELETED_PEERINGS.put(self._proposer, slim, termination.peering.id)
 
     async def delete_pending_termination(self, peering_id: str) -> None:
         """Forget a deleted peering, if it is stored."""

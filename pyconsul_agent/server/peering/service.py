@@ -38,7 +38,7 @@ FIRST_EXCHANGE_S = 5.0
 class PeeringService:
     """Runs cluster peering on one server.
 
-    `remote` calls the leader, whether pyconsul or Consul. `changed` signals changes to the stored peerings.
+    `remote` calls the leader, whether pyconsul or Consul. `change_notifier` signals changes to the stored peerings.
     """
 
     def __init__(
@@ -47,12 +47,12 @@ class PeeringService:
         remote: RemoteCaller,
         connect: ConnectSwitch,
         ensure_ca: Callable[[], Awaitable[None]],
-        changed: Notifier,
+        change_notifier: Notifier,
     ) -> None:
         self._core = core
         self._call_remote = remote
         self._connect_switch = connect
-        self._changed = changed
+        self._change_notifier = change_notifier
         self._streams: PeeringStreams | None = None
         self._port_lock = asyncio.Lock()
         self.rows = PeeringRows(core.store, core.raft)
@@ -70,8 +70,8 @@ class PeeringService:
 
     async def lead(self) -> None:
         """Run the streams, until cancelled."""
-        streams = self._streams = PeeringStreams(self._core, self.rows, self._changed)
-        self._changed.notify()
+        streams = self._streams = PeeringStreams(self._core, self.rows, self._change_notifier)
+        self._change_notifier.notify()
         try:
             await streams.run()
         finally:
@@ -82,12 +82,12 @@ class PeeringService:
         """Keep the port open while a peer may connect, until cancelled."""
         try:
             while True:
-                seen_version = self._changed.version
+                seen_version = self._change_notifier.version
                 await self._update_port()
                 await self.port.announce()
                 with suppress(TimeoutError):
                     async with timeout(PORT_RETRY_S if self.port.problem else PORT_INTERVAL_S):
-                        await self._changed.after(seen_version)
+                        await self._change_notifier.after(seen_version)
         finally:
             await self.port.close()
 
@@ -124,7 +124,7 @@ class PeeringService:
         if not request.await_imports:
             return
         deadline = asyncio.get_running_loop().time() + FIRST_EXCHANGE_S
-        await self._changed.until(lambda: self._streams, deadline)
+        await self._change_notifier.until(lambda: self._streams, deadline)
         if self._streams is not None:
             link = self._streams.link(peering)
             await link.changed.until(lambda: link.is_up and link.is_listed, deadline)

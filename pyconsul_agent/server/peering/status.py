@@ -18,16 +18,19 @@ STORING_S_MAX = 30.0
 class LinkStatus:
     """The state of the connection to one peer. It is up from a stream's first message until that stream ends."""
 
-    def __init__(self, name: str, imported: tuple[str, ...], clock: Clock, log: Log) -> None:
+    def __init__(self, name: str, imported_services: tuple[str, ...], clock: Clock, log: Log) -> None:
         self.changed = Notifier()
         self.is_up = False
         self.cause = ""
         """The reason why the last stream or connection attempt failed, or an empty string if none has."""
         self.problem = ""
         """A description of any error that persists while the stream is connected."""
-        self.imported = imported
+        self.imported = imported_services
         self.is_listed = False
-        """Whether the peer has sent its service list. Until then, `imported` lists the services already stored."""
+        """Whether the peer has sent its service list.
+
+        Until then, `imported_services` lists the services already stored.
+        """
         self.exported: tuple[str, ...] = ()
         self._has_duplicate = False
         self._name = name
@@ -52,10 +55,10 @@ class LinkStatus:
             self._log.info("connected to a cluster peer", peer=self._name)
             self.changed.notify()
 
-    def record_applied(self, imported: tuple[str, ...] | None) -> None:
+    def record_applied(self, imported_services: tuple[str, ...] | None) -> None:
         """Record the list of services that the peer exports, once it has been received."""
-        if imported is not None and not (self.is_listed and imported is self.imported):
-            self.imported, self.is_listed = imported, True
+        if imported_services is not None and not (self.is_listed and imported_services is self.imported):
+            self.imported, self.is_listed = imported_services, True
             self.changed.notify()
 
     @contextmanager

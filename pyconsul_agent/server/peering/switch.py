@@ -61,14 +61,16 @@ class PeeringSwitch(RPCService):
         self._call_remote = remote
         self._connect_switch = connect
         self._restart_duties = restart_duties
-        self._changed = Notifier()
-        core.store.on_peerings_changed = self._changed.notify
+        self._change_notifier = Notifier()
+        core.store.on_peerings_changed = self._change_notifier.notify
 
     @cached_property
     def _service(self) -> PeeringService:
         from pyconsul_agent.server.peering.service import PeeringService
 
-        return PeeringService(self._core, self._call_remote, self._connect_switch, self._ensure_ca, self._changed)
+        return PeeringService(
+            self._core, self._call_remote, self._connect_switch, self._ensure_ca, self._change_notifier
+        )
 
     def _is_used(self) -> bool:
         return self._core.config.peering_enabled and self._core.store.index(PEERING_INDEX) > 0
@@ -80,12 +82,12 @@ class PeeringSwitch(RPCService):
 
     async def lead(self) -> None:
         """Run the leader's peering streams once peering is in use, until cancelled."""
-        await self._changed.until(self._is_used)
+        await self._change_notifier.until(self._is_used)
         await self._service.lead()
 
     async def maintain_port(self) -> None:
         """Maintain the peering port once peering is in use, until cancelled. Runs on every server."""
-        await self._changed.until(self._is_used)
+        await self._change_notifier.until(self._is_used)
         await self._service.maintain_port()
 
     def claim(self, hello: bytes) -> tuple[ssl.SSLContext, GRPCServer] | None:

@@ -57,12 +57,12 @@ class Detection(Record):
 
 
 class CatalogProblems:
-    """One evaluation of the catalog. `listed` has the services that must always have an instance."""
+    """One evaluation of the catalog. `required_services` has the services that must always have an instance."""
 
-    def __init__(self, store: Store, expected: ExpectationTracker, listed: Sequence[str]) -> None:
+    def __init__(self, store: Store, expected: ExpectationTracker, required_services: Sequence[str]) -> None:
         self._store = store
         self._expectations = expected
-        self._required_services = listed
+        self._required_services = required_services
         self._enrolled_machines = expected.enrolled_machines()
         self._absent_by_name = expected.absent_machines()
         self._missing_services = {service.name.lower(): service for service in expected.missing_services()}
@@ -160,14 +160,14 @@ class CatalogProblems:
             )
             yield Detection(problem, nodes=(name,))
 
-    def _failing_services(self, explained: set[str]) -> Iterator[Detection]:
+    def _failing_services(self, explained_services: set[str]) -> Iterator[Detection]:
         by_service: dict[str, list[tuple[FailingInstance, HealthCheck]]] = defaultdict(list)
         for instance in self._instances:
             name = instance.service.lower()
             own_checks = [check for check in instance.checks if check.service_id]
             if own_checks and not _has_gossip_failure(instance.checks):
                 by_service[name].append((instance, own_checks[0]))  # critical ones come first
-            elif name in self._down_services and name not in explained:  # its ephemeral machine has failed
+            elif name in self._down_services and name not in explained_services:  # its ephemeral machine has failed
                 by_service[name].append((instance, instance.checks[0]))
         for key, failures in by_service.items():
             failures.sort(key=lambda pair: (pair[1].status != CRITICAL, pair[0].node))

@@ -244,14 +244,14 @@ class ExpectationTracker:
 
     # --- commits ------------------------------------------------------------------------------------------------------
 
-    def committed(self, index: int, replaced: Sequence[ReplacedRow]) -> None:
+    def committed(self, index: int, replaced_rows: Sequence[ReplacedRow]) -> None:
         """Note the losses in a commit, which has just been applied."""
         self._reset_after_restore()
         tables = self._store.tables
         added_counts: dict[str, int] = defaultdict(int)
         removed_rows: list[ServiceRow] = []
         checks: dict[tuple[str, str], list[HealthCheck]] = defaultdict(list)
-        for table, key, old in replaced:
+        for table, key, old in replaced_rows:
             if table is tables.services:
                 row = table.get(key)
                 if old is None and row is not None:
@@ -388,7 +388,7 @@ class ExpectationTracker:
         return self._now() - run.started_at >= STABLE_RUN_S or not self._has_instance_in_use(service.name)
 
 
-def _is_revived(row: ServiceRow, revived: RevivedServices | None) -> bool:
-    if revived is None:
+def _is_revived(row: ServiceRow, revived_services: RevivedServices | None) -> bool:
+    if revived_services is None:
         return False
-    return row.service.modify_index <= revived.index and row.service.service.lower() in revived.names
+    return row.service.modify_index <= revived_services.index and row.service.service.lower() in revived_services.names

@@ -220,17 +220,17 @@ class ProblemMonitor(RPCService):
         """Send a test message to every receiver, whatever its filters."""
         return NotificationTest(sender=self._name, results=await self.notifier.test() if self.notifier else ())
 
-    def _on_commit(self, index: int, replaced: Sequence[ReplacedRow]) -> None:
+    def _on_commit(self, index: int, replaced_rows: Sequence[ReplacedRow]) -> None:
         tables = self.store.tables
-        if (entry := written_entry(tables, replaced)) is not None:
+        if (entry := written_entry(tables, replaced_rows)) is not None:
             self._expectations.on_metadata_stored(entry)
-        elif (entry := deleted_entry(tables, replaced)) is not None:
+        elif (entry := deleted_entry(tables, replaced_rows)) is not None:
             self._expectations.on_metadata_deleted(entry)
-        for table, _, _ in replaced:
+        for table, _, _ in replaced_rows:
             if table is tables.services or table is tables.checks:
                 # A server that replays its log would revive losses that were dismissed long ago.
                 if self.raft.has_caught_up:
-                    self._expectations.committed(index, replaced)
+                    self._expectations.committed(index, replaced_rows)
                 return
 
     def _has_left(self, name: str) -> bool:

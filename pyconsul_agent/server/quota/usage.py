@@ -32,10 +32,10 @@ class Usage:
     def __init__(self) -> None:
         self._last_writers: BoundedCache[tuple[bool, str], str] = BoundedCache(WRITERS_MAX)
 
-    def record_write(self, place: bytes | str, actor: str) -> None:
+    def record_write(self, target: bytes | str, actor: str) -> None:
         """Record a write to a key, or to the table with this name."""
         if actor:
-            self._last_writers.put((True, prefix_of(place)) if isinstance(place, bytes) else (False, place), actor)
+            self._last_writers.put((True, prefix_of(target)) if isinstance(target, bytes) else (False, target), actor)
 
     def describe(self, tables: Tables) -> Steps[str]:
         """Return a sentence that names the largest prefixes and the large tables, with their writers."""

@@ -76,13 +76,13 @@ def check(history: History, truth: AppliedLog) -> None:
         _check_read(operation, versions.get(operation.key, [KeyVersion(0, None)]), floor)
 
 
-def _min_visible_index(operation: Operation, made: dict[str, int]) -> int:
+def _min_visible_index(operation: Operation, index_by_value: dict[str, int]) -> int:
     """Return the minimum index that later reads must observe once this operation has completed."""
     if operation.outcome != "ok":
         return 0
     if operation.f == "get":
         return operation.index if operation.mode != "stale" else 0
-    return made.get(operation.value, 0) if operation.f in ("put", "cas", "acquire", "release") else 0
+    return index_by_value.get(operation.value, 0) if operation.f in ("put", "cas", "acquire", "release") else 0
 
 
 def _check_read(operation: Operation, history: list[KeyVersion], floor: int) -> None:

@@ -47,11 +47,16 @@ def _check_holders(truth: AppliedLog) -> None:
 
 
 def _require_free(
-    lock: _Lock, request: KVSRequest, index: int, ended: dict[str, int], others: set[int], taken: int
+    lock: _Lock,
+    request: KVSRequest,
+    index: int,
+    session_ends: dict[str, int],
+    catalog_indexes: set[int],
+    lock_index: int,
 ) -> None:
     if lock.holder in ("", request.dir_ent.session):
         return
-    if ended.get(lock.holder, index) < index or any(taken < other < index for other in others):
+    if session_ends.get(lock.holder, index) < index or any(lock_index < other < index for other in catalog_indexes):
         return  # the holder was destroyed, or may have lost its node or check
     raise Violation(
         f"I12 two holders: {request.dir_ent.key!r} is taken at {index} by {request.dir_ent.session},"

@@ -19,10 +19,10 @@ def check(history: History, truth: AppliedLog) -> None:
     _check_deletes(history, truth)
 
 
-def _check_write(operation: Operation, found: list[AppliedEntry]) -> None:
-    if len(found) > 1:
-        raise Violation(f"I10 applied twice: {operation} at {[entry.index for entry in found]}")
-    done = [entry for entry in found if entry.result not in (False, None) or operation.f == "put"]
+def _check_write(operation: Operation, entries: list[AppliedEntry]) -> None:
+    if len(entries) > 1:
+        raise Violation(f"I10 applied twice: {operation} at {[entry.index for entry in entries]}")
+    done = [entry for entry in entries if entry.result not in (False, None) or operation.f == "put"]
     if operation.outcome == "ok":
         if not done:
             raise Violation(f"I10 acknowledged write lost: {operation}")

@@ -39,9 +39,9 @@ class InvariantBroken(AssertionError):
     """A Raft invariant was violated."""
 
 
-def require(holds: bool, invariant: str, *details: object) -> None:
+def require(condition: bool, invariant: str, *details: object) -> None:
     """Raise InvariantBroken if the condition is false."""
-    if not holds:
+    if not condition:
         raise InvariantBroken(f"{invariant}: {details!r}")
 
 
@@ -104,7 +104,7 @@ class Disk(MutableRecord):
         """Return whether the entry, or a snapshot that covers it, is durable."""
         return self.term(index) == term or (self.snapshot is not None and index <= self.snapshot.index)
 
-    def store(self, ready: Ready, received: HashStateMachine | None) -> None:
+    def store(self, ready: Ready, received_state: HashStateMachine | None) -> None:
         """Perform the storage part of a Ready."""
         if ready.hard_state is not None:
             hard_state = ready.hard_state
@@ -131,13 +131,13 @@ class Disk(MutableRecord):
         if ready.revert:
             self._revert_to_kept_state()
         if ready.install is not None:
-            assert received is not None
-            meta = replace(ready.install.meta, id=f"s{received.index}")
+            assert received_state is not None
+            meta = replace(ready.install.meta, id=f"s{received_state.index}")
             if ready.install.unproven:
-                self.restored(meta, received.copy())
+                self.restored(meta, received_state.copy())
             else:
                 self.log, self.kept = {}, None
-                self.snapshot, self.state = meta, received.copy()
+                self.snapshot, self.state = meta, received_state.copy()
         if not self.log:
             self.first = self.last = 0
 

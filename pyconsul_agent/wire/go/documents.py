@@ -2,7 +2,7 @@
 
 Unambiguous variations are accepted: byte order marks, UTF-16 (PowerShell's `>`), Windows line endings, JSON in an HCL
 file, and comments and trailing commas in JSON. Input that is accepted but may have been meant differently is added to
-`doubts`, which the caller displays. Everything else is rejected with its position.
+`warnings`, which the caller displays. Everything else is rejected with its position.
 """
 
 from __future__ import annotations
@@ -35,13 +35,13 @@ _WORD_AROUND_MAX = 20
 # --- text ----------------------------------------------------------------------------------------------------------
 
 
-def decode_text(data: bytes, doubts: list[str] | None = None) -> str:
-    """Decode a file's text, or raise DecodeError. A legacy code page is accepted only if `doubts` is given."""
-    text = _decode_text(data, doubts)
+def decode_text(data: bytes, warnings: list[str] | None = None) -> str:
+    """Decode a file's text, or raise DecodeError. A legacy code page is accepted only if `warnings` is given."""
+    text = _decode_text(data, warnings)
     return text if "\n" in text else text.replace("\r", "\n")  # otherwise a comment would run to the end of the file
 
 
-def _decode_text(data: bytes, doubts: list[str] | None) -> str:
+def _decode_text(data: bytes, warnings: list[str] | None) -> str:
     for mark, encoding in BYTE_ORDER_MARKS.items():
         if data.startswith(mark):
             return _decode_as(data[len(mark) :], encoding)
@@ -50,7 +50,7 @@ def _decode_text(data: bytes, doubts: list[str] | None) -> str:
     try:
         return data.decode("utf-8")
     except UnicodeDecodeError as error:
-        return _decode_code_page(data, error.start, doubts)
+        return _decode_code_page(data, error.start, warnings)
 
 
 def _decode_as(data: bytes, encoding: str) -> str:
@@ -61,9 +61,9 @@ def _decode_as(data: bytes, encoding: str) -> str:
         raise DecodeError(f"line {line}: not valid {encoding[:6].upper()} text") from None
 
 
-def _decode_code_page(data: bytes, at: int, doubts: list[str] | None) -> str:
+def _decode_code_page(data: bytes, offset: int, warnings: list[str] | None) -> str:
     """Decode non-UTF-8 data as `CODE_PAGE`. Raises DecodeError if it is binary or partly UTF-8."""
-    problem = f"line {data.count(10, 0, at) + 1}: byte 0x{data[at]:02x} is not UTF-8"
+    problem = f"line {data.count(10, 0, offset) + 1}: byte 0x{data[offset]:02x} is not UTF-8"
     if not data.decode("utf-8", "ignore").isascii():
         raise DecodeError(f"{problem}; save the text as UTF-8")
     try:
@@ -72,17 +72,17 @@ def _decode_code_page(data: bytes, at: int, doubts: list[str] | None) -> str:
         raise DecodeError(problem) from None
     if _CONTROL_CHARACTER.search(text):
         raise DecodeError(f"{problem}; this is not a text file")
-    word = quote(_word_at(text, at))
-    if doubts is None:
+    word = quote(_word_at(text, offset))
+    if warnings is None:
         raise DecodeError(f"{problem}, perhaps {word} in {CODE_PAGE}; save the text as UTF-8")
-    doubts.append(f"{problem}, interpreted as {word} in {CODE_PAGE}; save the file as UTF-8")
+    warnings.append(f"{problem}, interpreted as {word} in {CODE_PAGE}; save the file as UTF-8")
     return text
 
 
-def _word_at(text: str, at: int) -> str:
+def _word_at(text: str, offset: int) -> str:
     """Return the word around an offset."""
-    before = re.search(r"[^\s\"']*\Z", text[max(0, at - _WORD_AROUND_MAX) : at])
-    after = re.match(r"[^\s\"']*", text[at : at + _WORD_AROUND_MAX])
+    before = re.search(r"[^\s\"']*\Z", text[max(0, offset - _WORD_AROUND_MAX) : offset])
+    after = re.match(r"[^\s\"']*", text[offset : offset + _WORD_AROUND_MAX])
     return (before.group() if before else "") + (after.group() if after else "")
 
 
@@ -98,7 +98,7 @@ def detect_language(text: str, name: str) -> str:
     return "json" if name == "hcl" and _BEGINS_AS_JSON.match(text) else name
 
 
-def read(text: str, language: str, doubts: list[str]) -> Any:
+def read(text: str, language: str, warnings: list[str]) -> Any:
     """Parse `json` or `hcl` text. Raises DecodeError that starts with the position, such as `At 3:7: `."""
     duplicate_keys: list[str] = []
     if detect_language(text, language) == "hcl":
@@ -107,7 +107,7 @@ def read(text: str, language: str, doubts: list[str]) -> Any:
         value = hcl.to_plain_values(block)
     else:
         value = _parse_json(text, duplicate_keys)
-    doubts += [
+    warnings += [
         f"{quote(name)} is set twice in one object; the last value is used" for name in dict.fromkeys(duplicate_keys)
     ]
     return value
@@ -125,12 +125,12 @@ def _duplicate_keys(block: hcl.Block) -> Iterator[str]:
             seen_keys.add(item.keys[0])
 
 
-def _parse_json(text: str, repeated: list[str]) -> Any:
+def _parse_json(text: str, duplicate_keys: list[str]) -> Any:
     def pairs(found: list[tuple[str, Any]]) -> dict[str, Any]:
         members: dict[str, Any] = {}
         for name, value in found:
             if name in members:
-                repeated.append(name)
+                duplicate_keys.append(name)
             members[name] = value
         return members
 
@@ -163,11 +163,11 @@ def _blank_out(match: re.Match[str]) -> str:
     return match.group(1) or re.sub(r"[^\n]", " ", match.group())
 
 
-def _with_position(text: str, at: int | None, reason: str) -> str:
+def _with_position(text: str, offset: int | None, reason: str) -> str:
     """Add the position to an error message, and the Unicode name of a look-alike character at that position."""
-    if at is None:
+    if offset is None:
         return reason
-    character = text[at : at + 1]
+    character = text[offset : offset + 1]
     if character and not character.isascii():
         reason = reason.replace(quote_character(character), hcl.describe_character(character))
-    return f"At {hcl.position(text, at)}: {reason}"
+    return f"At {hcl.position(text, offset)}: {reason}"

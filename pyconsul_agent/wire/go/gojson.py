@@ -64,15 +64,15 @@ def encode_chunks(value: Any, *, pretty: bool = False, each: Render | None = Non
     yield _indent_piece(buffer, depth)[0] + b"\n" if pretty else buffer
 
 
-def _encode_pieces(value: Any, each: Render | None = None) -> Iterator[bytes]:
-    if each is None and (type(value) is Rendered or count_rows(value) <= LARGE_ROW_COUNT):
+def _encode_pieces(value: Any, render_row: Render | None = None) -> Iterator[bytes]:
+    if render_row is None and (type(value) is Rendered or count_rows(value) <= LARGE_ROW_COUNT):
         yield dump(render(value))
     elif isinstance(value, list | tuple):
         yield b"["
         comma, pending_batches = b"", deque(batches(value))
         del value  # free the rows slice by slice, because freeing 50,000 at once takes 0.1 s
         while pending_batches:
-            rows = pending_batches.popleft() if each is None else list(map(each, pending_batches.popleft()))
+            rows = pending_batches.popleft() if render_row is None else list(map(render_row, pending_batches.popleft()))
             yield comma
             yield from _encode_pieces(rows[0]) if len(rows) == 1 else (dump(render(rows))[1:-1],)
             comma = b","
@@ -170,11 +170,11 @@ def _sort_key(key: str) -> bytes:
         return key.encode("utf-8", "surrogatepass")
 
 
-def dump(plain: Any) -> bytes:
+def dump(value: Any) -> bytes:
     """Serialize rendered values as compact JSON with Go's escapes."""
-    data = _dump_fast(plain)
+    data = _dump_fast(value)
     if data is None:
-        data = _dump_slowly(plain).encode()
+        data = _dump_slowly(value).encode()
     for first_byte in b"&<>\xe2":  # many times faster than a search for the pattern
         if first_byte in data:
             return _NEEDS_ESCAPE.sub(_escape, data)
@@ -211,24 +211,24 @@ def _plain_float32(value: float) -> Any:
     return _plain_float(float(value))
 
 
-def _dump_fast(plain: Any) -> bytes | None:
+def _dump_fast(value: Any) -> bytes | None:
     """Serialize with orjson. Return None if it is not installed or encounters a `_Number`."""
     if orjson is None:
         return None
     try:
-        return orjson.dumps(plain)
+        return orjson.dumps(value)
     except TypeError:
         return None
 
 
-def _dump_slowly(plain: Any) -> str:
-    if type(plain) is dict:
-        return "{" + ",".join(f"{_dump_slowly(key)}:{_dump_slowly(item)}" for key, item in plain.items()) + "}"
-    if type(plain) is list:
-        return "[" + ",".join(map(_dump_slowly, plain)) + "]"
-    if isinstance(plain, _Number):
-        return plain.text
-    return json.dumps(plain, ensure_ascii=False)
+def _dump_slowly(value: Any) -> str:
+    if type(value) is dict:
+        return "{" + ",".join(f"{_dump_slowly(key)}:{_dump_slowly(item)}" for key, item in value.items()) + "}"
+    if type(value) is list:
+        return "[" + ",".join(map(_dump_slowly, value)) + "]"
+    if isinstance(value, _Number):
+        return value.text
+    return json.dumps(value, ensure_ascii=False)
 
 
 _NEEDS_ESCAPE = patterns.pattern(rb"[<>&]|\xe2\x80[\xa8\xa9]")

@@ -68,11 +68,11 @@ def _reject_constant(name: str) -> NoReturn:
 
 
 class Malformed(ValueError):
-    """Invalid JSON, described with Go's message. `at` is the offset, if known."""
+    """Invalid JSON, described with Go's message. `offset` is the offset, if known."""
 
-    def __init__(self, text: str, at: int | None = None) -> None:
+    def __init__(self, text: str, offset: int | None = None) -> None:
         super().__init__(text)
-        self.at = at
+        self.at = offset
 
 
 class Truncated(Malformed):

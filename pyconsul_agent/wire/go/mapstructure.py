@@ -236,10 +236,10 @@ def convert_untyped(value: Any, depth: int = 0) -> Any:
     return value
 
 
-def _unconvertible_error(value: Any, path: str, wanted: str) -> _Problems:
+def _unconvertible_error(value: Any, path: str, expected_type: str) -> _Problems:
     names = {"map": "map[string]interface {}", "slice": "[]interface {}"}
     kind = go_kind(value)
-    return _Problems(f"'{path}' expected type '{wanted}', got unconvertible type '{names.get(kind, kind)}'")
+    return _Problems(f"'{path}' expected type '{expected_type}', got unconvertible type '{names.get(kind, kind)}'")
 
 
 def _decode_text(value: Any, path: str) -> str:
@@ -361,11 +361,11 @@ _WEAK_REFERENCE_RULES = _WEAK_RULES._replace(fields=lambda form: _go_fields(form
 # --- the types of files -------------------------------------------------------------------------------------------
 
 
-def unconvertible_message(path: str, value: Any, wanted: str) -> str:
+def unconvertible_message(path: str, value: Any, expected_type: str) -> str:
     """Return Consul's error message for a value of the wrong type."""
     kind = "int" if type(value) is int else go_kind(value)
     names = {"map": "map[string]interface {}", "slice": "[]interface {}"}
-    text = f"'{path}' expected type '{wanted}', got unconvertible type '{names.get(kind, kind)}'"
+    text = f"'{path}' expected type '{expected_type}', got unconvertible type '{names.get(kind, kind)}'"
     if not isinstance(value, str | int | float):
         return text
     return f"{text}, value: '{str(value).lower() if isinstance(value, bool) else value}'"

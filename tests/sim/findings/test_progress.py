@@ -122,7 +122,7 @@ def test_uniformly_slow_disks_raise_warning_only_above_threshold(delay_s, is_slo
 @pytest.mark.parametrize(("servers", "tolerance"), [(3, 0), (5, 1)])
 def test_one_way_follower_connect_failure_lowers_tolerance(servers, tolerance):
     async def scenario(idle):
-        idle.network.block_port(idle.witness.host, idle.follower.host, SERVER_PORT, established=False)
+        idle.network.block_port(idle.witness.host, idle.follower.host, SERVER_PORT, include_established=False)
         assert (await idle.found("link-broken", "warning", idle.follower)).startswith(f"{idle.witness} cannot connect")
         assert await idle.health() == (False, tolerance)
         idle.network.heal()

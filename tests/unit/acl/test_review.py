@@ -25,7 +25,7 @@ TWO_LEVELS = 'key "a" { policy = "deny" policy = "write" }'
 def test_rule_setting_policy_twice_is_rejected_but_only_warns_if_stored(text, words):
     with pytest.raises(RPCError, match=words):
         lint_policy(text)
-    (warning,) = lint_policy(text, stored=True)
+    (warning,) = lint_policy(text, is_stored=True)
     assert words in warning
 
 

@@ -147,7 +147,7 @@ def exchange():
 
 def test_response_fits_packet_and_counts_omitted_findings():
     reports, sent = exchange()
-    reports.publish([ReportedFault(kind="k", summary="x" * 300)] * 10, leads=False)
+    reports.publish([ReportedFault(kind="k", summary="x" * 300)] * 10, is_leader=False)
     reports.receive(REPORT_TYPE + msgpack.encode(Report(sender="b", stamp=7.5)))
     ((to, data),) = sent
     answer = msgpack.decode(Report, data[1:])
@@ -169,7 +169,7 @@ def test_response_fits_packet_and_counts_omitted_findings():
 )
 def test_invalid_report_is_ignored(body):
     reports, sent = exchange()
-    reports.publish([], leads=False)
+    reports.publish([], is_leader=False)
     reports.receive(REPORT_TYPE + body)
     assert (sent, reports.received) == ([], {})
 

@@ -16,7 +16,7 @@ async def at_once(work):
 
 
 def token_file(own, folder, *, keeps=True):
-    return TokenFile(own, RealFiles(), at_once, str(folder), keeps=keeps)
+    return TokenFile(own, RealFiles(), at_once, str(folder), persist=keeps)
 
 
 def test_token_slots_fall_back_to_default():

@@ -94,8 +94,8 @@ class Posts:
     def __init__(self):
         self.posts, self.status = [], 200
 
-    async def post(self, to, headers, body):
-        self.posts.append((to, dict(headers), body))
+    async def post(self, handler, headers, body):
+        self.posts.append((handler, dict(headers), body))
         if isinstance(self.status, Exception):
             raise self.status
         return self.status, b"answer"

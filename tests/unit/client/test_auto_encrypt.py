@@ -106,7 +106,7 @@ def test_certificate_is_requested_and_presented():
         await client_of(world, taken, ["no.example", "servers.example:9999"]).obtain()
         [issued] = taken
         settings = TLSSettings(ca_file="ca", verify_outgoing=True)
-        contexts = load_contexts(FILES, settings, TLSSettings(), issued=issued, is_issued=True)
+        contexts = load_contexts(FILES, settings, TLSSettings(), issued_certificate=issued, is_issued=True)
         return servers.asked, issued, contexts, await leader_of(world, AgentTLS(contexts))
 
     [(_, method, request)], issued, contexts, answer = with_servers(test)

@@ -176,7 +176,7 @@ def test_unsent_call_fails_over_immediately(call):
 def test_call_without_hold_tries_each_server_once(last):
     pool = Pool(srv1=[NO_LEADER], srv2=[REFUSED], srv3=[last])
     router = make_router(pool, ONE, TWO, THREE)
-    result = outcome(SimpleNamespace(call=partial(router.call, holds=False)))
+    result = outcome(SimpleNamespace(call=partial(router.call, wait_for_leader=False)))
     assert (result.reply if last is FOUND else result.error) is last
     assert [name for name, _ in pool.calls] == ["srv1", "srv2", "srv3"] and result.waited < 0.004
 

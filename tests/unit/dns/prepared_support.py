@@ -23,11 +23,11 @@ class Local:
     def catalog_age_s(self):
         return self.age_s
 
-    def watch_coordinates(self, changed):
-        self.moved = changed
+    def watch_coordinates(self, on_change):
+        self.moved = on_change
 
-    def watch_catalog(self, changed):
-        self.changed = changed
+    def watch_catalog(self, on_change):
+        self.changed = on_change
 
 
 class StoppedClock:
@@ -52,8 +52,8 @@ class Asker:
         )  # fmt: skip
         self.quick = 0
 
-    async def questions(self, quick, receive, host, port):
-        self._quick, self._receive = quick, receive
+    async def questions(self, try_fast_reply, receive, host, port):
+        self._quick, self._receive = try_fast_reply, receive
 
     async def open(self):
         await self.server._listen_udp("", 0)

@@ -118,7 +118,7 @@ def auto_encrypted(tmp_path):
     settings = TLSSettings(
         ca_file=str(tmp_path / "ca.pem"), verify_incoming=True, verify_outgoing=True, use_auto_cert=True
     )
-    return load_contexts(RealFiles(), settings, settings, issued=issued, is_issued=True, grpc=settings)
+    return load_contexts(RealFiles(), settings, settings, issued_certificate=issued, is_issued=True, grpc=settings)
 
 
 @pytest.mark.parametrize("port", ["https", "grpc"])

@@ -105,7 +105,7 @@ class Pool:
 
 def keyrings(wan=True, datacenters=("dc1",), elsewhere=None):
     lan, far = Pool("lan"), Pool("wan") if wan else None
-    made = Keyrings(lan, far, datacenter="dc1", datacenters=lambda: list(datacenters), elsewhere=elsewhere)
+    made = Keyrings(lan, far, datacenter="dc1", datacenters=lambda: list(datacenters), forward_to_datacenter=elsewhere)
     return made, lan, far
 
 

@@ -17,7 +17,7 @@ def _none_kept(monkeypatch):
 
 
 def whole(response, *, keep_alive=True, accepts="", method="GET"):
-    return b"<date>".join(render_response(response, keep_alive=keep_alive, accepts=accepts, method=method))
+    return b"<date>".join(render_response(response, keep_alive=keep_alive, accept_encoding=accepts, method=method))
 
 
 def test_cached_head_is_reused_with_new_body():

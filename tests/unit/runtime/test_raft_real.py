@@ -53,7 +53,7 @@ class Local:
         self.log = Recorder()
         self.node = RaftNode(
             config=PATIENT,
-            me=self.me,
+            local_server=self.me,
             storage=SqliteRaftStorage(
                 str(self.directory), blocking=self.worker, wall_ns=self.env.clock.wall_ns, log=self.log
             ),

@@ -58,7 +58,7 @@ class World:
             self.directory,
             UnrestrictedResolver(),
             datacenter="dc1",
-            settled=lambda: self.settled,
+            is_settled=lambda: self.settled,
         )
         self.server = RPCServer(near, Clock(), self.log, None, grpc=self.streaming.serve)
         self.pool = GRPCPool(ServerDialer(self.net), Clock(), self.log)

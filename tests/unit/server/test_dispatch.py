@@ -528,7 +528,7 @@ class Pool:
         self.error = error
         self.calls = []
 
-    async def call_raw(self, server, name, body, *, shared):
+    async def call_raw(self, server, name, body, *, is_shared):
         self.calls.append((server, name, body))
         if self.error:
             raise self.error

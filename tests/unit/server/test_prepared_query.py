@@ -124,7 +124,7 @@ class Bench:
         self.endpoint = PreparedQueries(
             self.store, self.proposer, blocking, DistanceSorter(self.store, "dc1"), datacenter="dc1",
             draw=random.Random(1),
-            uuid=lambda: ID, others=lambda: list(elsewhere), remote=self.remote,
+            uuid=lambda: ID, other_datacenters=lambda: list(elsewhere), remote=self.remote,
             tokens=UnrestrictedResolver(), log=self.log,
         )  # fmt: skip
 

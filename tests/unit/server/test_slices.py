@@ -215,7 +215,7 @@ def test_node_deletion_raises_index_without_per_node_indexes():
     with store.begin(9) as txn:
         node_index.node_deleted(txn, "n")
         txn.set_index("nodes")
-    assert node_index.index_of(store, None, (), seen=5) == 9
+    assert node_index.index_of(store, None, (), seen_index=5) == 9
 
 
 def test_fragmented_large_messages_are_framed_correctly():

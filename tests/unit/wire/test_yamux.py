@@ -304,7 +304,7 @@ def test_short_messages_respect_window_and_backpressure():
     client, server, number = accepted_pair()
     piece = bytes(1024)
     assert sum(server.send_short(number, piece) for _ in range(100)) == yamux.CHUNK_BYTES // len(piece) - 1
-    assert server.congested(number)
+    assert server.is_congested(number)
     for _ in range(200):
         exchange(client, server)
         server.send_short(number, piece)

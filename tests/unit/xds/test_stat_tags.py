@@ -7,7 +7,8 @@ from pyconsul_agent.xds.stat_tags import name_tags
 
 def tags(metric, *, of_1_16):
     matches = (
-        (rule["tag_name"], re.search(rule["regex"], metric)) for rule in name_tags(deprecated=False, of_1_16=of_1_16)
+        (rule["tag_name"], re.search(rule["regex"], metric))
+        for rule in name_tags(include_deprecated=False, of_1_16=of_1_16)
     )
     return {name.rpartition(".")[2]: match[2] for name, match in matches if match and match[2]}
 

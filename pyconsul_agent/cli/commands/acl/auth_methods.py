@@ -92,9 +92,9 @@ def _create(context: Context, arguments: Sequence[str]) -> None:
     )
 
 
-def _read_stored(context: Context, name: str, failed: str) -> Row:
+def _read_stored(context: Context, name: str, error_prefix: str) -> Row:
     not_found_text = f"Auth method not found with name {quote(name)}"
-    return dict(request_json(context, failed, read_request("auth-method", name), absent=not_found_text))
+    return dict(request_json(context, error_prefix, read_request("auth-method", name), absent=not_found_text))
 
 
 def _read(context: Context, arguments: Sequence[str]) -> None:

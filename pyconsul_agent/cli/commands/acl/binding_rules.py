@@ -71,9 +71,9 @@ def _resolve_rule_id(context: Context, missing: str) -> str:
     return BINDING_RULE.full_id(context, required_flag(context, "id", missing))
 
 
-def _read_stored(context: Context, rule_id: str, failed: str) -> Row:
+def _read_stored(context: Context, rule_id: str, error_prefix: str) -> Row:
     not_found_text = f"Binding rule not found with ID {quote(rule_id)}"
-    return dict(request_json(context, failed, read_request("binding-rule", rule_id), absent=not_found_text))
+    return dict(request_json(context, error_prefix, read_request("binding-rule", rule_id), absent=not_found_text))
 
 
 def _read(context: Context, arguments: Sequence[str]) -> None:

@@ -147,16 +147,17 @@ def variables(values: Row) -> Row | None:
     return {key.capitalize(): value for key, value in values.items()} or None
 
 
-def merge_grants(row: Row, more: Grants) -> Row:
+def merge_grants(row: Row, new_grants: Grants) -> Row:
     """Add grants to a token or role.
 
     A service identity replaces one for the same service; servers drop other duplicates.
     """
-    services = {identity["ServiceName"] for identity in more.get("ServiceIdentities", ())}
+    services = {identity["ServiceName"] for identity in new_grants.get("ServiceIdentities", ())}
     kept_grants = {
-        field: [grant for grant in row.get(field) or () if grant.get("ServiceName") not in services] for field in more
+        field: [grant for grant in row.get(field) or () if grant.get("ServiceName") not in services]
+        for field in new_grants
     }
-    return row | {field: kept_grants[field] + more[field] for field in more}
+    return row | {field: kept_grants[field] + new_grants[field] for field in new_grants}
 
 
 def _format_datacenters(row: Row) -> str:

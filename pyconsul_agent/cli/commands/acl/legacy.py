@@ -16,21 +16,21 @@ from pyconsul_agent.errors import DecodeError
 TOKEN_SECRET_FLAG = Flag("token-secret", "bool", "Identify the legacy token by its SecretID.")
 
 
-def rules_of_token(context: Context, name: str, failed: str) -> str:
+def rules_of_token(context: Context, name: str, error_prefix: str) -> str:
     """Return the rules of the legacy token with this accessor ID or, with -token-secret, this secret."""
     if context.on("token-secret"):
         api, read = context.api().with_token(name.strip()), call(ACL.own_token)
     else:
         api, read = context.api(), call(ACL.token, TOKEN.full_id(context, name.strip()))
-    token = api.read(f"{failed}Error reading token", read)
+    token = api.read(f"{error_prefix}Error reading token", read)
     if not token.get("Rules"):
-        raise Failure(f"{failed}Token is not a legacy token with rules")
+        raise Failure(f"{error_prefix}Token is not a legacy token with rules")
     return str(token["Rules"])
 
 
-def translate_legacy_rules(rules: str, failed: str) -> str:
+def translate_legacy_rules(rules: str, error_prefix: str) -> str:
     """Translate legacy rules into policy rules."""
-    with fail_on_error(f"{failed}Failed to parse rules", DecodeError):
+    with fail_on_error(f"{error_prefix}Failed to parse rules", DecodeError):
         return translate(rules)
 
 

@@ -49,9 +49,9 @@ class Layout(Record):
         return {name: row.get(name, _ZERO_VALUES.get(name, "")) for name in names}
 
 
-def json_text(plain: object, blanks: int = 4) -> str:
+def json_text(value: object, blanks: int = 4) -> str:
     """Return indented JSON, formatted as Go does."""
-    text = gojson.indent(gojson.dump(plain)).decode().rstrip("\n")
+    text = gojson.indent(gojson.dump(value)).decode().rstrip("\n")
     return re.sub(r"(?m)^ +", lambda indent: " " * (len(indent[0]) // 4 * blanks), text)
 
 

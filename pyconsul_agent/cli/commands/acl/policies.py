@@ -59,7 +59,7 @@ def _show(context: Context, policy: Row) -> None:
     """Print a stored policy, and warn on stderr about rules that may not do what was intended."""
     DETAIL_LAYOUT.show(context, policy)
     try:
-        warnings = lint_policy(policy["Rules"], stored=True)
+        warnings = lint_policy(policy["Rules"], is_stored=True)
     except RPCError as error:  # the servers run another implementation, which accepted the rules
         warnings = [f"the rules could not be checked for mistakes: {error}"]
     context.err.writelines(f"Warning: {warning}\n" for warning in warnings)

@@ -86,38 +86,38 @@ def write_request(kind: str, key: str | None, row: Row) -> Call[Any]:
     return upsert_call(kind, None if key is None else Unchecked(key), parse_document, {}).with_body(row)
 
 
-def read_input(context: Context, source: str, failed: str) -> str:
+def read_input(context: Context, source: str, error_prefix: str) -> str:
     """Return `source` itself, the contents of `@file`, or standard input for `-`."""
     if source.startswith("@"):
-        return file_text(source[1:], f"{failed}Failed to read file: ")
-    return _decode_input(context.stdin.read(INPUT_BYTES_MAX + 1), failed) if source == "-" else source
+        return file_text(source[1:], f"{error_prefix}Failed to read file: ")
+    return _decode_input(context.stdin.read(INPUT_BYTES_MAX + 1), error_prefix) if source == "-" else source
 
 
-def read_nonempty_input(context: Context, source: str, failed: str) -> str:
+def read_nonempty_input(context: Context, source: str, error_prefix: str) -> str:
     """Read input like `read_input`, but reject an empty file or pipe.
 
     Empty input usually means that the command that should have produced it failed.
     """
-    text = read_input(context, source, failed)
+    text = read_input(context, source, error_prefix)
     if (source == "-" or source.startswith("@")) and not text.strip():
         name = "standard input" if source == "-" else source[1:]
-        raise Failure(f"{failed}{name} is empty; to use an empty value, pass '' instead")
+        raise Failure(f"{error_prefix}{name} is empty; to use an empty value, pass '' instead")
     return text
 
 
-def file_text(path: str, failed: str = "") -> str:
-    """Return a file's contents. `failed` prefixes any error."""
-    with fail_on_os_error(failed), Path(path).open("rb") as file:
-        return _decode_input(file.read(INPUT_BYTES_MAX + 1), failed)
+def file_text(path: str, error_prefix: str = "") -> str:
+    """Return a file's contents. `error_prefix` prefixes any error."""
+    with fail_on_os_error(error_prefix), Path(path).open("rb") as file:
+        return _decode_input(file.read(INPUT_BYTES_MAX + 1), error_prefix)
 
 
-def _decode_input(data: bytes, failed: str) -> str:
+def _decode_input(data: bytes, error_prefix: str) -> str:
     if len(data) > INPUT_BYTES_MAX:
-        raise Failure(f"{failed}the input is more than {INPUT_BYTES_MAX} bytes")
+        raise Failure(f"{error_prefix}the input is more than {INPUT_BYTES_MAX} bytes")
     try:
         return decode_text(data)
     except DecodeError as error:
-        raise Failure(f"{failed}{error}") from None
+        raise Failure(f"{error_prefix}{error}") from None
 
 
 class ACLObjectKind(Record):
@@ -128,17 +128,17 @@ class ACLObjectKind(Record):
     builtin: Mapping[str, str]
     id_field: str = "ID"
 
-    def full_id(self, context: Context, start: str, failed: str = "") -> str:
+    def full_id(self, context: Context, start: str, error_prefix: str = "") -> str:
         """Return the only ID that starts with `start`."""
         if start in self.builtin or len(start) == UUID_CHARACTERS:
             return self.builtin.get(start, start)
-        failed, noun = failed or f"Error determining {self.noun} ID", self.noun.split()[-1]
-        ids = (row[self.id_field] for row in request_json(context, failed, self.listing))
+        error_prefix, noun = error_prefix or f"Error determining {self.noun} ID", self.noun.split()[-1]
+        ids = (row[self.id_field] for row in request_json(context, error_prefix, self.listing))
         matches: list[str] = [candidate for candidate in ids if candidate.startswith(start)]
         if len(matches) > 1:
-            raise Failure(f"{failed}: Partial {noun} ID is not unique")
+            raise Failure(f"{error_prefix}: Partial {noun} ID is not unique")
         if not matches:
-            raise Failure(f"{failed}: No such {noun} ID with prefix: {start}")
+            raise Failure(f"{error_prefix}: No such {noun} ID with prefix: {start}")
         return matches[0]
 
     def chosen_id(self, context: Context, missing: str) -> str:

@@ -134,13 +134,13 @@ COLLECTIONS = (
 
 
 @contextmanager
-def translate_delete_errors(what: str) -> Iterator[None]:
+def translate_delete_errors(noun: str) -> Iterator[None]:
     """Convert the error that newer servers return for deleting a missing object into a 404."""
     try:
         yield
     except RPCError as error:
         if has_code(error, ErrorCode.DELETED_OBJECT_MISSING):
-            raise HTTPError(404, f"Cannot find {what} to delete") from None
+            raise HTTPError(404, f"Cannot find {noun} to delete") from None
         raise
 
 
@@ -196,7 +196,7 @@ class CollectionHandlers(ServerHandlers):
                 return Response(404)
             raise HTTPError(403, str(TokenNotFound()), headers=meta_headers(reply))
         if isinstance(row, ACLPolicy) and "warnings" in request.query:
-            row = Ordered(render(row), Warnings=lint_policy(row.rules, stored=True))
+            row = Ordered(render(row), Warnings=lint_policy(row.rules, is_stored=True))
         return self._json(row, request, meta_headers(reply))
 
     async def create(self, request: Request) -> Response:
@@ -231,13 +231,13 @@ class CollectionHandlers(ServerHandlers):
             raise bad_request(f"Missing {kind.noun} {kind.key_noun if kind.key == 'id' else kind.key}")
         return key
 
-    def _build_request(self, method: Method[Any, Any], request: Request, more: dict[str, Any]) -> Any:
+    def _build_request(self, method: Method[Any, Any], request: Request, extra_fields: dict[str, Any]) -> Any:
         fields = read_fields(request, self._defaults)
-        return method.request(**fields, **more)
+        return method.request(**fields, **extra_fields)
 
-    async def _call(self, method: Method[Any, Any], request: Request, more: dict[str, Any]) -> Any:
+    async def _call(self, method: Method[Any, Any], request: Request, extra_fields: dict[str, Any]) -> Any:
         """Make the RPC. The servers forward it if the object belongs to the primary datacenter."""
         secret = request_token(request, self._defaults)
         return await self._caller.call(
-            method, method.request(datacenter=self._defaults.datacenter, token=secret, **more)
+            method, method.request(datacenter=self._defaults.datacenter, token=secret, **extra_fields)
         )

@@ -24,7 +24,7 @@ class Logins(ServerHandlers):
 
     async def login(self, request: Request) -> Response:
         """Exchange a credential from an identity provider for a token."""
-        params = decode_body(request, ACLLoginParams, "Failed to decode request body", prefixed=True)
+        params = decode_body(request, ACLLoginParams, "Failed to decode request body", add_prefix=True)
         # Do not send an ACL token. A client that is logging in has none, and any that it presents is ignored.
         rpc_request = ACLLoginRequest(datacenter=request_datacenter(request, self._defaults), auth=params)
         token = await self._caller.call(methods.LOGIN, rpc_request)

@@ -82,13 +82,13 @@ class ReadOnlyRoutes(ServerHandlers):
             replies = [self._check_permission(request, question) for question in checks]
         return self._json(replies, request)
 
-    def _check_permission(self, request: Request, asked: ACLAuthorizationRequest) -> ACLAuthorizationResponse:
+    def _check_permission(self, request: Request, permission: ACLAuthorizationRequest) -> ACLAuthorizationResponse:
         try:
-            is_allowed = evaluate_permission(request.rights, asked.resource, asked.access, asked.segment)
+            is_allowed = evaluate_permission(request.rights, permission.resource, permission.access, permission.segment)
         except RPCError as error:
             raise bad_request(str(error)) from None
         return ACLAuthorizationResponse(
-            resource=asked.resource, segment=asked.segment, access=asked.access, allow=is_allowed
+            resource=permission.resource, segment=permission.segment, access=permission.access, allow=is_allowed
         )
 
     async def replication(self, request: Request) -> Response:

@@ -178,4 +178,4 @@ def _is_of_service(token: ACLTokenListStub, name: str) -> bool:
 def accessor_in_path(request: Request, prefix: str, defaults: Defaults) -> str:
     """Return the token accessor ID that follows `prefix` in the path. Raises HTTPError."""
     missing = "Missing token AccessorID" if defaults.presented.reworded_acl_errors else "Missing token ID"
-    return name_in_path(request, prefix, missing, prefixed=True)
+    return name_in_path(request, prefix, missing, add_prefix=True)

@@ -19,7 +19,7 @@ class BodyStream:
     def __init__(self, pause: Callable[[], None], resume: Callable[[], None]) -> None:
         self._pause = pause
         self._resume = resume
-        self._pieces: deque[bytes] = deque()
+        self._chunks: deque[bytes] = deque()
         self._buffered_bytes = 0
         self._paused = False
         self._wake = asyncio.Event()
@@ -29,7 +29,7 @@ class BodyStream:
 
     def feed(self, data: bytes) -> None:
         """Buffer the next bytes of the body."""
-        self._pieces.append(data)
+        self._chunks.append(data)
         self._buffered_bytes += len(data)
         self._wake.set()
         if self._buffered_bytes >= WAITING_BYTES_MAX and not self._paused:
@@ -49,7 +49,7 @@ class BodyStream:
 
     def discard(self) -> None:
         """Drop the buffered bytes, because the handler will not read them."""
-        self._pieces.clear()
+        self._chunks.clear()
         self._buffered_bytes = 0
         self._unpause()
 
@@ -57,14 +57,14 @@ class BodyStream:
         return self
 
     async def __anext__(self) -> bytes:
-        while not self._pieces:
+        while not self._chunks:
             if self._error is not None:
                 raise self._error
             if self.complete:
                 raise StopAsyncIteration
             self._wake.clear()
             await self._wake.wait()
-        data = self._pieces.popleft()
+        data = self._chunks.popleft()
         self._buffered_bytes -= len(data)
         if self._buffered_bytes < WAITING_BYTES_MAX // 2:
             self._unpause()

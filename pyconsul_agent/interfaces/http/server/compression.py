@@ -30,10 +30,10 @@ def compress_body(body: bytes) -> bytes:
     return gzip.compress(body, compresslevel=1, mtime=0)
 
 
-def deflate_chunk(piece: bytes) -> bytes:
+def deflate_chunk(chunk: bytes) -> bytes:
     """Compress a piece into self-contained, byte-aligned deflate blocks that can be inserted into any stream."""
     packer = zlib.compressobj(1, zlib.DEFLATED, -zlib.MAX_WBITS)
-    return packer.compress(piece) + packer.flush(zlib.Z_SYNC_FLUSH)
+    return packer.compress(chunk) + packer.flush(zlib.Z_SYNC_FLUSH)
 
 
 class Compressor:
@@ -51,7 +51,9 @@ class Compressor:
                 return pack(data)
             return await self._worker(lambda: pack(data))
 
-        return await self._compressed_cache.get_or_compute((pack, data), make, lambda packed: len(data) + len(packed))
+        return await self._compressed_cache.get_or_compute(
+            (pack, data), make, lambda compressed: len(data) + len(compressed)
+        )
 
     def clear(self) -> None:
         """Empty the cache."""

@@ -323,14 +323,14 @@ class Connection(TimedProtocol):
             self._limit_requests_after_eof(None, 0.0)
         return self._busy
 
-    def _limit_requests_after_eof(self, seen: Head | Response | None, waited_s: float) -> None:
+    def _limit_requests_after_eof(self, previous: Head | Response | None, waited_s: float) -> None:
         """Check periodically, after EOF, that no request keeps the connection open indefinitely.
 
-        `seen` is the request that was in progress at the previous check. If it is still in progress, it has been
+        `previous` is the request that was in progress at the previous check. If it is still in progress, it has been
         running for `waited_s`.
         """
         now, job = self._in_progress, self._job
-        if now is not seen or now is None or job is None:
+        if now is not previous or now is None or job is None:
             waited_s = 0.0
         elif now.is_blocking if isinstance(now, Head) else now.stream is not None and not now.finite:
             if self._request_queue and self._writable and not now.http10:
@@ -512,7 +512,7 @@ class Connection(TimedProtocol):
             return True
         if self._transport is None or self._closing:
             return keep_alive
-        before, after = render_response(response, keep_alive=keep_alive, accepts=accept_encoding, method=method)
+        before, after = render_response(response, keep_alive=keep_alive, accept_encoding=accept_encoding, method=method)
         self._transport.write(before if response.bare else b"%s%s%s" % (before, self._server.date(), after))
         if stamp is not None and keep_alive and response.stream is None and response.status in CACHED_STATUSES:
             answer = CachedResponse(stamp, before, after)

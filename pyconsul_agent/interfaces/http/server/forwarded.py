@@ -122,14 +122,14 @@ class ForwardedReads:
 
     def __init__(
         self,
-        reads: ReadFastPath,
+        fast_path: ReadFastPath,
         servers: Caller,
         handlers: HandlerFactory,
         pipeline: Pipeline,
         cache: RequestCache,
         date: Callable[[], bytes],
     ) -> None:
-        self._reads = reads
+        self._reads = fast_path
         self._caller = servers
         self._handlers_for = handlers
         self._handlers = handlers(SUSPENDING_CALLER)
@@ -213,7 +213,7 @@ class ForwardedReads:
                 query.around_token = split_at_token(read.request)
         return query
 
-    def _respond_locally(self, query: _CachedQuery, request: Any, began: float) -> bytes | Outcome:
+    def _respond_locally(self, query: _CachedQuery, request: Any, started_at: float) -> bytes | Outcome:
         reply: Any = self._reads.answer(query.read.method, request)
         if reply is None:
             return DECLINED
@@ -224,7 +224,7 @@ class ForwardedReads:
             if (answer := self._render(query, reply)) is None:
                 return DECLINED
             self._cache_response(query, answer, None, content)
-        self._pipeline.measure(query.pattern, answer.status, began)
+        self._pipeline.measure(query.pattern, answer.status, started_at)
         return answer.with_date(self._date_header(), last_contact)
 
     def _on_rpc_reply(
@@ -269,7 +269,9 @@ class ForwardedReads:
             self._lower_limits(query, rows * 9 // 10, reply_bytes)
             return None
         self._pipeline.with_common_headers(response)
-        return CachedResponse(None, *render_response(response, keep_alive=True, accepts=query.accepts, method="GET"))
+        return CachedResponse(
+            None, *render_response(response, keep_alive=True, accept_encoding=query.accepts, method="GET")
+        )
 
     def _lower_limits(self, query: _CachedQuery, rows_max: int, reply_bytes: int) -> None:
         query.answer = query.reply = query.local_reply = None

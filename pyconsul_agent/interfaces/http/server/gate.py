@@ -22,17 +22,17 @@ class ACLGate:
     def __init__(
         self,
         tokens: TokenResolver,
-        own: OwnTokens,
-        refused: Callable[[str, str], None],
+        agent_tokens: OwnTokens,
+        on_denied: Callable[[str, str], None],
         servers: Caller,
         datacenter: str,
     ) -> None:
-        """Create a gate. `refused` receives the route of each denied request and the token's accessor ID, or ""."""
+        """Create a gate. `on_denied` receives the route of each denied request and the token's accessor ID, or ""."""
         self._tokens = tokens
-        self._agent_tokens = own
+        self._agent_tokens = agent_tokens
         self._caller = servers
         self._datacenter = datacenter
-        self._on_denied = refused
+        self._on_denied = on_denied
 
     async def identify(self, request: Request) -> ResolvedToken:
         """Resolve the request's token. Raises TokenNotFound or RPCError."""
@@ -140,9 +140,11 @@ class _AuthorizedStream:
     This is not a generator, because a generator that is closed before it starts could not close its source.
     """
 
-    def __init__(self, source: AsyncIterator[bytes], judged: Callable[[Awaitable[bytes]], Awaitable[bytes]]) -> None:
+    def __init__(
+        self, source: AsyncIterator[bytes], authorize_piece: Callable[[Awaitable[bytes]], Awaitable[bytes]]
+    ) -> None:
         self._source = source
-        self._authorize_piece = judged
+        self._authorize_piece = authorize_piece
 
     def __aiter__(self) -> _AuthorizedStream:
         return self

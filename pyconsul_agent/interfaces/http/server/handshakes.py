@@ -31,12 +31,12 @@ class Handshakes:
         self._under_way: dict[TLSLayer, tuple[str, asyncio.TimerHandle]] = {}
         self._clients = PeerQuotas(HANDSHAKES_MAX)
 
-    def wrap_protocol(self, above: asyncio.BaseProtocol) -> asyncio.BaseProtocol:
-        """Return the protocol for a new connection, which hands over to `above` after a successful handshake."""
+    def wrap_protocol(self, upper_protocol: asyncio.BaseProtocol) -> asyncio.BaseProtocol:
+        """Return a new connection's protocol, which hands over to `upper_protocol` after a successful handshake."""
         context = self._tls.now.https
         if context is None:
             return _NoCertificate(self._timeout_s)
-        return _TrackedTLS(self, above, context, self._on_finished, server_side=True)
+        return _TrackedTLS(self, upper_protocol, context, self._on_finished, server_side=True)
 
     def close(self) -> None:
         """Abort the handshakes in progress."""
@@ -91,8 +91,8 @@ class _TrackedTLS(TLSLayer):
 
     __slots__ = ("_handshakes",)
 
-    def __init__(self, handshakes: Handshakes, *arguments: Any, **named: Any) -> None:
-        super().__init__(*arguments, **named)
+    def __init__(self, handshakes: Handshakes, *arguments: Any, **kwargs: Any) -> None:
+        super().__init__(*arguments, **kwargs)
         self._handshakes = handshakes
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:

@@ -196,9 +196,9 @@ def accepts_whole_body(target: Target | Response, length: int) -> bool:
     return limit is not None and length <= limit
 
 
-def body_too_large(size: int, limit: int, setting: str, presented: Presented = REFERENCE) -> Response:
+def body_too_large(size: int, limit: int, setting: str, presented_version: Presented = REFERENCE) -> Response:
     """Return the response to a body that exceeds the limit configured by `setting`."""
-    page = "config/config-files" if presented.body_limit_links_config_files else "options.html"
+    page = "config/config-files" if presented_version.body_limit_links_config_files else "options.html"
     response = text_response(
         f"Request body({size} bytes) too large, max size: {limit} bytes. "
         f"See https://www.consul.io/docs/agent/{page}#{setting}.",

@@ -91,15 +91,15 @@ class KeyReads:
 
     def __init__(
         self,
-        reads: ReadFastPath,
-        others: ForwardedReads,
+        fast_path: ReadFastPath,
+        forwarded_reads: ForwardedReads,
         pipeline: Pipeline,
         cache: RequestCache,
         date: Callable[[], bytes],
         answers: ResponseBatch,
     ) -> None:
-        self._reads = reads
-        self._forwarded_reads = others
+        self._reads = fast_path
+        self._forwarded_reads = forwarded_reads
         self._pipeline = pipeline
         self._cache = cache
         self._date_header = date
@@ -144,21 +144,29 @@ class KeyReads:
             return PENDING
         return answer
 
-    def _render_response(self, data: bytes, read: _KeyRead, found: DirEntry | int, last_contact: int) -> bytes | None:
+    def _render_response(
+        self, data: bytes, read: _KeyRead, entry_or_index: DirEntry | int, last_contact: int
+    ) -> bytes | None:
         """Render the response for a row, or for the index of a missing key. Returns None if the value is too long."""
         form, contact_ms = read.form, last_contact and milliseconds(last_contact)
-        if isinstance(found, int):
-            answer = form.absent % (found, contact_ms, self._date_header(), 0, b"")
+        if isinstance(entry_or_index, int):
+            answer = form.absent % (entry_or_index, contact_ms, self._date_header(), 0, b"")
         else:
             # Compare by identity, not by index. After a restore, the key may have a lower or even the same index with
             # another value.
-            if found is not read.shown:
-                body = found.value or b"" if form.raw else _json(found)
-                if len(body) > form.body_bytes_max or found.key != read.key:
+            if entry_or_index is not read.shown:
+                body = entry_or_index.value or b"" if form.raw else _json(entry_or_index)
+                if len(body) > form.body_bytes_max or entry_or_index.key != read.key:
                     self._remember_request(data, DECLINED)
                     return None
-                read.shown, read.body = found, body
-            answer = form.found % (found.modify_index or 1, contact_ms, self._date_header(), len(read.body), read.body)
+                read.shown, read.body = entry_or_index, body
+            answer = form.found % (
+                entry_or_index.modify_index or 1,
+                contact_ms,
+                self._date_header(),
+                len(read.body),
+                read.body,
+            )
         return LastResponse(answer) if form.closes else answer
 
     def _on_rpc_reply(
@@ -238,14 +246,14 @@ class KeyReads:
             limit,
         )
 
-    def _response_template(self, response: Response, closes: bool) -> bytes:
+    def _response_template(self, response: Response, close_connection: bool) -> bytes:
         """Return the template for a response like this one, or b"" if configured headers interfere."""
         before, _ = render_response(
-            self._pipeline.with_common_headers(response), keep_alive=True, accepts="", method="GET"
+            self._pipeline.with_common_headers(response), keep_alive=True, accept_encoding="", method="GET"
         )
         if _NUMERIC_HEADERS.findall(before) != [b"\r\nX-Consul-Index: ", b"\r\nX-Consul-Lastcontact: "]:
             return b""
-        end = b"%b\r\nContent-Length: %d\r\n" + (b"Connection: close\r\n" if closes else b"") + b"\r\n%b"
+        end = b"%b\r\nContent-Length: %d\r\n" + (b"Connection: close\r\n" if close_connection else b"") + b"\r\n%b"
         return _NUMERIC_HEADERS.sub(rb"\1%d", before.replace(b"%", b"%%")) + end
 
 

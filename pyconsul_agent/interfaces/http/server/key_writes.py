@@ -156,5 +156,5 @@ class KeyWrites:
     def _render_response(self, request: Request, response: Response) -> tuple[bytes, bytes]:
         accept_encoding = request.headers.get("accept-encoding", "")
         return render_response(
-            self._pipeline.with_common_headers(response), keep_alive=True, accepts=accept_encoding, method="PUT"
+            self._pipeline.with_common_headers(response), keep_alive=True, accept_encoding=accept_encoding, method="PUT"
         )

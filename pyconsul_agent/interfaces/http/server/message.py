@@ -126,8 +126,8 @@ def has_password(headers: Mapping[str, str]) -> bool:
     return "authorization" in headers and not _bearer_token(headers["authorization"])
 
 
-def _bearer_token(given: str) -> str:
-    scheme, _, rest = given.strip().partition(" ")
+def _bearer_token(header: str) -> str:
+    scheme, _, rest = header.strip().partition(" ")
     return words[0] if scheme.lower() == "bearer" and (words := rest.split()) else ""
 
 
@@ -193,7 +193,7 @@ class Response(MutableRecord):
 class HTTPError(Exception):
     """An exception that aborts a handler with an HTTP status and message.
 
-    If `prefixed` is set, Consul 1.10.11 puts `Bad request: ` before the message. `code` is one of pyconsul's own.
+    If `add_prefix` is set, Consul 1.10.11 puts `Bad request: ` before the message. `code` is one of pyconsul's own.
     """
 
     def __init__(
@@ -202,24 +202,24 @@ class HTTPError(Exception):
         text: str,
         *,
         headers: dict[str, str] | None = None,
-        prefixed: bool = False,
+        add_prefix: bool = False,
         code: ErrorCode | None = None,
     ) -> None:
         super().__init__(text)
         self.status = status
         self.text = text
         self.headers = (headers or {}) | ({CODE_HEADER: code.value} if code else {})
-        self.prefixed = prefixed
+        self.add_prefix = add_prefix
 
     def response(self, *, omit_prefix: bool) -> Response:
         """Return the response for this error. See `Presented.no_bad_request_prefix`."""
-        text = f"Bad request: {self.text}" if self.prefixed and not omit_prefix else self.text
+        text = f"Bad request: {self.text}" if self.add_prefix and not omit_prefix else self.text
         return text_response(text, status=self.status, headers=self.headers)
 
 
 def bad_request(text: str, code: ErrorCode | None = None) -> HTTPError:
     """Return a 400 error whose text starts with `Bad request: ` in Consul 1.10.11."""
-    return HTTPError(400, text, prefixed=True, code=code)
+    return HTTPError(400, text, add_prefix=True, code=code)
 
 
 def text_response(text: str, *, status: int = 200, headers: dict[str, str] | None = None) -> Response:
@@ -232,7 +232,7 @@ def text_response(text: str, *, status: int = 200, headers: dict[str, str] | Non
 
 
 def json_response(
-    shown: Any,
+    payload: Any,
     request: Request,
     *,
     status: int = 200,
@@ -240,33 +240,33 @@ def json_response(
     pretty: bool = False,
     each: Callable[[Any], object] | None = None,
 ) -> Response:
-    """Return `shown` as JSON in Go's exact format, indented if the request or the agent asks for that.
+    """Return `payload` as JSON in Go's exact format, indented if the request or the agent asks for that.
 
     `each` converts each row of a list. A large response is streamed, and rendered in slices as the client reads it.
     """
     pretty, headers = pretty or "pretty" in request.query, dict(headers) if headers else {}
-    size, index = count_rows(shown), headers.get("X-Consul-Index")
+    size, index = count_rows(payload), headers.get("X-Consul-Index")
     chunks = None
-    if size >= LIST_ROWS_MIN and request.lists is not None and not pretty and is_long_list(shown):
-        chunks = request.lists.pieces(request.list_key, shown, each)
-    if request.shared is not None and index and size >= ROWS_MIN and isinstance(shown, list | tuple):
+    if size >= LIST_ROWS_MIN and request.lists is not None and not pretty and is_long_list(payload):
+        chunks = request.lists.pieces(request.list_key, payload, each)
+    if request.shared is not None and index and size >= ROWS_MIN and isinstance(payload, list | tuple):
         render = request.shared.render if size <= ROWS_MAX else request.shared.render_tree
-        body = render((request.path, request.query.get("dc"), index), shown, size, pretty, each, chunks)
+        body = render((request.path, request.query.get("dc"), index), payload, size, pretty, each, chunks)
         if isinstance(body, bytes):
             return Response(status, body, JSON, headers)
         if body is not None:
             return Response(status, b"", JSON, headers, body, finite=True)
     if size > LARGE_ROW_COUNT:
-        chunks = chunks or gojson.encode_chunks(shown, pretty=pretty, each=each)
+        chunks = chunks or gojson.encode_chunks(payload, pretty=pretty, each=each)
         return Response(status, b"", JSON, headers, _yield_between(chunks), finite=True)
     if chunks is not None:
         return Response(status, b"".join(chunks), JSON, headers)
     return Response(
-        status, gojson.encode(shown if each is None else list(map(each, shown)), pretty=pretty), JSON, headers
+        status, gojson.encode(payload if each is None else list(map(each, payload)), pretty=pretty), JSON, headers
     )
 
 
-async def _yield_between(pieces: Iterable[bytes]) -> AsyncIterator[bytes]:
-    for chunk in pieces:
+async def _yield_between(chunks: Iterable[bytes]) -> AsyncIterator[bytes]:
+    for chunk in chunks:
         yield chunk
         await sleep(0)

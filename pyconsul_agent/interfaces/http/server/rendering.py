@@ -38,24 +38,24 @@ _heads = BoundedCache[Hashable, bytes](CACHED_HEADS_MAX)
 """Encoded heads, keyed by everything that determines their bytes."""
 
 
-def should_gzip(response: Response, accepts: str) -> bool:
-    """Return whether a response is sent with gzip. `accepts` is the request's Accept-Encoding."""
-    if not accepts or (response.stream is None and len(response.body) < GZIP_BYTES_MIN):
+def should_gzip(response: Response, accept_encoding: str) -> bool:
+    """Return whether a response is sent with gzip. `accept_encoding` is the request's Accept-Encoding."""
+    if not accept_encoding or (response.stream is None and len(response.body) < GZIP_BYTES_MIN):
         return False
-    return accepts_gzip(accepts) and "Content-Encoding" not in response.headers
+    return accepts_gzip(accept_encoding) and "Content-Encoding" not in response.headers
 
 
-def render_response(response: Response, *, keep_alive: bool, accepts: str, method: str) -> tuple[bytes, bytes]:
+def render_response(response: Response, *, keep_alive: bool, accept_encoding: str, method: str) -> tuple[bytes, bytes]:
     """Return the bytes of a response before and after the value of its Date header, without a streamed body.
 
-    A bare response has no date, and is entirely in the first part. `accepts` is the request's Accept-Encoding.
+    A bare response has no date, and is entirely in the first part. `accept_encoding` is the request's Accept-Encoding.
     """
     body = response.body if method != "HEAD" else b""
     if response.stream is not None:
         extra, body = b"" if response.http10 else b"Transfer-Encoding: chunked\r\n", b""
-        if should_gzip(response, accepts):
+        if should_gzip(response, accept_encoding):
             extra += b"Content-Encoding: gzip\r\n"
-    elif should_gzip(response, accepts):
+    elif should_gzip(response, accept_encoding):
         gzip_body = response.packed or compress_body(response.body)
         extra = b"Content-Encoding: gzip\r\nContent-Length: %d\r\n" % len(gzip_body)
         body = gzip_body if body else b""
@@ -71,11 +71,13 @@ def render_response(response: Response, *, keep_alive: bool, accepts: str, metho
     return head, b"\r\n%s\r\n%s" % (extra, body)
 
 
-async def encode_chunks(response: Response, accepts: str, compressor: Compressor) -> AsyncGenerator[bytes, None]:
+async def encode_chunks(
+    response: Response, accept_encoding: str, compressor: Compressor
+) -> AsyncGenerator[bytes, None]:
     """Yield a streamed body in its wire format, including its end. Closing this generator closes the stream."""
     assert response.stream is not None
     packer: GzipPieces | GzipStream | None = None
-    if should_gzip(response, accepts):
+    if should_gzip(response, accept_encoding):
         packer = GzipPieces(compressor) if response.finite and response.content_type == JSON else GzipStream()
     try:
         async for chunk in response.stream:

@@ -91,11 +91,11 @@ class RequestCache:
             self._drop_requests()
         self._requests[data] = head
 
-    def admits(self, answer: CachedResponse, replaced: CachedResponse | None) -> bool:
-        """Reserve room for a response that replaces `replaced`. Returns False if it does not fit."""
+    def admits(self, answer: CachedResponse, previous: CachedResponse | None) -> bool:
+        """Reserve room for a response that replaces `previous`. Returns False if it does not fit."""
         if len(answer.after) > ANSWER_BYTES_MAX:
             return False
-        self._response_bytes += answer.size - (0 if replaced is None else replaced.size)
+        self._response_bytes += answer.size - (0 if previous is None else previous.size)
         if self._response_bytes > ANSWERS_BYTES_MAX:
             self._drop_requests()
             return False

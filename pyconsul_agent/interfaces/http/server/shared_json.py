@@ -34,7 +34,7 @@ class _SharedPieces:
 
     def __init__(self, source: Iterator[bytes]) -> None:
         self._source = source
-        self._rendered: list[bytes] = []
+        self._rendered_chunks: list[bytes] = []
         self._failure: Exception | None = None
 
     def piece(self, number: int) -> bytes | None:
@@ -43,17 +43,17 @@ class _SharedPieces:
         A rendering error is raised to every reader. Otherwise later readers would find the source exhausted, and
         mistake a part of the response for all of it.
         """
-        if number == len(self._rendered):
+        if number == len(self._rendered_chunks):
             if self._failure is not None:
                 raise self._failure.with_traceback(None)
             try:
-                self._rendered.append(next(self._source))
+                self._rendered_chunks.append(next(self._source))
             except StopIteration:
                 return None
             except Exception as error:
                 self._failure = error
                 raise
-        return self._rendered[number]
+        return self._rendered_chunks[number]
 
 
 class _LargeResponse(_SharedPieces):
@@ -82,23 +82,23 @@ class SharedJSON:
         rows: Sequence[Any],
         size: int,
         pretty: bool,
-        each: Callable[[Any], object] | None,
+        render_row: Callable[[Any], object] | None,
         pieces: Iterator[bytes] | None = None,
     ) -> bytes | AsyncIterator[bytes]:
         """Return the JSON of `rows`, or a stream of it.
 
         `question` identifies the read and its index, `size` counts rows. `pieces` is a faster source of the same JSON.
         """
-        key, rows = (question, size, pretty, each), tuple(rows)
+        key, rows = (question, size, pretty, render_row), tuple(rows)
         views = self._rendered_by_query.get(key) or ()
         rendering = next((rendering for view_rows, rendering in views if view_rows == rows), None)
         if rendering is None:
             if size > LARGE_ROW_COUNT:
-                rendering = _SharedPieces(pieces or gojson.encode_chunks(rows, pretty=pretty, each=each))
+                rendering = _SharedPieces(pieces or gojson.encode_chunks(rows, pretty=pretty, each=render_row))
             elif pieces is not None:
                 rendering = b"".join(pieces)
             else:
-                rendering = gojson.encode(rows if each is None else list(map(each, rows)), pretty=pretty)
+                rendering = gojson.encode(rows if render_row is None else list(map(render_row, rows)), pretty=pretty)
             views = ((rows, rendering), *views)[: min(RESULTS_PER_QUERY_MAX, ROWS_MAX // size)]
             self._rendered_by_query.put(key, views, size * len(views))
         return rendering if isinstance(rendering, bytes) else self._stream(rendering)
@@ -109,18 +109,18 @@ class SharedJSON:
         rows: Sequence[Any],
         size: int,
         pretty: bool,
-        each: Callable[[Any], object] | None,
+        render_row: Callable[[Any], object] | None,
         pieces: Iterator[bytes] | None = None,
     ) -> AsyncIterator[bytes] | None:
         """Return a stream of the JSON of more than ROWS_MAX rows, or None if it cannot be shared."""
-        key, rows = (question, size, pretty, each), tuple(rows)
+        key, rows = (question, size, pretty, render_row), tuple(rows)
         tree = self._large_responses.get(key)
         if tree is None:
             weight = weight_of(rows)
             if weight + sum(other.size for other in self._large_responses.values()) > TREE_ROWS_MAX:
                 return None
             tree = self._large_responses[key] = _LargeResponse(
-                pieces or gojson.encode_chunks(rows, pretty=pretty, each=each), rows, weight
+                pieces or gojson.encode_chunks(rows, pretty=pretty, each=render_row), rows, weight
             )
         return self._stream(tree) if tree.rows == rows else None
 

@@ -14,17 +14,22 @@ PEER_PATHS = (
 """The path prefixes of the routes that support `?peer=`."""
 
 
-def unsupported_parameter_error(path: str, query: Query, presented: Presented) -> str | None:
+def unsupported_parameter_error(path: str, query: Query, presented_version: Presented) -> str | None:
     """Return the error for an unsupported partition, namespace, sameness group or peer parameter, or None."""
     for name, text in query.pairs:
         if not text:
             continue
-        if name == "partition" and presented.partition_parameter and text != "default":
+        if name == "partition" and presented_version.partition_parameter and text != "default":
             return 'Invalid query parameter: "partition" - Partitions are a Consul Enterprise feature'
-        if name == "ns" and presented.partition_parameter and text != "default" and path.startswith(NAMESPACED_PATHS):
+        if (
+            name == "ns"
+            and presented_version.partition_parameter
+            and text != "default"
+            and path.startswith(NAMESPACED_PATHS)
+        ):
             return 'Invalid query parameter: "ns" - Namespaces are a Consul Enterprise feature'
-        if name == "sameness-group" and presented.partition_parameter:
+        if name == "sameness-group" and presented_version.partition_parameter:
             return 'Invalid query parameter: "sameness-group" - Sameness groups are a Consul Enterprise feature'
-        if name == "peer" and presented.peer_parameter and not path.startswith(PEER_PATHS):
+        if name == "peer" and presented_version.peer_parameter and not path.startswith(PEER_PATHS):
             return 'Invalid query parameter: "peer" - only catalog and health queries accept a peer'
     return None

@@ -74,7 +74,7 @@ class LegacyACLs(ACLService):
             raise RPCError("Cannot use legacy endpoint to modify a non-legacy token")
         try:
             warnings = lint_policy(
-                row.rules, legacy=True, stored=existing_token is not None and existing_token.rules == row.rules
+                row.rules, legacy=True, is_stored=existing_token is not None and existing_token.rules == row.rules
             )
         except RPCError as error:
             raise RPCError(f"ACL rule compilation failed: {error}") from None

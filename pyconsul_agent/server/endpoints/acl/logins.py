@@ -233,7 +233,7 @@ class Logins(ACLService):
         )
         if not (token.policies or token.roles or rights.services or rights.nodes or rights.templated):
             raise PermissionDenied
-        return await self._tokens.store(self._tokens.prepare_new_token(token), privileged=True)
+        return await self._tokens.store(self._tokens.prepare_new_token(token), require_privileged=True)
 
     @rpc_handler(methods.LOGOUT)
     async def logout(self, request: ACLLogoutRequest, *, caller: ResolvedToken) -> bool:

@@ -92,7 +92,7 @@ class Policies(ACLService):
             policy = replace(policy, id=self._uuid())
         elif existing.id in BUILTIN_POLICIES:
             _check_builtin(policy, replace(BUILTIN_POLICIES[existing.id], rules=existing.rules))
-        for warning in lint_policy(policy.rules, stored=existing is not None and existing.rules == policy.rules):
+        for warning in lint_policy(policy.rules, is_stored=existing is not None and existing.rules == policy.rules):
             self._log.warn("A policy's rules may not work as intended", policy=policy.name, problem=warning)
         return policy
 

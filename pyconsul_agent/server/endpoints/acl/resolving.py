@@ -85,15 +85,17 @@ class TokenResolution(StoreService):
         return self._replication_status()
 
 
-def _with_fetched(stored: Sequence[RowT], asked: Iterable[str] | None, fetched: Mapping[str, RowT]) -> list[RowT]:
+def _with_fetched(
+    stored_rows: Sequence[RowT], requested_ids: Iterable[str] | None, fetched_rows: Mapping[str, RowT]
+) -> list[RowT]:
     """Add the caller's requested rows that were fetched from the primary but have not been replicated here."""
-    missing_ids = set(asked or ()) - {row.id for row in stored}
-    return [*stored, *(row for row_id, row in fetched.items() if row_id in missing_ids)]
+    missing_ids = set(requested_ids or ()) - {row.id for row in stored_rows}
+    return [*stored_rows, *(row for row_id, row in fetched_rows.items() if row_id in missing_ids)]
 
 
-def _require_linked(caller: ResolvedToken, asked: Iterable[str] | None, linked: set[str]) -> None:
+def _require_linked(caller: ResolvedToken, requested_ids: Iterable[str] | None, linked_ids: set[str]) -> None:
     """Raise PermissionDenied if a caller without `acl:read` requests a row that is not linked to its token."""
     if caller.down_policy:  # report an outage to the calling agent too, not a denial
         raise RPCError("the token cannot be resolved: the primary datacenter is not responding")
-    if not set(asked or ()) <= linked and not caller.authorizer.acl_read():
+    if not set(requested_ids or ()) <= linked_ids and not caller.authorizer.acl_read():
         raise PermissionDenied

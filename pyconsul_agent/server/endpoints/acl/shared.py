@@ -83,14 +83,14 @@ class ACLService(StoreService):
     async def _call_primary(self, method: Method[Any, ReplyT], request: Any) -> ReplyT:
         return await self._remote(method, replace(request, datacenter=self._place.primary))
 
-    def _nothing_to_delete(self, what: str) -> None:
+    def _nothing_to_delete(self, kind: str) -> None:
         """Raise RPCError if the presented version treats deleting a missing item as an error."""
         if self._place.presented.missing_policy_404:
-            raise RPCError(f"{what} does not exist: {TokenNotFound()}")
+            raise RPCError(f"{kind} does not exist: {TokenNotFound()}")
 
 
 def resolve_links(
-    table: Table[ACLPolicy] | Table[ACLRole], links: Iterable[LinkT] | None, what: str
+    table: Table[ACLPolicy] | Table[ACLRole], links: Iterable[LinkT] | None, kind: str
 ) -> tuple[LinkT, ...] | None:
     """Resolve links to their targets' IDs and names, and remove duplicates. Raises RPCError for a missing target."""
     links_by_id: dict[str, LinkT] = {}
@@ -98,6 +98,6 @@ def resolve_links(
         row = table.get(row_id(link.id)) if link.id else table.first("name", fold(link.name))
         if row is None:
             reference = f"ID {quote(link.id)}" if link.id else f"name {quote(link.name)}"
-            raise RPCError(f"No such ACL {what} with {reference}")
+            raise RPCError(f"No such ACL {kind} with {reference}")
         links_by_id.setdefault(row.id, type(link)(id=row.id, name=row.name))
     return tuple(links_by_id.values()) or None

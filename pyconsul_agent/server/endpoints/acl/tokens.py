@@ -171,11 +171,13 @@ class Tokens(ACLService):
             raise RPCError(LOCAL_TOKENS_OFF)
         return token.local or self._place.is_primary
 
-    async def store(self, token: ACLToken, *, privileged: bool = False) -> ACLToken:
-        """Write a token, and return it as stored. With `privileged`, it must grant some permission."""
+    async def store(self, token: ACLToken, *, require_privileged: bool = False) -> ACLToken:
+        """Write a token, and return it as stored. With `require_privileged`, it must grant some permission."""
         token = replace(token, hash=acl.token_hash(token))
         # A linked role or policy may be deleted before this is applied, which does not invalidate the token.
-        body = ACLTokenBatchSetRequest(tokens=(token,), allow_missing_links=True, prohibit_unprivileged=privileged)
+        body = ACLTokenBatchSetRequest(
+            tokens=(token,), allow_missing_links=True, prohibit_unprivileged=require_privileged
+        )
         await propose(self._proposer, CommandType.ACL_TOKEN_SET, body)
         stored_token = acl_reads.token_by_secret(self._store, WatchSet(), token.secret_id)[1]
         return token if stored_token is None else stored_token
@@ -197,7 +199,7 @@ class Tokens(ACLService):
             secret_id=token.secret_id or self._uuid(),
             create_time=to_go_time(now_ns),
             expiration_time=_expiration(
-                token, now_ns, self._place.lifetime_max, reworded=self._place.presented.reworded_acl_errors
+                token, now_ns, self._place.lifetime_max, newer_wording=self._place.presented.reworded_acl_errors
             ),
             expiration_ttl=Duration(0),
         )
@@ -360,7 +362,7 @@ def management_token(description: str, secret_id: str = "") -> ACLToken:
     return ACLToken(secret_id=secret_id, description=description, policies=(link,), type="management")
 
 
-def _expiration(token: ACLToken, now_ns: int, most: Duration, *, reworded: bool) -> GoTime | None:
+def _expiration(token: ACLToken, now_ns: int, max_ttl: Duration, *, newer_wording: bool) -> GoTime | None:
     """Return a new token's expiration time, or None if it does not expire. Raises RPCError."""
     expires_at, ttl = token.expiration_time, token.expiration_ttl
     if expires_at is None or expires_at.is_zero:
@@ -368,7 +370,7 @@ def _expiration(token: ACLToken, now_ns: int, most: Duration, *, reworded: bool)
             return None
         expires_at = to_go_time(now_ns + ttl)
     elif ttl:
-        time = "Expiration Time" if reworded else "Token Expiration Time"
+        time = "Expiration Time" if newer_wording else "Token Expiration Time"
         raise RPCError(f"Token Expiration TTL and {time} cannot both be set")
     lifetime = Duration(unix_ns(expires_at) - now_ns)
     if lifetime < 0:
@@ -376,14 +378,14 @@ def _expiration(token: ACLToken, now_ns: int, most: Duration, *, reworded: bool)
     if lifetime < LIFETIME_MIN:
         shortest = format_duration(LIFETIME_MIN)
         raise RPCError(f"ExpirationTime cannot be less than {shortest} in the future (was {format_duration(lifetime)})")
-    if lifetime > most:
-        longest = format_duration(most)
+    if lifetime > max_ttl:
+        longest = format_duration(max_ttl)
         raise RPCError(f"ExpirationTime cannot be more than {longest} in the future (was {format_duration(lifetime)})")
     return expires_at
 
 
-def _is_same_time(one: GoTime, other: GoTime | None) -> bool:
-    return one.is_zero or (other is not None and unix_ns(one) == unix_ns(other))
+def _is_same_time(requested: GoTime, other: GoTime | None) -> bool:
+    return requested.is_zero or (other is not None and unix_ns(requested) == unix_ns(other))
 
 
 def _to_list_stub(token: ACLToken) -> ACLTokenListStub:
