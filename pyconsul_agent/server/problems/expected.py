@@ -157,6 +157,8 @@ class ExpectationTracker:
         self._presence_periods: BoundedCache[str, PresencePeriod] = BoundedCache(LOSSES_MAX)
         self._failed_at: BoundedCache[bytes, float] = BoundedCache(LOSSES_MAX)
         """When each check last turned critical, by its key."""
+        self._ended_loss_indexes: BoundedCache[str, int] = BoundedCache(LOSSES_MAX)
+        """The index of each service's latest loss that is over, by lowercase name. Its row may still be stored."""
         self._revived_reader = CachedReader(REVIVED_SERVICES, store)
         self._started_at = self._restored_at = now()
         self._store_generation = store.generation
@@ -200,6 +202,7 @@ class ExpectationTracker:
         if self._store_generation != self._store.generation:
             self._store_generation, self._restored_at = self._store.generation, self._now()
             self._drop_unstored(math.inf)
+            self._ended_loss_indexes.clear()
 
     def _drop_unstored(self, before: float) -> None:
         self._missing_services.drop_unstored(before)
@@ -266,6 +269,10 @@ class ExpectationTracker:
         for name, count in added_counts.items():
             if tables.services.count_under("name", fold(name)) == count:
                 self._start_run(name)
+            # A replacement is registered, which ends the loss, and is deregistered before the leader's next pass
+            # deletes the loss. The catalog then looks as it did before, so remember now that the loss is over.
+            if (loss := self._missing_services.get(name)) is not None and self._is_service_over(loss):
+                self._ended_loss_indexes.put(name, loss.index)
         for (node, service_id), node_checks in list(checks.items()):
             if not service_id and any(check.check_id == SERF_HEALTH for check in node_checks):
                 services = {row.service.service for row in removed_rows if row.node.lower() == node} - {SERVERS_SERVICE}
@@ -335,12 +342,16 @@ class ExpectationTracker:
             self._presence_periods.pop(name.lower(), None)
             return
         failing_check = next((check for check in checks if check.status == CRITICAL), None)
+        existing_loss = self._missing_services.get(name.lower())
+        # As in `committed`: a run becomes stable, which ends a crash loop, and stops before the leader's next pass.
+        if existing_loss is not None and existing_loss.index < index and self._has_stable_run(name):
+            self._ended_loss_indexes.put(name.lower(), existing_loss.index)
         short_runs = self._end_run(name.lower())
         is_looping = short_runs >= CRASH_LOOP_RUNS
         is_with_machine = any(check.check_id == SERF_HEALTH for check in checks) and not self.has_agent(row.node)
         # A scheduler waits longer after each crash, so a loop continues until a run is stable.
-        existing_loss = self._missing_services.get(name.lower())
-        is_looping |= short_runs > 0 and existing_loss is not None and existing_loss.cause == CRASH_LOOP
+        if existing_loss is not None and existing_loss.cause == CRASH_LOOP and not self._has_ended(existing_loss):
+            is_looping |= short_runs > 0
         if is_with_machine or is_looping or any(map(self._shows_failure, checks)):
             service = MissingService(
                 name=name,
@@ -374,8 +385,15 @@ class ExpectationTracker:
     def _is_machine_over(self, machine: AbsentMachine) -> bool:
         return self.has_agent(machine.name) or self._is_retired(machine.name)
 
+    def _has_ended(self, service: MissingService) -> bool:
+        return service.index <= self._ended_loss_indexes.get(service.name.lower(), -1)
+
+    def _has_stable_run(self, name: str) -> bool:
+        run = self._presence_periods.get(name.lower()) or PresencePeriod(self._started_at)
+        return self._now() - run.started_at >= STABLE_RUN_S
+
     def _is_service_over(self, service: MissingService) -> bool:
-        if service.was_enrolled and self._is_retired(service.node):
+        if self._has_ended(service) or (service.was_enrolled and self._is_retired(service.node)):
             return True
         if service.cause != CRASH_LOOP:
             return self._has_instance_in_use(service.name)
@@ -384,8 +402,7 @@ class ExpectationTracker:
             _is_revived(row, revival) for row in self._store.tables.services.iter_lookup("name", fold(service.name))
         ):
             return False
-        run = self._presence_periods.get(service.name.lower()) or PresencePeriod(self._started_at)
-        return self._now() - run.started_at >= STABLE_RUN_S or not self._has_instance_in_use(service.name)
+        return self._has_stable_run(service.name) or not self._has_instance_in_use(service.name)
 
 
 def _is_revived(row: ServiceRow, revived_services: RevivedServices | None) -> bool:

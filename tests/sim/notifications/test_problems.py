@@ -8,6 +8,7 @@ import pytest
 from pyconsul_agent.errors import StorageError
 from pyconsul_agent.server.notifications.incidents import FILE_NAME
 from pyconsul_agent.server.notifications.last_message import RESOLVE_AFTER_S
+from pyconsul_agent.server.problems.expected import CRASH_LOOP_RUNS, STABLE_RUN_S
 from tests.sim.alerts_support import HEARTBEAT_INTERVAL_S, URL, in_office
 from tests.sim.enrollment_support import DATA_DIR, ROUTES, simulate
 from tests.support import acl_cluster
@@ -370,6 +371,57 @@ def test_machine_that_has_just_lost_power_is_not_reported_as_healthy():
         assert await findings() == [("agent-silent", "n4")]
 
     in_office(scenario)
+
+
+EXTERNAL_NODE = {"Node": "external", "Address": "192.0.2.1"}
+
+
+async def register_job(site, status="passing"):
+    check = {"Name": "job", "ServiceID": "job", "Status": status}
+    await site.ok("PUT /v1/catalog/register", {**EXTERNAL_NODE, "Service": {"Service": "job"}, "Check": check})
+
+
+async def deregister_job(site):
+    await site.ok("PUT /v1/catalog/deregister", {**EXTERNAL_NODE, "ServiceID": "job"})
+
+
+async def problem_names(site):
+    return [problem["Name"] for problem in (await site.ok("GET /v1/status/problems"))["Problems"]]
+
+
+@pytest.mark.parametrize(("status", "expected"), [("passing", []), ("critical", ["job"])])
+def test_missing_service_is_reported_again_only_if_its_short_lived_replacement_fails(status, expected):
+    async def scenario(site):
+        await site.serving(await site.found())
+        await register_job(site, "critical")
+        await deregister_job(site)
+        await asyncio.sleep(2)
+        assert await problem_names(site) == ["job"]
+        await register_job(site, status)
+        await deregister_job(site)
+        assert await problem_names(site) == expected
+        await asyncio.sleep(2)
+        assert await problem_names(site) == expected
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize(("run_s", "expected"), [(STABLE_RUN_S - 1, ["job"]), (STABLE_RUN_S + 0.01, [])])
+def test_crash_loop_ends_with_a_stable_run_even_if_the_instance_stops_right_after_it(run_s, expected):
+    async def scenario(site):
+        await site.serving(await site.found())
+        for _ in range(CRASH_LOOP_RUNS):
+            await register_job(site)
+            await deregister_job(site)
+        await asyncio.sleep(2)
+        assert await problem_names(site) == ["job"]
+        await register_job(site)
+        await asyncio.sleep(run_s)
+        await deregister_job(site)
+        await asyncio.sleep(2)
+        assert await problem_names(site) == expected
+
+    simulate(scenario)
 
 
 def test_probe_failure_during_instance_shutdown_is_not_reported():
