@@ -43,6 +43,7 @@ from pyconsul_agent.client.node import ClientNode
 from pyconsul_agent.config.options import Options
 from pyconsul_agent.config.origins import add_error_locations
 from pyconsul_agent.env.base import Env
+from pyconsul_agent.env.notifier import Notifier
 from pyconsul_agent.env.shortcuts import has_shortcuts
 from pyconsul_agent.env.systemd_notify import SystemdNotifier
 from pyconsul_agent.env.tasks import TaskOwner
@@ -101,6 +102,7 @@ class Agent:
         self.node_id = node_id(env, options.data_dir, options.node_id, of_host=not options.disable_host_node_id)
         self._tasks = TaskOwner(self._log)
         self._own_tokens = factories.make_own_tokens(options, env, self._log)
+        self._connectivity_changed = Notifier()
         self._enrollment = None
         if options.enrolled is not None:
             from pyconsul_agent.app.enrollment import Enrollment
@@ -113,7 +115,11 @@ class Agent:
         )
         logs.on_event = self._metrics.count_event
         listeners = Listeners(
-            self._on_user_event, self._on_server_appeared, self._wan_server_appeared, self._on_restored
+            self._on_user_event,
+            self._on_server_appeared,
+            self._wan_server_appeared,
+            self._on_restored,
+            self._connectivity_changed.notify,
         )
         self.delegate = factories.make_node(
             options,
@@ -152,6 +158,7 @@ class Agent:
             reload_error=lambda: self._reloader.error,
             config_error=lambda: self._config_check.error if self._config_check else "",
             enrollment=self._enrollment,
+            connectivity_changed=self._connectivity_changed,
         )
         self._findings = Findings(options, env, self.delegate, self._metrics.registry, self._log, sources)
         self._make_interfaces()
@@ -363,6 +370,7 @@ class Agent:
     def _install_certificate(self, certificate: IssuedCertificate) -> None:
         self._issued_certificate = certificate
         self._tls.now = self._load_tls_contexts(self.options)
+        self._connectivity_changed.notify()
 
     def _gauges(self) -> Iterator[tuple[str, float, Mapping[str, str]]]:
         yield from self.delegate.read_gauges()
@@ -545,6 +553,7 @@ class Agent:
         if not self.options.server:
             self._sync.on_server_joined()
             self._cache.on_server_joined()
+            self._connectivity_changed.notify()
 
     def _on_restored(self) -> None:
         self._sync.on_restored()

@@ -6,6 +6,7 @@ import asyncio
 import math
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from pyconsul_agent.acl.own_tokens import OwnTokens
@@ -23,6 +24,7 @@ from pyconsul_agent.client.node import ClientNode
 from pyconsul_agent.config.options import Options
 from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.log import Log
+from pyconsul_agent.env.notifier import Notifier
 from pyconsul_agent.env.tasks import run_all
 from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.errors import ACLsDisabled, ConsulError, UnknownToken
@@ -99,6 +101,8 @@ class FindingSources(Record, kw_only=True):
     reload_error: Callable[[], str]
     config_error: Callable[[], str]
     enrollment: Enrollment | None
+    connectivity_changed: Notifier
+    """Notified when the agent gets a new certificate, or a client learns of a server or of a new leader."""
 
 
 class Findings:
@@ -136,13 +140,28 @@ class Findings:
         """Run the checks until cancelled."""
         try:
             while True:
+                seen_version = self._sources.connectivity_changed.version
                 async with self._poll_lock:
                     await self._poll()
-                await sleep((QUICK_INTERVAL_S if self._tracker.is_settling else INTERVAL_S) * self._interval_scale)
+                await self._wait_for_next_poll(seen_version)
         finally:
             disk, self._disk = self._disk, None  # a request during the shutdown must not start another job
             if disk is not None:
                 await disk.close()
+
+    async def _wait_for_next_poll(self, seen_version: int) -> None:
+        """Wait for one interval. A client that is cut off checks again as soon as its outage may have ended."""
+        interval_s = (QUICK_INTERVAL_S if self._tracker.is_settling else INTERVAL_S) * self._interval_scale
+        if self._options.server or not self._tracker.is_cut_off:
+            await sleep(interval_s)
+            return
+        # Other agents receive the result of the last check. Without this, a client rejoins, `cluster recover` reports
+        # that it has returned, and `troubleshoot` still shows its outage until the interval is over.
+        with suppress(TimeoutError):
+            async with timeout(interval_s):
+                await self._sources.connectivity_changed.after(seen_version)
+                # In a large cluster, the clients must not all call a new leader at once.
+                await sleep(self._env.random.random() * QUICK_INTERVAL_S * (self._interval_scale - 1))
 
     async def current(self, may_read: Callable[[str], bool]) -> tuple[Finding, ...]:
         """Return fresh findings for all members, filtered to the nodes that `may_read` accepts."""

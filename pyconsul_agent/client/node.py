@@ -173,6 +173,7 @@ class ClientNode(LanMember):
                 name = event.payload.decode("utf-8", "replace")
                 self._log.event("leader_elected", node=name)
                 self._router.leader_elected(name)
+                self._listeners.on_leader_elected()
             elif event.name == RESTORED_EVENT:
                 self._listeners.on_restored()
             elif event.name.startswith(USER_EVENT_PREFIX):

@@ -9,7 +9,7 @@ from pyconsul_agent.agent.findings.kinds import ENROLLED_ACTIONS, KINDS, UNKNOWN
 from pyconsul_agent.agent.findings.rules import faults_of_peers, own_faults
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs.base import GoTime
-from pyconsul_agent.structs.diagnosis import SEVERITIES, UNKNOWN, WARNING, Finding
+from pyconsul_agent.structs.diagnosis import CRITICAL, SEVERITIES, UNKNOWN, WARNING, Finding
 from pyconsul_agent.structs.member import MemberStatus
 from pyconsul_agent.structs.observations import Observations, Report, ReportedFault
 from pyconsul_agent.wire.go.gotime import format_time
@@ -20,6 +20,8 @@ AGE_S_MAX = 10 * 365 * 86_400
 SETTLING_KINDS = ("no-leader", "not-observed", "servers-unreachable", "join-failed")
 SETTLING_S = 20
 """The longest time that the `SETTLING_KINDS` findings normally last. They appear at every startup or election."""
+CUT_OFF_KINDS = ("no-leader", "servers-unreachable", "certificate-refused", "join-failed", "gossip-key-wrong")
+"""The kinds that an agent reports while it cannot reach a leader."""
 SIGNS_OF_SILENCE = ("agent-silent", "link-broken")
 """The kinds that are redundant when the same node has `server-silent`."""
 SILENCE_WARNED_S = 60.0
@@ -58,6 +60,11 @@ class FindingTracker:
     def is_settling(self) -> bool:
         """Whether a fault that is reported to other agents is likely to clear within seconds."""
         return any(fault.kind in SETTLING_KINDS and fault.age_s < SETTLING_S for fault in self.reported_faults)
+
+    @property
+    def is_cut_off(self) -> bool:
+        """Whether this agent reports to other agents that it cannot reach a leader."""
+        return any(fault.kind in CUT_OFF_KINDS and fault.severity == CRITICAL for fault in self.reported_faults)
 
     def visible(self, may_read: Callable[[str], bool]) -> tuple[Finding, ...]:
         """Return the findings for a caller who may read this agent and the nodes that `may_read` accepts.

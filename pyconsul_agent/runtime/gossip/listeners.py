@@ -16,10 +16,12 @@ USER_EVENT_PREFIX = "consul:event:"
 
 
 class Listeners(Record):
-    """The agent's callbacks for user events, for restores, and for servers that appear or reappear."""
+    """The agent's callbacks for user events, for restores, for elections, and for servers that appear or reappear."""
 
     user_event: Callable[[UserEvent], None]
     on_server_joined: Callable[[], None]
     on_wan_server_joined: Callable[[str], None]
     """Called with the datacenter of a server that has appeared in the WAN pool."""
     on_restored: Callable[[], None]
+    on_leader_elected: Callable[[], None]
+    """Called on a client agent when gossip announces a new leader."""

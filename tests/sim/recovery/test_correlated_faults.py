@@ -283,6 +283,32 @@ def test_interrupted_recovery_resumes_and_reports_a_client_that_is_off():
 
 
 @pytest.mark.heavy
+@pytest.mark.parametrize("loses_power", [False, True])
+def test_returned_client_reports_no_outage_when_recovery_completes(loses_power):
+    async def scenario(site):
+        server, *lost_servers, client = await start_cluster(site)
+
+        async def critical_kinds():
+            findings = (await site.ok("GET /v1/status/diagnosis", at=server))["Findings"]
+            own_findings = [finding for finding in findings if finding["Node"] in (client.name, "")]
+            return [finding["Kind"] for finding in own_findings if finding["Severity"] == "critical"]
+
+        for node in lost_servers:
+            node.kill(power_loss=loses_power)
+        await asyncio.sleep(45)
+        operation = operation_on(site, server)
+        plan = await operation.survey()
+        await operation.begin(plan)
+        await operation.confirm(plan)
+        absent_machines = await operation.wait_for_machines(plan, 60)
+        assert client.name not in [machine.name for machine in absent_machines]
+        await asyncio.sleep(0.3)  # the time that `troubleshoot` takes to start
+        assert await critical_kinds() == []
+
+    simulate(scenario)
+
+
+@pytest.mark.heavy
 def test_departed_servers_are_reported_and_rejoin_without_data_loss():
     async def scenario(site):
         last, *others = servers = (await start_cluster(site, **IMAGE_SETTINGS))[:3]
