@@ -35,7 +35,22 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         for result in results:
             outcome = f"failed: {result['Error']}" if result["Error"] else "delivered"
             context.print_line(printable(f"{result['Receiver']}: {outcome}"))
+    if results:
+        _warn_of_unreported_problems(context, api)
     return int(not results or any(result["Error"] for result in results))
+
+
+def _warn_of_unreported_problems(context: Context, api: API) -> None:
+    """Warn if the servers cannot report every problem. A test message is delivered even then."""
+    try:
+        reply = api.json(command_calls.problems()) or {}
+    except APIError as error:
+        if error.status not in (403, 404):  # the test needs neither this permission nor this route
+            context.print_error(printable(f"Warning: cannot tell whether the servers report every problem: {error}"))
+        return
+    for problem in reply.get("Problems") or ():
+        if (problem["Kind"], problem["Severity"]) == ("cluster", "unknown"):
+            context.print_error(printable(f"Warning: {problem['Summary']} {problem['Action']}"))
 
 
 def dismiss(context: Context, arguments: Sequence[str]) -> int:

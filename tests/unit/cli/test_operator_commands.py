@@ -170,6 +170,22 @@ def test_notify_test_fails_if_any_receiver_fails():
     assert (code, out) == (1, "first: delivered\nsecond: failed: status 404\n")
 
 
+def test_notify_test_warns_if_the_servers_cannot_report_every_problem():
+    summary = "Problems are neither remembered nor sent to receivers while a server runs Consul before 1.9."
+    problems = [
+        {"Kind": "service", "Severity": "critical", "Summary": "Service db is missing.", "Action": ""},
+        {"Kind": "cluster", "Severity": "unknown", "Summary": summary, "Action": "Upgrade or replace that server."},
+    ]
+
+    def respond(method, target, *_):
+        if target.startswith("/v1/status/problems"):
+            return 200, {"Problems": problems, "Hidden": 1}
+        return 200, {"Sender": "s1", "Results": [{"Receiver": "first", "Error": ""}]}
+
+    code, out, err, _ = ask(["notify", "test", "-token=t"], respond)
+    assert (code, out, err) == (0, "first: delivered\n", f"Warning: {summary} Upgrade or replace that server.\n")
+
+
 def test_missing_token_hint_covers_hosts_and_containers(agent):
     err = run(agent, "members", token="")[2]
     assert "/var/lib/pyconsul/admin.token" in err and "/data/admin.token" in err
