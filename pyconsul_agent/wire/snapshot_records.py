@@ -13,6 +13,7 @@ from pyconsul_agent.record import MutableRecord, field
 from pyconsul_agent.structs.base import GoTime
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.config_requests import ConfigEntryRequest
+from pyconsul_agent.structs.key_expiry import ExpiringEntry
 from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.wire.go.gojson import render
 from pyconsul_agent.wire.msgpack import build
@@ -109,9 +110,18 @@ def count_records(stream: Iterable[bytes], *, key_depth: int | None = None, key_
 
 
 def kv_entries_in(stream: Iterable[bytes], prefix: bytes) -> list[DirEntry]:
-    """Return the entries of the key/value store that have this prefix, in order. Raises DecodeError."""
-    entries = (build(DirEntry, value) for kind, value, _ in iter_records(stream) if kind == CommandType.KVS)
+    """Return the entries of the key/value store that have this prefix, in order. Raises DecodeError.
+
+    A key that expires is returned as an `ExpiringEntry`.
+    """
+    entries = (_build_kv_entry(value) for kind, value, _ in iter_records(stream) if kind == CommandType.KVS)
     return sorted((entry for entry in entries if entry.key.startswith(prefix)), key=lambda entry: entry.key)
+
+
+def _build_kv_entry(value: Any) -> DirEntry:
+    if isinstance(value, dict) and b"ExpireAfter" in value:
+        return build(ExpiringEntry, value)
+    return build(DirEntry, value)
 
 
 def records_as_json(stream: Iterable[bytes]) -> Iterator[tuple[str, Any]]:

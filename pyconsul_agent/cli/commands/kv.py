@@ -261,7 +261,9 @@ def run_export(context: Context, arguments: Sequence[str]) -> int:
     key = arguments[0].removeprefix("/") if arguments else ""
     context.wants_json()  # both formats are JSON
     if "backup" in context.given:
-        _print_export(context, _keys_in_backup(context, key))
+        backup_pairs, expiring = _keys_in_backup(context, key)
+        _print_export(context, backup_pairs)
+        _warn_of_omitted_expiries(context, expiring)
         return 0
     if "backup-key-file" in context.given:
         return context.print_error("Error! -backup-key-file needs -backup")
@@ -280,7 +282,7 @@ def run_export(context: Context, arguments: Sequence[str]) -> int:
 
 
 def _warn_of_lost_expiries(context: Context, api: API, prefix: str, pairs: Sequence[Pair]) -> None:
-    """Warn if exported keys expire, because Consul's export format has no field for that."""
+    """Ask the agent which of the exported keys expire, and warn if any do."""
     from pyconsul_agent.cli.expiries import expiring_keys
 
     try:
@@ -288,6 +290,11 @@ def _warn_of_lost_expiries(context: Context, api: API, prefix: str, pairs: Seque
     except APIError as error:
         context.err.write(f"Warning: cannot tell whether exported keys expire: {error}\n")
         return
+    _warn_of_omitted_expiries(context, expiring)
+
+
+def _warn_of_omitted_expiries(context: Context, expiring: set[str]) -> None:
+    """Warn if exported keys expire, because Consul's export format has no field for that."""
     if expiring:
         context.err.write(
             f"Warning: the export omits the expiry of {len(expiring)} of its keys, such as {quote(min(expiring))}. "
@@ -295,14 +302,18 @@ def _warn_of_lost_expiries(context: Context, api: API, prefix: str, pairs: Seque
         )
 
 
-def _keys_in_backup(context: Context, prefix: str) -> list[Pair]:
-    """Read the keys with this prefix from the -backup file, in the HTTP API's format. Raises Failure."""
+def _keys_in_backup(context: Context, prefix: str) -> tuple[list[Pair], set[str]]:
+    """Read the keys with this prefix from the -backup file. Raises Failure.
+
+    Return them in the HTTP API's format, together with the names of those that expire.
+    """
     from pyconsul_agent.cli.archives import open_state
+    from pyconsul_agent.structs.key_expiry import ExpiringEntry
     from pyconsul_agent.wire.snapshot_records import kv_entries_in
 
     with open_state(context, context.text("backup")) as (_, state):
         entries = kv_entries_in(state, prefix.encode("utf-8", "surrogateescape"))
-    return [
+    pairs: list[Pair] = [
         {
             "Key": entry.key.decode("utf-8", "replace"),
             "Flags": entry.flags,
@@ -310,6 +321,7 @@ def _keys_in_backup(context: Context, prefix: str) -> list[Pair]:
         }
         for entry in entries
     ]
+    return pairs, {entry.key.decode("utf-8", "replace") for entry in entries if isinstance(entry, ExpiringEntry)}
 
 
 def _print_export(context: Context, pairs: Sequence[Pair]) -> None:

@@ -7,8 +7,10 @@ import pytest
 
 from pyconsul_agent.serf import consul as tags
 from pyconsul_agent.server.leader import key_expiry
+from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.kv import DirEntry
-from pyconsul_agent.wire.snapshot_records import kv_entries_in
+from pyconsul_agent.wire.msgpack import build
+from pyconsul_agent.wire.snapshot_records import iter_records
 from tests.sim.cluster_support import another_leader, run_example
 from tests.support.acl_cluster import rule, simulate
 from tests.support.journal_api import changes, restart
@@ -117,7 +119,8 @@ def test_restart_and_restore_keep_elapsed_time(monkeypatch):
         written = now()
         await asyncio.sleep(70)
         saved = (await api.ask("GET /v1/snapshot")).body
-        plain = kv_entries_in(api.node.server.machine.snapshot()(), b"")
+        records = iter_records(api.node.server.machine.snapshot()())
+        plain = [build(DirEntry, value) for kind, value, _ in records if kind == CommandType.KVS]
         assert [(type(entry), entry.key) for entry in plain] == [(DirEntry, b"a")]
         api.node.host.wall_offset_s = YEAR_S
         await restart(site, api, power_loss=True)

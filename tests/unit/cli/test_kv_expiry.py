@@ -39,6 +39,18 @@ def test_export_warns_that_it_omits_expiries():
         assert consul(str(agent.http), "kv", "export", "app/name")[2] == ""
 
 
+def test_export_from_a_backup_warns_that_it_omits_expiries(tmp_path):
+    path = tmp_path / "backup.snap"
+    with sync.Agent() as agent:
+        agent.client.kv.put("app/debug", "on", expire_after="1h")
+        agent.client.kv.put("app/name", "shop")
+        assert consul(str(agent.http), "snapshot", "save", str(path))[0] == 0
+        code, out, err = consul(str(agent.http), "kv", "export", f"-backup={path}", "app/")
+        assert (code, out) == consul(str(agent.http), "kv", "export", "app/")[:2]
+        assert 'omits the expiry of 1 of its keys, such as "app/debug"' in err
+        assert consul(str(agent.http), "kv", "export", f"-backup={path}", "app/name")[2] == ""
+
+
 def test_import_dry_run_shows_that_an_expiry_would_be_removed():
     with sync.Agent() as agent:
         agent.client.kv.put("app/debug", "on", expire_after="1h")
