@@ -45,6 +45,10 @@ def divergence_risks(server: ServerInfo, store: Store, presented_version: Presen
         )
     if not release.virtual_ips and enabled_at(store.tables, VIRTUAL_IPS):
         risks.append(f"{subject} and lacks virtual IPs, which this cluster has: upgrade or remove it")
+    if store.expiries.rows:
+        risks.append(
+            f"{subject} and treats expiring keys as permanent, as the leader and in its snapshots: remove that server"
+        )
     if (wildcard := store.tables.gateway_services.first("service", WILDCARD.encode())) is not None:
         coverage = (
             "services depending on write order" if release.later_commands else "every service, in the mesh or not"

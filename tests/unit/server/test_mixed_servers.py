@@ -261,6 +261,16 @@ def test_divergence_is_reported_after_last_consul_server_leaves(looks_again):
     assert watch.lines() == ()
 
 
+def test_consul_server_is_reported_while_keys_expire():
+    state = Follower()
+    state.apply(CommandType.KVS, {"Op": "set", "DirEnt": {"Key": "debug"}, "ExpireAfter": 3600 * 10**9})
+    [risk] = findings(state)
+    assert risk.startswith("server c is Consul 1.10.11 and treats expiring keys as permanent")
+    assert findings(state, [SimpleNamespace(name="s", is_ours=True)]) == ()
+    state.apply(CommandType.KVS, {"Op": "delete", "DirEnt": {"Key": "debug"}})
+    assert findings(state) == ()
+
+
 def test_transaction_also_aborted_by_consul_is_not_divergence():
     state = Follower()
     vague = {"Check": {"Verb": "delete", "Check": {"Node": "n"}}}
