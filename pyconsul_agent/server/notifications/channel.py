@@ -74,6 +74,8 @@ class Channel:
         self._detections: Sequence[Detection] = ()
         """The most recently observed problems, before the receiver's filters are applied."""
         self._paused_until = 0.0
+        self._was_over_limit = False
+        """Whether the last call of `record` held back a problem because of `INCIDENTS_MAX`."""
         self.set_receiver(receiver)
 
     def set_receiver(self, receiver: Receiver) -> None:
@@ -121,10 +123,22 @@ class Channel:
                 ) != incident:
                     await self._table.put(self.receiver, new_incident)
             open_keys = {incident.problem.key for incident in self._receiver_incidents() if not incident.resolved_at}
+            is_over_limit = False
             for episode in self._episodes.due():
                 problem = episode.detection.problem
-                if problem.key not in open_keys and len(self._receiver_incidents()) < INCIDENTS_MAX:
+                if problem.key in open_keys:
+                    continue
+                if len(self._receiver_incidents()) < INCIDENTS_MAX:
                     await self._table.put(self.receiver, self._new_incident(problem, self._now() - episode.bad_since))
+                else:
+                    is_over_limit = True
+            if is_over_limit and not self._was_over_limit:
+                self._sender.log.warn(
+                    "the receiver has too many open incidents, so new problems are not sent; run `status` to see them",
+                    receiver=self.receiver.label,
+                    limit=INCIDENTS_MAX,
+                )
+            self._was_over_limit = is_over_limit
 
     def _updated_incident(self, incident: Incident) -> Incident:
         """Return an open incident as it should be stored now."""

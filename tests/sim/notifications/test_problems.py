@@ -373,6 +373,22 @@ def test_machine_that_has_just_lost_power_is_not_reported_as_healthy():
     in_office(scenario)
 
 
+@pytest.mark.heavy
+def test_leader_logs_once_that_the_incident_limit_holds_back_notifications(monkeypatch):
+    monkeypatch.setattr("pyconsul_agent.server.notifications.channel.INCIDENTS_MAX", 1)
+
+    async def scenario(office):
+        await office.set(office.n4, "db", "fail")
+        await office.until_sent(1)
+        assert not any("too many open incidents" in line for line in office.site.log)
+        await office.set(office.n5, "web", "fail")
+        await asyncio.sleep(12)
+        assert office.sent() == [("firing", "service", "db")]
+        assert sum("too many open incidents" in line for line in office.site.log) == 1
+
+    in_office(scenario, after="5s")
+
+
 EXTERNAL_NODE = {"Node": "external", "Address": "192.0.2.1"}
 
 
