@@ -144,6 +144,27 @@ def test_acl_denial_takes_precedence_over_quota_error():
     simulate(scenario)
 
 
+def test_restore_beyond_the_quota_succeeds_and_is_reported():
+    archives = []
+
+    async def original(site):
+        api = await site.server()
+        for number in range(60):
+            await api.ok(f"PUT /v1/kv/jobs/{number}", LARGE)
+        archives.append((await api.ask("GET /v1/snapshot")).body)
+
+    async def smaller(site):
+        api = await site.server()
+        await set_free_space(api, 42 * MIB)
+        assert "quota-exceeded" not in await findings(api)
+        await api.ok("PUT /v1/snapshot", archives[0])
+        await asyncio.sleep(5)
+        assert "quota-exceeded" in await findings(api)
+
+    simulate(original)
+    simulate(smaller)
+
+
 def test_early_quota_finding_names_largest_prefix_and_writer():
     async def scenario(site):
         api = await site.server()
